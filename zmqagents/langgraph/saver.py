@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import base64
 import builtins
 import threading
-from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from itertools import islice
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import (
@@ -21,89 +21,201 @@ from langgraph.checkpoint.base import (
 )
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
-Record: TypeAlias = dict[str, Any]
-"""A checkpoint as JSON data: ``checkpoint``, ``metadata``, ``parent``, ``values`` by channel, and ``writes``. It is
-replaced, never changed, since it may belong to the conversation's state."""
-Namespaces: TypeAlias = dict[str, dict[str, Record]]
-"""The records of a thread, by the namespace of a graph or subgraph, and then by id, oldest first."""
+from zmqagents.langgraph.blobs import Blob, Stored, keys_in
+
+DELTA_CHANNELS = "counters_since_delta_snapshot"  # in a checkpoint's metadata
+
+Snapshot: TypeAlias = dict[str, list[dict[str, Any]]]
+"""Stored records by namespace, oldest first."""
+
+
+class Place(NamedTuple):
+    """Where the checkpoints of a graph or subgraph are."""
+
+    thread_id: str
+    namespace: str
+    """The root's is empty."""
+
+    @classmethod
+    def of(cls, config: RunnableConfig) -> Place:
+        """That of the graph with this config."""
+        return cls(config["configurable"]["thread_id"], config["configurable"].get("checkpoint_ns", ""))
+
+    @property
+    def has_memory(self) -> bool:
+        """Whether it outlives the calling task, as with ``checkpointer=True``. Other namespaces contain its id."""
+        return ":" not in self.namespace
+
+    def config(self, checkpoint_id: str) -> RunnableConfig:
+        """Addresses one of its checkpoints."""
+        location = {"thread_id": self.thread_id, "checkpoint_ns": self.namespace, "checkpoint_id": checkpoint_id}
+        return {"configurable": location}
+
+
+class Write(NamedTuple):
+    """A pending write of a task."""
+
+    path: str
+    task: str
+    position: int
+    channel: str
+    value: Blob
+
+
+@dataclass
+class Record:
+    """A checkpoint with its pending writes, which may arrive before it."""
+
+    id: str
+    parent: str | None = None
+    checkpoint: Blob | None = None
+    """Without its values."""
+    metadata: Blob | None = None
+    values: dict[str, Blob] = field(default_factory=dict)
+    writes: list[Write] = field(default_factory=list)
+
+    @classmethod
+    def restored(cls, stored: Mapping[str, Any], known: Mapping[str, Blob]) -> Record:
+        """The inverse of ``stored``."""
+        record = cls(stored["id"], stored.get("parent"))
+        if "checkpoint" in stored:
+            record.checkpoint = Blob.restored(stored["checkpoint"], known)
+            record.metadata = Blob.restored(stored["metadata"], known)
+            record.values = {channel: Blob.restored(value, known) for channel, value in stored["values"].items()}
+        for write in stored["writes"]:
+            value = Blob.restored(write["value"], known)
+            record.writes.append(Write(write["path"], write["task"], write["index"], write["channel"], value))
+        return record
+
+    def stored(self, store: Callable[[Blob], Stored]) -> dict[str, Any]:
+        """As JSON data."""
+        writes = [
+            {"task": task, "path": path, "index": position, "channel": channel, "value": store(value)}
+            for path, task, position, channel, value in self.writes
+        ]
+        stored: dict[str, Any] = {"id": self.id, "writes": writes}
+        if self.checkpoint is not None and self.metadata is not None:
+            stored["parent"] = self.parent
+            stored["checkpoint"] = self.checkpoint.stored()
+            stored["metadata"] = self.metadata.stored()
+            stored["values"] = {channel: store(value) for channel, value in self.values.items()}
+        return stored
+
+    def blobs(self) -> list[Blob]:
+        """Its values, and those of its writes."""
+        return [*self.values.values(), *(write.value for write in self.writes)]
+
+    def reduced_to(self, channels: Iterable[str]) -> Record:
+        """A copy with the values and writes of only these channels."""
+        values = {channel: value for channel, value in self.values.items() if channel in channels}
+        return replace(self, values=values, writes=[write for write in self.writes if write.channel in channels])
 
 
 class TurnSaver(BaseCheckpointSaver[int]):
-    """Holds checkpoints in memory, in their stored form. Subgraphs in sync nodes call it from other threads."""
+    """Holds checkpoints in memory.
+
+    Sync subgraphs call it from other threads. With a strict serializer each graph uses a shallow copy of it, so no
+    attribute is ever assigned again.
+    """
 
     def __init__(self, *, serde: SerializerProtocol | None = None) -> None:
         super().__init__(serde=serde)
-        self._threads: dict[str, Namespaces] = {}
-        self._lock = threading.Lock()
+        self.files: dict[str, Blob] = {}
+        """The conversation's files, by key. The state holds each once, beside the checkpoints."""
+        self._places: dict[Place, dict[str, Record]] = {}
+        self._lock = threading.RLock()
 
-    def dump(self, value: Any) -> str:
-        """Serialize a value of the graph."""
-        kind, content = self.serde.dumps_typed(value)
-        return f"{kind}:{base64.b64encode(content).decode()}"
+    # -- the conversation's state ------------------------------------------------------------------------------
 
-    def load(self, text: str) -> Any:
-        """The inverse of ``dump``."""
-        kind, _, content = text.rpartition(":")
-        return self.serde.loads_typed((kind, base64.b64decode(content)))
+    def detached(self) -> TurnSaver:
+        """A plain checkpointer on the same checkpoints."""
+        saver = TurnSaver(serde=self.serde)
+        saver.files = self.files
+        saver._places = self._places
+        saver._lock = self._lock
+        return saver
 
-    def restore(self, thread_id: str, snapshot: Mapping[str, Sequence[Record]]) -> None:
-        """Replace the namespaces that are in a snapshot."""
-        thread = self._threads.setdefault(thread_id, {})
-        thread.update({name: {record["id"]: record for record in records} for name, records in snapshot.items()})
+    def add_file(self, encoded: str) -> None:
+        """Take the Base64 of a file that messages may contain."""
+        blob = Blob.of_file(encoded)
+        self.files[blob.key] = blob
 
-    def namespaces(self, thread_id: str) -> builtins.list[str]:
-        """The root's is empty. That of a subgraph contains a task's id, unless it has ``checkpointer=True``."""
-        return list(self._threads.get(thread_id, ()))
+    def restore(self, thread_id: str, state: Mapping[str, Any]) -> None:
+        """Replace the namespaces that are in a state."""
+        for key, encoded in state.get("files", {}).items():
+            self.files[key] = Blob("file", encoded.encode(), key)
+        for namespace, stored in state.get("checkpoints", {}).items():
+            records = [Record.restored(record, self.files) for record in stored]
+            self._places[Place(thread_id, namespace)] = {record.id: record for record in records}
 
-    def snapshot(self, thread_id: str, namespaces: Sequence[str]) -> dict[str, builtins.list[Record]]:
-        """What is needed to continue from the latest checkpoints of these namespaces."""
-        return {name: self._pruned(self._threads[thread_id][name]) for name in namespaces}
+    def places(self, thread_id: str) -> builtins.list[Place]:
+        """Those of the root and its subgraphs."""
+        return [place for place in list(self._places) if place.thread_id == thread_id]
 
-    def _pruned(self, records: dict[str, Record]) -> builtins.list[Record]:
-        """A ``DeltaChannel`` consists of its writes in all ancestors, back to one that has its value."""
-        if (latest := _latest(records)) is None:
+    def state_of(self, places: Iterable[Place]) -> dict[str, Any]:
+        """What is needed to continue from the latest checkpoints in these places."""
+        used: dict[str, None] = {}
+
+        def store(blob: Blob) -> Stored:
+            stored = blob.stored(self.files.values())
+            used.update(dict.fromkeys(keys_in(stored)))
+            return stored
+
+        snapshot = {place.namespace: [record.stored(store) for record in self.needed(place)] for place in places}
+        files = {key: self.files[key].content.decode() for key in used}
+        return {"checkpoints": snapshot, "files": files} if files else {"checkpoints": snapshot}
+
+    def latest(self, place: Place) -> Record | None:
+        """By position. Ids are timestamps, and the previous turn may have run on a host whose clock is ahead."""
+        with self._lock:
+            return next((one for one in reversed(self._places.get(place, {}).values()) if one.checkpoint), None)
+
+    def needed(self, place: Place) -> builtins.list[Record]:
+        """The latest record, after the ancestors whose writes make up the values of its ``DeltaChannel``s."""
+        if (latest := self.latest(place)) is None:
             return []
-        deltas = self.load(latest["metadata"]).get("counters_since_delta_snapshot", ())
-        missing = (self.load(latest["checkpoint"])["channel_versions"].keys() & deltas) - latest["values"].keys()
-        needed = [latest]
-        while missing and (parent := records.get(needed[-1]["parent"])) is not None:
-            values = {channel: value for channel, value in parent["values"].items() if channel in missing}
-            writes = [write for write in parent["writes"] if write["channel"] in missing]
-            needed.append({**parent, "values": values, "writes": writes})
-            missing -= values.keys()
+        versioned = self.loaded(latest.checkpoint)["channel_versions"].keys()
+        missing = (versioned & self.loaded(latest.metadata).get(DELTA_CHANNELS, ())) - latest.values.keys()
+        needed, ancestor = [latest], latest
+        while missing and (parent := self._places[place].get(ancestor.parent or "")) is not None:
+            ancestor = parent.reduced_to(missing)
+            if ancestor.values or ancestor.writes:
+                needed[-1] = replace(needed[-1], parent=ancestor.id)
+                needed.append(ancestor)
+            missing -= ancestor.values.keys()
         return needed[::-1]
 
-    def with_values(self, record: Record, removed: Iterable[str], added: Mapping[str, Any]) -> Record:
-        """A record with other values. LangGraph saves only the channels that have a version."""
-        checkpoint, gone = self.load(record["checkpoint"]), set(removed) - added.keys()
+    def loaded(self, blob: Blob | None) -> Any:
+        """The value of a blob."""
+        return None if blob is None else blob.load(self.serde)
+
+    def replace_values(self, record: Record, removed: Iterable[str], added: Mapping[str, Any]) -> None:
+        """Change a checkpoint. LangGraph saves only the channels that have a version."""
+        checkpoint, gone = self.loaded(record.checkpoint), set(removed) - added.keys()
         versions = dict.fromkeys(added, 1) | checkpoint["channel_versions"]
         checkpoint["channel_versions"] = {name: version for name, version in versions.items() if name not in gone}
-        values = {name: value for name, value in record["values"].items() if name not in gone}
-        values |= {name: self.dump(value) for name, value in added.items()}
-        return {**record, "checkpoint": self.dump(checkpoint), "values": values}
+        record.checkpoint = Blob.of(checkpoint, self.serde)
+        record.values = {name: value for name, value in record.values.items() if name not in gone}
+        record.values |= {name: Blob.of(value, self.serde) for name, value in added.items()}
 
-    def _records(self, config: RunnableConfig) -> dict[str, Record]:
-        given = config["configurable"]
-        return self._threads.setdefault(given["thread_id"], {}).setdefault(given.get("checkpoint_ns", ""), {})
-
-    def _tuple(self, thread_id: str, namespace: str, record: Record) -> CheckpointTuple:
-        values = {channel: self.load(value) for channel, value in record["values"].items()}
-        writes = sorted(record["writes"], key=lambda write: (write["path"], write["task"], write["index"]))
-        return CheckpointTuple(
-            _config(thread_id, namespace, record["id"]),
-            self.load(record["checkpoint"]) | {"channel_values": values},
-            self.load(record["metadata"]),
-            _config(thread_id, namespace, record["parent"]) if record["parent"] else None,
-            [(write["task"], write["channel"], self.load(write["value"])) for write in writes],
-        )
+    # -- LangGraph's interface ---------------------------------------------------------------------------------
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Return the checkpoint with the given id, or else the latest."""
-        given, records = config["configurable"], self._records(config)
-        record = records.get(given["checkpoint_id"]) if given.get("checkpoint_id") else _latest(records)
-        if record is None or "checkpoint" not in record:
-            return None
-        return self._tuple(given["thread_id"], given.get("checkpoint_ns", ""), record)
+        place, checkpoint_id = Place.of(config), config["configurable"].get("checkpoint_id")
+        record = self._places.get(place, {}).get(checkpoint_id) if checkpoint_id else self.latest(place)
+        return None if record is None or record.checkpoint is None else self._tuple(place, record)
+
+    def _tuple(self, place: Place, record: Record) -> CheckpointTuple:
+        values = {channel: self.loaded(value) for channel, value in record.values.items()}
+        writes = sorted(record.writes, key=lambda write: (write.path, write.task, write.position))
+        return CheckpointTuple(
+            place.config(record.id),
+            self.loaded(record.checkpoint) | {"channel_values": values},
+            self.loaded(record.metadata),
+            place.config(record.parent) if record.parent else None,
+            [(write.task, write.channel, self.loaded(write.value)) for write in writes],
+        )
 
     def list(
         self,
@@ -116,13 +228,13 @@ class TurnSaver(BaseCheckpointSaver[int]):
         """Iterate over the matching checkpoints, newest first."""
         given = config["configurable"] if config else {}
         found = [
-            self._tuple(thread_id, namespace, record)
-            for thread_id, thread in list(self._threads.items())
-            for namespace, records in list(thread.items())
-            if given.get("thread_id") in (None, thread_id) and given.get("checkpoint_ns") in (None, namespace)
+            self._tuple(place, record)
+            for place, records in list(self._places.items())
+            if given.get("thread_id") in (None, place.thread_id)
+            if given.get("checkpoint_ns") in (None, place.namespace)
             for record in list(records.values())[::-1]
-            if "checkpoint" in record and given.get("checkpoint_id") in (None, record["id"])
-            if before is None or record["id"] < before["configurable"]["checkpoint_id"]
+            if record.checkpoint is not None and given.get("checkpoint_id") in (None, record.id)
+            if before is None or record.id < before["configurable"]["checkpoint_id"]
         ]
         wanted = (filter or {}).items()
         return islice((one for one in found if all(one.metadata.get(key) == value for key, value in wanted)), limit)
@@ -134,40 +246,43 @@ class TurnSaver(BaseCheckpointSaver[int]):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,  # noqa: ARG002
     ) -> RunnableConfig:
-        """Store a checkpoint."""
-        given, records = config["configurable"], self._records(config)
-        record = {
-            "id": checkpoint["id"],
-            "parent": given.get("checkpoint_id"),
-            "checkpoint": self.dump({**checkpoint, "channel_values": {}}),
-            "metadata": self.dump(get_checkpoint_metadata(config, metadata)),
-            "values": {channel: self.dump(value) for channel, value in checkpoint["channel_values"].items()},
-        }
+        """Store a checkpoint. It serializes all values, since a node may have changed one in place."""
+        record = Record(
+            checkpoint["id"],
+            config["configurable"].get("checkpoint_id"),
+            Blob.of({**checkpoint, "channel_values": {}}, self.serde),
+            Blob.of(get_checkpoint_metadata(config, metadata), self.serde),
+            {channel: Blob.of(value, self.serde) for channel, value in checkpoint["channel_values"].items()},
+        )
         with self._lock:
-            records[checkpoint["id"]] = {"writes": [], **records.get(checkpoint["id"], {}), **record}
-        return _config(given["thread_id"], given.get("checkpoint_ns", ""), checkpoint["id"])
+            self._put_record(Place.of(config), record)
+        return Place.of(config).config(record.id)
 
     def put_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
-        """Store a task's writes, possibly before their checkpoint. Only errors and interrupts are overwritten."""
-        records, checkpoint_id = self._records(config), config["configurable"]["checkpoint_id"]
-        added: builtins.list[Record] = [
-            {"task": task_id, "path": task_path, "index": WRITES_IDX_MAP.get(channel, index), "channel": channel}
-            | {"value": self.dump(value)}
-            for index, (channel, value) in enumerate(writes)
+        """Store a task's writes."""
+        added = [
+            Write(task_path, task_id, WRITES_IDX_MAP.get(channel, position), channel, Blob.of(value, self.serde))
+            for position, (channel, value) in enumerate(writes)
         ]
         with self._lock:
-            record = records.get(checkpoint_id, {"writes": []})
-            known = {(write["task"], write["index"]): write for write in record["writes"]}
-            for write in added:
-                if write["index"] < 0 or (task_id, write["index"]) not in known:
-                    known[task_id, write["index"]] = write
-            records[checkpoint_id] = {**record, "writes": list(known.values())}
+            self._put_record(Place.of(config), Record(config["configurable"]["checkpoint_id"], writes=added))
+
+    def _put_record(self, place: Place, added: Record) -> None:
+        """Add a checkpoint or writes. Of a task's earlier writes, only errors and interrupts are overwritten."""
+        records = self._places.setdefault(place, {})
+        known = records.get(added.id, Record(added.id))
+        writes = {(write.task, write.position): write for write in known.writes}
+        for write in added.writes:
+            if write.position < 0 or (write.task, write.position) not in writes:
+                writes[write.task, write.position] = write
+        records[added.id] = replace(known if added.checkpoint is None else added, writes=list(writes.values()))
 
     def delete_thread(self, thread_id: str) -> None:
         """Delete all checkpoints of a thread."""
-        self._threads.pop(thread_id, None)
+        for place in self.places(thread_id):
+            del self._places[place]
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """See ``get_tuple``."""
@@ -197,12 +312,3 @@ class TurnSaver(BaseCheckpointSaver[int]):
     async def adelete_thread(self, thread_id: str) -> None:
         """See ``delete_thread``."""
         self.delete_thread(thread_id)
-
-
-def _latest(records: dict[str, Record]) -> Record | None:
-    """By position. Ids are timestamps, and the previous turn may have run on a host whose clock is ahead."""
-    return next((record for record in list(records.values())[::-1] if "checkpoint" in record), None)
-
-
-def _config(thread_id: str, namespace: str, checkpoint_id: str) -> RunnableConfig:
-    return {"configurable": {"thread_id": thread_id, "checkpoint_ns": namespace, "checkpoint_id": checkpoint_id}}

@@ -4,6 +4,7 @@ from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain.agents.structured_output import ProviderStrategy
 from langchain_core.language_models import BaseChatModel
+from langchain_core.language_models.chat_models import agenerate_from_stream
 from langchain_core.messages import AIMessageChunk
 from langchain_core.outputs import ChatGenerationChunk
 from langchain_core.tools import StructuredTool, ToolException
@@ -26,7 +27,10 @@ class Model(BaseChatModel):
         return self
 
     def _generate(self, *args, **options):
-        raise AssertionError("a hosted graph streams its models")
+        raise NotImplementedError
+
+    async def _agenerate(self, messages, *args, **options):
+        return await agenerate_from_stream(self._astream(messages))
 
     async def _astream(self, messages, stop=None, run_manager=None, **options):
         said, results = [], []

@@ -1,8 +1,13 @@
 """What is particular to LangGraph. conformance/ has what all frameworks share."""
 
 import asyncio
+import base64
 import json
 import operator
+import os
+import runpy
+import subprocess
+import sys
 from dataclasses import dataclass
 from typing import Annotated, TypedDict
 
@@ -10,7 +15,7 @@ import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import HumanInTheLoopMiddleware
 from langchain.agents.structured_output import ToolStrategy
-from langchain_core.language_models import FakeListChatModel, FakeMessagesListChatModel
+from langchain_core.language_models import FakeListChatModel
 from langchain_core.messages import AIMessage, RemoveMessage
 from langgraph import errors
 from langgraph.channels import DeltaChannel
@@ -19,83 +24,19 @@ from langgraph.func import entrypoint, task
 from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.types import Command, RetryPolicy, Send, interrupt
 
-from tests.integration.clusters import within
-from zmqagents import Retry
-from zmqagents.conversations import Conversation, File, InvalidAnswerError, ToolResult, ask, host
-from zmqagents.langgraph import LangGraphAdapter
+from tests.integration.conversations.graphs.support import (
+    Model,
+    Notes,
+    calling,
+    chain,
+    refund,
+    retried,
+)
+from zmqagents.conversations import File, InvalidAnswerError, ToolResult, Usage, ask, host
+from zmqagents.langgraph import LangGraphAdapter, internals
 from zmqagents.langgraph.saver import TurnSaver
 
 pytestmark = pytest.mark.integration
-
-
-class Notes(TypedDict):
-    notes: Annotated[list, operator.add]
-
-
-class Model(FakeMessagesListChatModel):
-    def bind_tools(self, tools, **options):
-        return self
-
-
-def calling(name, **arguments):
-    return AIMessage("", tool_calls=[{"name": name, "args": arguments, "id": name}])
-
-
-def refund(order: int) -> str:
-    """Refunds."""
-    return f"refunded {order}"
-
-
-@pytest.fixture(autouse=True)
-def _no_tracing(monkeypatch):
-    monkeypatch.setenv("LANGSMITH_TRACING_V2", "false")
-
-
-@pytest.fixture
-def hosted(here, there):
-    async def hosted(graph, **options):
-        await host(there, graph, name="graph", **options)
-        await here.wait_for_agents("graph")
-        return Conversation(here, "graph", "ann")
-
-    return hosted
-
-
-@pytest.fixture
-def ran():
-    return []
-
-
-@pytest.fixture
-def note(ran):
-    """Creates a node that notes its name, after it has failed the given number of times."""
-
-    def note(name, failures=0):
-        async def node(state):
-            ran.append(name)
-            if ran.count(name) <= failures:
-                raise ConnectionError(name)
-            return {"notes": [name]}
-
-        return node
-
-    return note
-
-
-def chain(state=Notes, options=None, /, **nodes):
-    builder = StateGraph(state).add_sequence(list(nodes.items())).add_edge(START, next(iter(nodes)))
-    return builder.compile(**options or {})
-
-
-async def retried(chat, text="", **given):
-    """The response of a turn whose first attempt fails."""
-    if not text and "answers" not in given:
-        given["data"] = {"notes": []}
-    turn = await chat.submit(text, retry=Retry(attempts=1), **given)
-    with pytest.raises(ConnectionError):
-        await within(turn.result())
-    await turn.retry()
-    return await within(turn.result())
 
 
 async def test_saver_passes_the_conformance_suite_of_langgraph():
@@ -216,7 +157,7 @@ async def test_breakpoint_is_an_approval_and_its_denial_rolls_back(hosted, note,
     assert (response.output, ran) == ({"notes": ["plan", "pay"]}, ["plan", "plan", "pay"])
 
 
-async def test_sync_node_can_call_a_subgraph_that_interrupts_and_streams(hosted, caplog):
+async def test_sync_node_can_call_a_subgraph_that_interrupts_and_streams(hosted):
     model = FakeListChatModel(responses=["ok"])
     inner = chain(ask=lambda state: {"notes": [interrupt("Well?"), model.invoke("Hi").text]})
 
@@ -227,10 +168,9 @@ async def test_sync_node_can_call_a_subgraph_that_interrupts_and_streams(hosted,
     (request,) = (await chat.send(data={"notes": []})).requests
     *parts, response = [part async for part in chat.stream(answers={request.id: 7})]
     assert ([part.text for part in parts], response.output) == (["o", "k"], {"notes": [7, "ok"]})
-    assert "the subgraph that the sync node 'call' calls" in caplog.text
 
 
-async def test_entrypoint_remembers_and_is_reported_as_one_step(hosted, caplog):
+async def test_entrypoint_remembers_and_each_of_its_tasks_is_a_step(hosted):
     @task
     async def shout(text):
         return text.upper()
@@ -240,8 +180,9 @@ async def test_entrypoint_remembers_and_is_reported_as_one_step(hosted, caplog):
         return (previous or "") + await shout(text)
 
     chat = await hosted(main)
-    assert [(await (await chat.submit(text)).result()).text for text in "ab"] == ["A", "AB"]
-    assert "the tasks of the entrypoint" in caplog.text
+    turns = [await chat.submit(text) for text in "ab"]
+    assert [(await turn.result()).text for turn in turns] == ["A", "AB"]
+    assert {one.name for one in await (await turns[0].job()).steps()} == {"main 0 @0", "main 0/shout 0.0 @0"}
 
 
 async def test_delta_channel_keeps_its_history_and_drops_ancestors_before_a_snapshot(hosted, note, there):
@@ -411,3 +352,122 @@ async def test_subclass_passes_a_context(hosted):
     graph = StateGraph(Notes, Context).add_node(greet).add_edge(START, "greet").compile()
     chat = await hosted(graph, adapter=WithUser)
     assert (await chat.send(data={"notes": []})).output == {"notes": ["ann", "dry"]}
+
+
+async def test_options_pass_a_context_and_a_config(hosted):
+    def greet(state, config, runtime):
+        return {"notes": [runtime.context["user"], config["configurable"]["tone"]]}
+
+    def options(turn):
+        return {"context": {"user": turn.identity.conversation}, "config": {"configurable": {"tone": "dry"}}}
+
+    chat = await hosted(chain(greet=greet), options=options)
+    assert (await chat.send(data={"notes": []})).output == {"notes": ["ann", "dry"]}
+
+
+async def test_misspelt_option_is_refused(hosted, note):
+    chat = await hosted(chain(a=note("a")), options=lambda turn: {"contxt": {}})
+    with pytest.raises(TypeError, match="options returned \\['contxt'\\]: a graph takes config, context"):
+        await chat.send(data={"notes": []})
+
+
+async def test_data_fills_the_keys_of_the_input_but_not_the_messages(hosted):
+    class Chat(MessagesState):
+        language: str
+
+    def describe(state):
+        return {"messages": [("ai", repr([state["language"], *(one.text for one in state["messages"])]))]}
+
+    chat = await hosted(chain(Chat, describe=describe))
+    response = await chat.send("Hi", data={"language": "es", "messages": ["forged"]})
+    assert response.text == repr(["es", 'Hi\n\n{"messages": ["forged"]}'])
+
+
+async def test_text_for_a_graph_whose_input_has_no_messages_is_refused(hosted):
+    class Both(Notes, TypedDict):
+        messages: list
+
+    graph = StateGraph(Both, input_schema=Notes).add_node("a", lambda state: None).add_edge(START, "a").compile()
+    with pytest.raises(ValueError, match="send its input as data="):
+        await (await hosted(graph)).send("Hello")
+
+
+@pytest.mark.parametrize(("method", "is_streamed"), [("send", False), ("submit", True)])
+async def test_model_streams_only_for_a_reader(hosted, ran, method, is_streamed):
+    class Watched(FakeListChatModel):
+        def _astream(self, *args, **options):
+            ran.append("streamed")
+            return super()._astream(*args, **options)
+
+    async def respond(state):
+        return {"messages": [await Watched(responses=["ok"]).ainvoke("Hi")]}
+
+    taken = await getattr(await hosted(chain(MessagesState, respond=respond)), method)("Hi")
+    assert (await taken.result() if is_streamed else taken).text == "ok"
+    assert bool(ran) == is_streamed
+
+
+async def test_usage_counts_a_model_that_drops_its_callbacks(hosted):
+    answer = AIMessage("ok", usage_metadata={"input_tokens": 5, "output_tokens": 1, "total_tokens": 6})
+
+    def judge(state):
+        Model(responses=[answer]).invoke("Hi", {"callbacks": []})
+
+    *parts, response = [part async for part in (await hosted(chain(judge=judge))).stream(data={"notes": []})]
+    assert (parts, response.usage) == ([], Usage(5, 1))
+
+
+async def test_output_type_names_the_member_of_a_union(hosted):
+    @dataclass
+    class Order:
+        number: int
+
+    @dataclass
+    class Invoice:
+        number: int
+
+    model = Model(responses=[calling("Invoice", number=7)])
+    chat = await hosted(create_agent(model, response_format=ToolStrategy(Order | Invoice)))
+    assert (await chat.send("Find it")).output_type == "Invoice"
+
+
+@pytest.mark.parametrize("mode", ["batched", "per_call"])
+async def test_edit_that_the_review_does_not_allow_is_refused(hosted, mode):
+    review = HumanInTheLoopMiddleware({"refund": {"allowed_decisions": ["approve", "reject"]}}, interrupt_mode=mode)
+    model = Model(responses=[calling("refund", order=7), AIMessage("Done")])
+    chat = await hosted(create_agent(model, [refund], middleware=[review]))
+    (request,) = (await chat.send("Refund it")).requests
+    with pytest.raises(InvalidAnswerError, match="edit"):
+        await chat.send(answers={request.id: {"approved": True, "arguments": {"order": 8}}})
+    assert (await chat.send(answers={request.id: True})).text == "Done"
+
+
+async def test_photo_is_stored_once_and_reaches_later_turns(hosted, there):
+    photo, seen = os.urandom(300_000), []
+    chat = await hosted(chain(MessagesState, look=lambda state: seen.append(state["messages"][0].content[0])))
+    await (await chat.submit(files=[File("image/jpeg", photo)])).result()
+    await chat.send("Again")
+    assert [base64.b64decode(block["base64"]) for block in seen] == [photo, photo]
+    assert len(json.dumps(await there.agent_save_state(await chat.agent_id()), default=str)) < 1.4 * len(photo)
+
+
+async def test_hosting_leaves_the_graph_as_it_is(hosted, note):
+    inner = chain(b=note("b"))
+    graph = chain(a=note("a"), inner=inner)
+    before = [node.node for one in (graph, inner) for node in one.nodes.values()]
+    await (await (await hosted(graph)).submit(data={"notes": []})).result()
+    assert [node.node for one in (graph, inner) for node in one.nodes.values()] == before
+    assert graph.checkpointer is None
+
+
+def test_types_of_the_state_survive_the_strict_serializer():
+    program = "from tests.integration.conversations.graphs.strict import main; main()"
+    environment = {**os.environ, "LANGGRAPH_STRICT_MSGPACK": "true"}
+    done = subprocess.run([sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=False)
+    assert done.stdout.split() == ["Order", "Item"] * 2 + ["Order"], done.stderr
+
+
+def test_missing_private_name_fails_at_import(monkeypatch):
+    monkeypatch.delattr("langgraph._internal._constants.CONFIG_KEY_RESUMING")
+    with pytest.raises(ImportError, match=r"which has no \S+CONFIG_KEY_RESUMING"):
+        runpy.run_path(internals.__file__)

@@ -1,0 +1,72 @@
+"""The entries of a turn's log, and which of them a retry uses.
+
+| kind | its mark | other members |
+|---|---|---|
+| a checkpoint | ``last_step`` | ``place``, ``record``, and the ids of the ``enclosing`` graphs' checkpoints |
+| a finished task | ``task_id`` | the same; ``memories``, ``untracked``; if it had callbacks, ``task``, ``parts``, ... |
+| a finished tool in a running task | ``tool`` | ``task`` |
+| tasks that must run again | ``void`` | |
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from itertools import takewhile
+from typing import Any, TypeAlias
+
+from langchain_core.exceptions import OutputParserException
+from pydantic import ValidationError
+
+Entry: TypeAlias = Mapping[str, Any]
+
+_PARSE_ERRORS = (json.JSONDecodeError, OutputParserException, ValidationError)
+
+
+def in_force(log: Sequence[Entry], state: Mapping[str, Any]) -> list[Entry]:
+    """The finished tasks whose checkpoints are in the log or the state, and no checkpoints but those that they need."""
+    entries: list[Entry] = []
+    for entry in log:
+        if "void" in entry:
+            entries = [earlier for earlier in entries if earlier.get("task_id") not in entry["void"]]
+        else:
+            entries.append(entry)
+    checkpoints = {entry["record"]["id"]: entry for entry in entries if "last_step" in entry}
+    known = {*checkpoints, *(record["id"] for records in state.get("checkpoints", {}).values() for record in records)}
+    entries = [entry for entry in entries if "task_id" not in entry or known.issuperset(_needs_of(entry))]
+
+    needed: set[str] = set()
+    unvisited = [checkpoint_id for entry in entries if "task_id" in entry for checkpoint_id in _needs_of(entry)]
+    while unvisited:
+        checkpoint_id = unvisited.pop()
+        if checkpoint_id in checkpoints and checkpoint_id not in needed:
+            needed.add(checkpoint_id)
+            unvisited += _needs_of(checkpoints[checkpoint_id])
+    return [entry for entry in entries if "last_step" not in entry or entry["record"]["id"] in needed]
+
+
+def _needs_of(entry: Entry) -> list[str]:
+    own = entry["record"]["id"] if "task_id" in entry else entry["record"]["parent"]
+    return [own, *entry["enclosing"].values(), *entry.get("memories", ())]
+
+
+def invalid_answers(entries: Sequence[Entry], turn_id: str, error: Exception) -> list[Entry]:
+    """The tasks to run again, if a task without calls of its own has failed on what the last ones got from a model.
+
+    A node may have effects that no callback shows. So this takes evidence, an error of parsing or one that quotes the
+    answer, and never goes back further than the last superstep.
+    """
+    finished = [entry for entry in reversed(entries) if "task_id" in entry]
+    finished = list(takewhile(lambda entry: entry.get("turn") == turn_id, finished))  # a person has seen earlier ones
+    callers: list[Entry] = []  # they have only passed on the answer of the graph or task that they called
+    while len(finished) > 1 and not finished[0]["calls"] and finished[1]["outer"] == finished[0]["task"]:
+        callers.append(finished.pop(0))
+
+    def is_last_answer(entry: Entry) -> bool:
+        return entry["calls"] == ["model"] and entry["record"]["id"] == finished[0]["record"]["id"]
+
+    answers = list(takewhile(is_last_answer, finished))
+    texts = [part["part"].get("text", "").strip() for entry in answers for part in entry["parts"]]
+    is_quoted = isinstance(error, ValueError | KeyError) and any(text and text in str(error) for text in texts)
+    is_evident = is_quoted or isinstance(error, _PARSE_ERRORS) or isinstance(error.__cause__, _PARSE_ERRORS)
+    return [*callers, *answers] if answers and is_evident else []

@@ -1,0 +1,301 @@
+"""The checkpointer that logs a turn's progress, from which LangGraph resumes the graph in the next attempt.
+
+The log has each checkpoint, as its difference from the one before, and the writes of each finished task. It has no
+interrupts, answers or errors: a task that has not finished starts from what the conversation's state says about it, so
+a retry can't apply an answer twice.
+
+LangGraph takes resuming for a person's decision to go on. A retry is none, so the checkpointer undoes the differences:
+
+- Resuming passes a breakpoint. So it resumes only from a checkpoint from which some task has finished.
+- It starts counting the recursion limit again, and loses the values of ``UntrackedValue`` channels.
+- It makes a subgraph with its own memory ignore its input, though that call may not have begun.
+- It runs an error handler again that has finished.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, is_dataclass
+from typing import Any
+
+from langchain_core.runnables import RunnableConfig
+from langgraph.checkpoint.base import ChannelVersions, Checkpoint, CheckpointMetadata, CheckpointTuple
+from langgraph.checkpoint.serde.base import SerializerProtocol
+from langgraph.constants import END, START
+from langgraph.types import Command
+from pydantic import BaseModel
+
+from zmqagents.langgraph import internals
+from zmqagents.langgraph.blobs import Blob
+from zmqagents.langgraph.entries import Entry
+from zmqagents.langgraph.recorder import Recorder
+from zmqagents.langgraph.saver import DELTA_CHANNELS, Place, Record, TurnSaver
+
+logger = logging.getLogger("zmqagents")
+
+_WHOLE_OUTPUTS = frozenset([END, "__root__", internals.RETURN])  # a task that writes to one of these returns no update
+
+
+@dataclass
+class _Resumption:
+    """What an earlier attempt has left of a graph's run, besides its checkpoint."""
+
+    checkpoint_id: str
+    last_step: int | None = None
+    """Where the recursion limit ends the run; None if the checkpoint is from the conversation's state."""
+    untracked: dict[str, Blob | None] = field(default_factory=dict)
+    """By channel; None if the value could not be serialized."""
+    untracked_writes: list[tuple[str, str, Blob | None]] = field(default_factory=list)
+
+
+class _RecursionLimit(int):
+    """LangGraph adds the limit to the step at which a run starts or resumes. This one yields at most ``last_step``.
+
+    A smaller number would not do, since subgraphs inherit the limit.
+    """
+
+    last_step: int
+
+    def __radd__(self, step: int) -> int:
+        return min(step + int(self), self.last_step)
+
+
+class LoggingSaver(TurnSaver):
+    """Retains only what the next superstep needs, and logs the rest."""
+
+    def __init__(self, recorder: Recorder, *, serde: SerializerProtocol | None = None) -> None:
+        super().__init__(serde=serde)
+        self._recorder = recorder
+        self._resumptions: dict[Place, _Resumption] = {}
+        self._replayed: set[str] = set()
+        """The ids of the checkpoints that come from the log."""
+        self._unlogged: set[str] = set()
+        """The ids of those from which a retry could not go on faithfully."""
+        self._last_steps: dict[Place, int] = {}
+
+    # -- replaying ---------------------------------------------------------------------------------------------
+
+    def replay(self, entries: Sequence[Entry]) -> None:
+        """Add the progress of earlier attempts to the restored state. The entries must be in force."""
+        for records in self._places.values():
+            for record in records.values():
+                _assign_keys(record)
+        for entry in entries:
+            if "record" in entry:
+                self._replay_entry(entry)
+
+    def _replay_entry(self, entry: Entry) -> None:
+        place, stored = Place(*entry["place"]), entry["record"]
+        sources = self._sources(place, stored.get("parent") or stored["id"], entry["enclosing"])
+        known = {blob.key: blob for blob in sources}
+        record = Record.restored(stored, known)
+        _assign_keys(record)
+        super()._put_record(place, record)
+        self._prune(place, record)
+        earlier = self._resumptions.setdefault(place, _Resumption(record.id))
+        if record.checkpoint is None:
+            for channel, value in entry["untracked"].items():
+                blob = None if value is None else Blob.restored(value, known)
+                earlier.untracked_writes.append((entry["task_id"], channel, blob))
+            self._drop_subgraphs(place, entry["task_id"])
+            return
+        self._replayed.add(record.id)
+        untracked = earlier.untracked | {channel: blob for _, channel, blob in earlier.untracked_writes}
+        is_new_run = self.loaded(record.metadata)["source"] == "input"
+        self._resumptions[place] = _Resumption(record.id, entry["last_step"], {} if is_new_run else untracked)
+
+    def has_progress(self, place: Place) -> bool:
+        """Whether an earlier attempt has taken a graph past the checkpoint in the conversation's state."""
+        latest = self.latest(place)
+        return latest is not None and latest.id in self._replayed
+
+    def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
+        """Return a checkpoint. A graph that starts passes its own config, which this adjusts to a retry."""
+        found, given, place = super().get_tuple(config), config["configurable"], Place.of(config)
+        if given.get("checkpoint_id") or internals.RUNTIME not in given:
+            return found
+        if given.get(internals.DURABILITY) != "exit":
+            self._recorder.graph_started(place.namespace)
+        config["recursion_limit"] = limit = int(config["recursion_limit"])
+        self._last_steps[place] = limit + (-1 if found is None else found.metadata["step"] + 1)
+        if found is None:
+            return None
+        enclosing = _enclosing(config)
+        if found.metadata.get("parents", {}) != enclosing:  # it is from an earlier call of the subgraph
+            if self._replayed.intersection(enclosing.values()):
+                given.pop(internals.RESUMING, None)
+            return found
+        resumption = self._resumptions.get(place)
+        if resumption is None or resumption.checkpoint_id != found.checkpoint["id"]:
+            return found
+        if resumption.last_step is not None:
+            config["recursion_limit"] = bounded = _RecursionLimit(limit)
+            bounded.last_step = self._last_steps[place] = resumption.last_step
+        writes = [*found.pending_writes, *self._untracked_writes(resumption, found)]
+        return found._replace(
+            pending_writes=_with_handlers_merged(writes, self._places[place][resumption.checkpoint_id])
+        )
+
+    def _untracked_writes(self, resumption: _Resumption, found: CheckpointTuple) -> Iterator[tuple[str, str, Any]]:
+        """A channel has a version once it was written. Keys without one were no channels at all."""
+        versions = found.checkpoint["channel_versions"]
+        settled = [(internals.NO_TASK, name, blob) for name, blob in resumption.untracked.items() if name in versions]
+        for task_id, channel, blob in [*settled, *resumption.untracked_writes]:
+            if blob is not None:
+                yield task_id, channel, self.loaded(blob)
+            else:
+                logger.warning("a graph resumes without its untracked value %r, which can't be serialized", channel)
+
+    # -- logging -----------------------------------------------------------------------------------------------
+
+    def put(
+        self,
+        config: RunnableConfig,
+        checkpoint: Checkpoint,
+        metadata: CheckpointMetadata,
+        new_versions: ChannelVersions,
+    ) -> RunnableConfig:
+        """Store and log a checkpoint."""
+        place = Place.of(config)
+        with self._lock:
+            result = super().put(config, checkpoint, metadata, new_versions)
+            stored = self._places[place][checkpoint["id"]]
+            record = Record(stored.id, stored.parent, stored.checkpoint, stored.metadata, stored.values)
+            if (entry := self._entry_of(config, record, [record.parent])) is not None:
+                self._recorder.log(entry | {"last_step": self._last_steps.get(place)})
+            self._prune(place, record)
+        return result
+
+    def put_writes(
+        self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
+    ) -> None:
+        """Store a task's writes, and log them if it has finished."""
+        place, checkpoint_id = Place.of(config), config["configurable"]["checkpoint_id"]
+        channels = {channel for channel, _ in writes}
+        has_failed = internals.ERROR in channels and internals.HANDLED_ERROR not in channels
+        has_output = bool(channels - {internals.INTERRUPT, internals.RESUME})
+        with self._lock:
+            super().put_writes(config, writes, task_id, task_path)
+            if has_failed or not has_output or task_id == internals.NO_TASK:
+                self._recorder.commit(task_id, None)
+                return
+            stored = self._places[place][checkpoint_id]
+            own = [write for write in stored.writes if write.task == task_id and write.channel in channels]
+            memories = self._memories_of(place, task_id)
+            entry = self._entry_of(config, Record(checkpoint_id, writes=own), [checkpoint_id, *memories])
+            if entry is not None:
+                sources = self._sources(place, checkpoint_id, entry["enclosing"])
+                untracked = {
+                    channel: None if blob.error else blob.stored(one for one in sources if not _is_of(task_id, one))
+                    for channel, blob in self._untracked_in(stored, task_id, task_path, channels)
+                }
+                entry |= {"task_id": task_id, "memories": memories, "untracked": untracked}
+            self._recorder.commit(task_id, entry)
+            self._drop_subgraphs(place, task_id)
+
+    def _entry_of(self, config: RunnableConfig, record: Record, needs: Iterable[str | None]) -> dict[str, Any] | None:
+        """None if it can't be logged, or if one of the checkpoints that it needs wasn't."""
+        place, enclosing = Place.of(config), _enclosing(config)
+        named = [*record.values.items(), *((write.channel, write.value) for write in record.writes)]
+        if self._unlogged.intersection([*needs, *enclosing.values()]):
+            self._unlogged.add(record.id)
+            return None
+        for channel, blob in named:
+            if blob.error is not None:
+                self._unlogged.add(record.id)
+                self._recorder.report(f"the nodes after a write to {channel!r}", f"{blob.error!r:.200}")
+                return None
+        own = record.blobs()
+        sources = [blob for blob in self._sources(place, record.parent or record.id, enclosing) if blob not in own]
+        entry = {"place": list(place), "enclosing": enclosing, "record": record.stored(lambda one: one.stored(sources))}
+        _assign_keys(record)
+        return entry
+
+    def _sources(self, place: Place, checkpoint_id: str, enclosing: Mapping[str, str]) -> list[Blob]:
+        """What a value that derives from this checkpoint may contain. A replay has at least the same at that point."""
+        blobs = list(self.files.values())
+        for namespace, record_id in [(place.namespace, checkpoint_id), *enclosing.items()]:
+            if (record := self._places.get(Place(place.thread_id, namespace), {}).get(record_id)) is not None:
+                blobs += record.blobs()
+        return blobs
+
+    def _memories_of(self, place: Place, task_id: str) -> list[str]:
+        """The ids of the checkpoints that a task has left in subgraphs with their own memory."""
+        if (task := self._recorder.task_with(task_id)) is None:
+            return []
+        own = "|".join([*(part.partition(":")[0] for part in place.namespace.split("|") if part), task.node, ""])
+        inner = [one for one in self.places(place.thread_id) if one.has_memory and f"{one.namespace}|".startswith(own)]
+        return [latest.id for latest in map(self.latest, inner) if latest is not None]
+
+    def _untracked_in(
+        self, record: Record, task_id: str, task_path: str, written: set[str]
+    ) -> Iterator[tuple[str, Blob]]:
+        """What a task has returned, but LangGraph has not passed to the checkpointer."""
+        if written & _WHOLE_OUTPUTS:
+            return
+        task = self._recorder.task_with(task_id)
+        output = None if task is None else task.output
+        if task_path.endswith(START):
+            output = self.loaded(record.values.get(START))
+        for channel, value in _updates_in(output):
+            if channel not in written and value is not None and isinstance(channel, str):
+                yield channel, Blob.of(value, self.serde)
+
+    # -- pruning -----------------------------------------------------------------------------------------------
+
+    def _prune(self, place: Place, record: Record) -> None:
+        """Of a new checkpoint's parent, only the history of a ``DeltaChannel`` is ever read again."""
+        records = self._places[place]
+        if record.parent in records:
+            deltas = self.loaded(record.metadata).get(DELTA_CHANNELS, ())
+            records[record.parent] = records[record.parent].reduced_to(deltas)
+
+    def _drop_subgraphs(self, place: Place, task_id: str) -> None:
+        for inner in self.places(place.thread_id):
+            if task_id in inner.namespace:
+                del self._places[inner]
+
+
+def _with_handlers_merged(writes: list[tuple[str, str, Any]], record: Record) -> list[tuple[str, str, Any]]:
+    """Make the writes of each finished error handler those of its failed task, whose path starts the handler's."""
+    failed = {write.path: write.task for write in record.writes if write.channel == internals.HANDLED_ERROR}
+    owners = {
+        write.task: task_id
+        for path, task_id in failed.items()
+        for write in record.writes
+        if write.position >= 0 and write.path.startswith(f"{path}, node_error_handler")
+    }
+    return [
+        (owners.get(task_id, task_id), channel, value)
+        for task_id, channel, value in writes
+        if channel != internals.HANDLED_ERROR or task_id not in owners.values()
+    ]
+
+
+def _enclosing(config: RunnableConfig) -> dict[str, str]:
+    return dict(config["configurable"].get(internals.CHECKPOINT_MAP, {}))
+
+
+def _assign_keys(record: Record) -> None:
+    for channel, blob in record.values.items():
+        blob.key = f"{record.id} {channel}"
+    for write in record.writes:
+        write.value.key = f"{write.task} {write.position}"
+
+
+def _is_of(task_id: str, blob: Blob) -> bool:
+    return blob.key.startswith(task_id)
+
+
+def _updates_in(output: Any) -> Iterator[tuple[Any, Any]]:
+    if isinstance(output, Command):
+        if output.graph is None:
+            yield from _updates_in(output.update)
+    elif isinstance(output, dict):
+        yield from output.items()
+    elif isinstance(output, list | tuple):
+        for item in output:
+            yield from _updates_in(item) if isinstance(item, Command) else ()
+    elif isinstance(output, BaseModel) or is_dataclass(output):
+        yield from getattr(output, "__dict__", {}).items()

@@ -1,0 +1,123 @@
+"""Turns the model calls and tool calls in a graph into parts and usage."""
+
+# ruff: noqa: ARG002, D102
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from itertools import count
+from typing import Any
+from uuid import UUID
+
+from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.messages import ToolMessage
+from langchain_core.outputs import LLMResult
+from langgraph.constants import TAG_NOSTREAM
+from langgraph.errors import GraphBubbleUp
+from langgraph.types import Command
+
+from zmqagents.conversations import CustomEvent, TextDelta, ToolCall, ToolResult, Usage
+from zmqagents.conversations.messages import TurnPart, to_json
+from zmqagents.langgraph.tasks import current_task
+
+
+@dataclass
+class _ModelCall:
+    source: str
+    busy_sources: set[str]
+    has_streamed: bool = False
+
+
+class PartCollector(BaseCallbackHandler):
+    """Calls ``put`` in the thread and context in which a part occurs."""
+
+    run_inline = True
+
+    def __init__(self, put: Callable[[TurnPart], None]) -> None:
+        self._put = put
+        self._models: dict[UUID, _ModelCall] = {}
+        self._tools: dict[UUID, tuple[ToolCall, bool]] = {}
+
+    def write(self, data: Any) -> None:
+        """The graph's stream writer."""
+        self._put(CustomEvent(to_json(data), _source_of(None)))
+
+    def on_custom_event(self, name: str, data: Any, **kwargs: Any) -> None:
+        self._put(CustomEvent({"name": name, "data": to_json(data)}, _source_of(kwargs.get("metadata"))))
+
+    def on_chat_model_start(self, *args: Any, run_id: UUID, tags: list[str] | None = None, **kwargs: Any) -> None:
+        if TAG_NOSTREAM in (tags or ()):
+            return
+        task, own = current_task(), _source_of(kwargs.get("metadata"))
+        busy = set() if task is None else task.busy_sources
+        numbered = (own if number == 1 else f"{own} #{number}" for number in count(1))
+        source = next(source for source in numbered if source not in busy)
+        busy.add(source)
+        self._models[run_id] = _ModelCall(source, busy)
+
+    def on_llm_new_token(self, token: Any, *, run_id: UUID, chunk: Any = None, **kwargs: Any) -> None:
+        call = self._models.get(run_id)
+        if call is not None and (text := token if chunk is None else chunk.text):
+            call.has_streamed = True
+            self._put(TextDelta(str(text), call.source))
+
+    def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
+        if (call := self._models.pop(run_id, None)) is None:
+            return
+        call.busy_sources.remove(call.source)
+        if not call.has_streamed and (text := response.generations[0][0].text):
+            self._put(TextDelta(str(text), call.source))
+
+    def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        """The source of a broken stream stays busy, so that a fallback's text doesn't continue it."""
+        call = self._models.pop(run_id, None)
+        if call is not None and not call.has_streamed:
+            call.busy_sources.remove(call.source)
+
+    def on_tool_start(self, serialized: dict[str, Any], input_str: str, *, run_id: UUID, **kwargs: Any) -> None:
+        is_hidden = TAG_NOSTREAM in (kwargs.get("tags") or ())  # as when a guardrail has yet to redact its result
+        arguments = None if is_hidden else kwargs.get("inputs", input_str)
+        call_id = kwargs.get("tool_call_id") or str(run_id)
+        call = ToolCall(call_id, serialized["name"], arguments, _source_of(kwargs.get("metadata")))
+        self._tools[run_id] = call, is_hidden
+        self._put(call)
+
+    def on_tool_end(self, output: Any, *, run_id: UUID, **kwargs: Any) -> None:
+        if isinstance(output, ToolMessage):
+            self._end_tool(run_id, output.content, is_error=output.status == "error")
+        else:
+            self._end_tool(run_id, None if isinstance(output, Command) else output, is_error=False)
+
+    def on_tool_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        if isinstance(error, Exception) and not isinstance(error, GraphBubbleUp):
+            self._end_tool(run_id, str(error), is_error=True)
+
+    def _end_tool(self, run_id: UUID, result: Any, *, is_error: bool) -> None:
+        call, is_hidden = self._tools.pop(run_id)
+        self._put(ToolResult(call.id, call.name, None if is_hidden else result, is_error, call.source))
+
+
+def _source_of(metadata: Mapping[str, Any] | None) -> str:
+    task = current_task()
+    return (metadata or {}).get("langgraph_node", "") if task is None else task.source
+
+
+class UsageCounter(BaseCallbackHandler):
+    """Calls ``add``, in any thread, with the tokens of each paid call of a chat model."""
+
+    run_inline = True
+
+    def __init__(self, add: Callable[[Usage], None]) -> None:
+        self._add = add
+
+    def on_llm_end(self, response: LLMResult, **kwargs: Any) -> None:
+        for candidates in filter(None, response.generations):  # each candidate has the tokens of the whole call
+            tokens = getattr(getattr(candidates[0], "message", None), "usage_metadata", None)
+            if tokens and tokens.get("total_cost") != 0:  # which marks a response from LangChain's cache
+                self._add(Usage(tokens["input_tokens"], tokens["output_tokens"]))
+
+    def on_llm_error(self, error: BaseException, *, response: LLMResult | None = None, **kwargs: Any) -> None:
+        """A broken stream may have reported tokens."""
+        if response is not None:
+            self.on_llm_end(response)

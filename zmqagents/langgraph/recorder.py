@@ -1,0 +1,343 @@
+"""Connects a running graph to its turn: the steps of its tasks, its parts, and the log of its checkpointer.
+
+A task's step holds no result, and is never replayed: LangGraph skips a task whose writes are in the log. The step runs
+beside the task, so that the job is neither paused nor handed over meanwhile, and its end persists the log.
+
+Callbacks and sync subgraphs call from any thread, so one queue takes everything to the event loop, in its order.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+from uuid import UUID
+
+from langchain_core.callbacks import AsyncCallbackHandler
+
+from zmqagents._tasks import create_task
+from zmqagents.conversations import TextDelta, ToolCall, ToolResult, TurnContext
+from zmqagents.conversations.messages import ConversationPart, TurnPart
+from zmqagents.errors import MessageTooLargeError
+from zmqagents.langgraph.tasks import Task, current_task
+
+MAX_THREAD_WAIT_S = 1.0  # for the event loop, which may itself be waiting for this thread
+
+
+@dataclass
+class _OpenStep:
+    has_begun: asyncio.Event
+    is_logged: asyncio.Future[bool]
+    """Resolved when the task has ended."""
+    holder: asyncio.Task[None]
+
+
+class Recorder:
+    """For one attempt at a turn."""
+
+    def __init__(self, turn: TurnContext) -> None:
+        self._turn = turn
+        self._loop = asyncio.get_running_loop()
+        self._queue: asyncio.Queue[Callable[[], Awaitable[None] | None]] = asyncio.Queue()
+        self._runner: asyncio.Task[Any] | None = None
+        self._error: BaseException | None = None
+        self._namespaces: set[str] = set()
+        """Those of the graphs whose tasks the checkpointer records."""
+        self._tasks: dict[str, Task] = {}
+        """The recorded ones that have not been committed, by id."""
+        self._steps: dict[Task, _OpenStep] = {}
+        self._ending: set[asyncio.Task[None]] = set()
+        self._earlier_parts: dict[tuple[str, str | None], list[TurnPart]] = {}
+        self._reported: set[str] = set()
+        self._is_log_full = False
+        self._is_loop_blocked = False
+        self.finished_tools: dict[str, dict[str, tuple[ToolCall, ToolResult]]] = {}
+        """The tool calls that have finished within unfinished tasks, by the task's name and then by their id."""
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Surrounds the graph's run."""
+        self._runner = asyncio.current_task()
+        worker = create_task(self._work())
+        try:
+            try:
+                yield
+            finally:
+                # Also after a cancellation: a step that is cancelled would not run in the next attempt.
+                self._submit(self._end_all_steps)
+                await self._settled()
+                if self._ending:
+                    await asyncio.wait(self._ending)
+        except asyncio.CancelledError:
+            if self._error is None:
+                raise
+            raise self._error from None
+        finally:
+            self._runner = None
+            for task in (worker, *self._ending, *(step.holder for step in self._steps.values())):
+                task.cancel()
+
+    # -- the queue ---------------------------------------------------------------------------------------------
+
+    def _submit(self, action: Callable[[], Awaitable[None] | None]) -> None:
+        with suppress(RuntimeError):  # a sync node has outlived its turn and the event loop
+            self._loop.call_soon_threadsafe(self._queue.put_nowait, action)
+
+    async def _work(self) -> None:
+        while True:
+            action = await self._queue.get()
+            try:
+                if (pending := action()) is not None:
+                    await pending
+            except (Exception, asyncio.CancelledError) as error:  # the journal raises either
+                if self._runner is None:
+                    raise
+                self._abort(error)
+
+    def _abort(self, error: BaseException) -> None:
+        """End the run from outside, since a node could catch the error, or be retried for it."""
+        if self._error is None and self._runner is not None and not self._turn.token.is_cancelled():
+            self._error = error
+            self._runner.cancel()
+
+    async def _settled(self) -> None:
+        """Wait for all that has been submitted."""
+        reached = asyncio.Event()
+        self._submit(reached.set)
+        await reached.wait()
+
+    async def wait_until_ready(self, task: Task) -> None:
+        """Wait until the earlier tasks are persisted, and the step of this one has begun."""
+        await asyncio.sleep(0)  # LangGraph has only scheduled their writes
+        await self._settled()
+        if self._ending:
+            await asyncio.wait(self._ending)
+        if task in self._steps:
+            await self._steps[task].has_begun.wait()
+
+    def _block_until_ready(self, task: Task) -> None:
+        for other in list(self._tasks.values()):
+            if other.outer is task.outer and other.run_id is None and other.superstep < task.superstep:
+                other.is_committed.wait(MAX_THREAD_WAIT_S)  # by another thread of the subgraph
+        is_loop_running = threading.Event()
+        self._loop.call_soon_threadsafe(is_loop_running.set)
+        if is_loop_running.wait(MAX_THREAD_WAIT_S):
+            asyncio.run_coroutine_threadsafe(self.wait_until_ready(task), self._loop).result()
+        else:
+            self.note_blocked_loop()
+
+    def note_blocked_loop(self) -> None:
+        """A node runs a sync graph without leaving the event loop: its threads must not wait for the loop."""
+        self._is_loop_blocked = True
+        self._submit(partial(setattr, self, "_is_loop_blocked", False))
+
+    def is_on_loop(self) -> bool:
+        """Whether the caller runs in the turn's event loop."""
+        return _running_loop() is self._loop
+
+    # -- steps -------------------------------------------------------------------------------------------------
+
+    def graph_started(self, namespace: str) -> None:
+        """The checkpointer records the tasks of this graph."""
+        self._namespaces.add(namespace)
+        self._replay_parts(namespace)
+
+    def task_started(self, task: Task) -> None:
+        """See ``TaskListener``."""
+        if task.outer is not None and not self._is_recorded(task):
+            caller = next((one for one in task.outer.and_outer() if one.id in self._tasks), task.outer)
+            why = "it has checkpointer=False, durability='exit' or a thread of its own, or didn't get the node's config"
+            self.report(f"the graph that {caller.node!r} calls", why)
+            return
+        self._tasks[task.id] = task
+        self._submit(partial(self._begin_step, task))
+        self._replay_parts(None)
+        if _running_loop() is None and not self._is_loop_blocked and not self._turn.has_ended:
+            self._block_until_ready(task)
+
+    def _is_recorded(self, task: Task) -> bool:
+        if task.namespace is None and task.outer is not None:
+            return task.outer.id in self._tasks
+        return task.namespace in self._namespaces and not task.is_foreign
+
+    def task_with(self, task_id: str) -> Task | None:
+        """None if it has had no callbacks, as when it only copies the graph's input."""
+        return self._tasks.get(task_id)
+
+    def commit(self, task_id: str, entry: dict[str, Any] | None) -> None:
+        """A task has ended. ``entry`` has its writes, unless it must run again."""
+        task = self._tasks.pop(task_id, None)
+        if entry is not None:
+            self.log(entry if task is None else entry | self._description_of(task))
+        if task is not None:
+            if entry is not None:
+                self.finished_tools.pop(task.name, None)
+            self._submit(partial(self._end_step, task, is_logged=entry is not None))
+            task.is_committed.set()
+
+    def run_ended(self, run_id: UUID) -> None:
+        """A graph ends without the writes of a task that hands over to its parent, or that is cancelled."""
+        for task in list(self._tasks.values()):
+            if task.caller_run_id == run_id and task.namespace is not None:
+                self.commit(task.id, None)
+
+    def _begin_step(self, task: Task) -> None:
+        has_begun, is_logged = asyncio.Event(), self._loop.create_future()
+
+        async def wait_for_task() -> None:
+            has_begun.set()
+            if not await is_logged:
+                self._turn.decline()
+
+        async def hold() -> None:
+            try:
+                while not has_begun.is_set():  # the task runs again, though it had finished in an earlier attempt
+                    await self._turn.step(task.name, wait_for_task, is_tool=False, is_ordered=False)
+            except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the job is cancelled, or is full
+                if has_begun.is_set() or not is_logged.done():
+                    self._abort(error)
+
+        self._steps[task] = _OpenStep(has_begun, is_logged, create_task(hold()))
+
+    def _end_step(self, task: Task, *, is_logged: bool) -> None:
+        if (step := self._steps.pop(task, None)) is not None:
+            step.is_logged.set_result(is_logged and not self._is_log_full)
+            self._ending.add(step.holder)
+            step.holder.add_done_callback(self._ending.discard)
+
+    def _end_all_steps(self) -> None:
+        for task, step in list(self._steps.items()):
+            self._end_step(task, is_logged=False)
+            if not step.has_begun.is_set():
+                step.holder.cancel()
+
+    # -- the log -----------------------------------------------------------------------------------------------
+
+    def log(self, entry: dict[str, Any]) -> None:
+        """Add an entry, which the end of the next step persists."""
+        self._submit(partial(self._log, entry))
+
+    def _log(self, entry: dict[str, Any]) -> None:
+        if self._is_log_full:  # later entries refer to the missing one
+            return
+        try:
+            self._turn.log(entry)
+        except MessageTooLargeError as error:
+            self._is_log_full = True
+            self.report("the nodes after one with large writes", str(error))
+
+    def restore(self, entries: Iterable[Mapping[str, Any]]) -> None:
+        """Take the entries of earlier attempts that are in force."""
+        for entry in entries:
+            if "tool" in entry:
+                call, result = map(_part_of, entry["tool"])
+                assert isinstance(call, ToolCall) and isinstance(result, ToolResult)  # noqa: PT018, S101
+                self.finished_tools.setdefault(entry["task"], {})[call.id] = call, result
+            elif "task" in entry:
+                self.finished_tools.pop(entry["task"], None)
+                if entry["turn"] == self._turn.identity.id:  # else a turn that has called ask() has streamed them
+                    parts = self._earlier_parts.setdefault((entry["outer"], entry["graph"]), [])
+                    parts += map(_part_of, entry["parts"])
+
+    def report(self, what: str, why: str) -> None:
+        """Say that something will be repeated if this attempt fails."""
+        if self._turn.is_durable and what not in self._reported:
+            self._reported.add(what)
+            self._submit(partial(self._turn.unrecorded, what, why))
+
+    def calls_overlap(self, task: Task) -> None:
+        """See ``TaskListener``. A turn that is stopped must not forget the tools that have finished."""
+        if task.id not in self._tasks:
+            return
+        self.report(f"the finished calls of {task.node!r}", "LangGraph persists a node or a task only as a whole")
+        calls = {part.id: part for part in task.parts if isinstance(part, ToolCall) and part.source == task.source}
+        known = self.finished_tools.setdefault(task.name, {})
+        for result in task.parts[:]:
+            if isinstance(result, ToolResult) and result.id in calls and result.id not in known:
+                known[result.id] = calls[result.id], result
+                self.log({"task": task.name, "tool": list(map(_stored_part, known[result.id]))})
+                self._submit(partial(self._persist_log, f"{task.name}/{result.name} {result.id}"))
+
+    async def _persist_log(self, name: str) -> None:
+        await self._turn.step(name, partial(asyncio.sleep, 0), is_tool=False, is_ordered=False)
+
+    # -- parts -------------------------------------------------------------------------------------------------
+
+    def put(self, part: TurnPart) -> None:
+        """Stream a part of the running task."""
+        if (task := current_task()) is not None:
+            for one in task.and_outer():
+                one.parts.append(part)
+        self._submit(partial(self._turn.emit, part))
+
+    def _replay_parts(self, namespace: str | None) -> None:
+        """Stream the parts of the finished tasks of a graph that starts, or else those of the caller's ``@task``s."""
+        for part in self._earlier_parts.pop((_name_of(current_task()), namespace), ()):
+            self.put(part)
+
+    def _description_of(self, task: Task) -> dict[str, Any]:
+        parts = [_stored_part(part) for part in _joined(task.parts)]
+        task.parts = []
+        where = {"task": task.name, "node": task.node, "outer": _name_of(task.outer), "graph": task.namespace}
+        return {**where, "turn": self._turn.identity.id, "calls": sorted(task.running_calls), "parts": parts}
+
+
+class TaskGate(AsyncCallbackHandler):
+    """Makes each task in the turn's event loop wait until it may run. It follows the ``TaskTracker``."""
+
+    run_inline = True
+
+    def __init__(self, recorder: Recorder) -> None:
+        self._recorder = recorder
+
+    @property
+    def ignore_chain(self) -> bool:
+        """Elsewhere LangChain would start an event loop for each callback."""
+        return not self._recorder.is_on_loop()
+
+    ignore_agent = ignore_chat_model = ignore_custom_event = ignore_llm = ignore_retriever = ignore_retry = True
+
+    async def on_chain_start(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:  # noqa: ARG002
+        """For a sync graph that blocks the event loop, LangChain runs this in another."""
+        task = current_task()
+        if task is None or task.run_id != run_id:
+            return
+        if self._recorder.is_on_loop():
+            await self._recorder.wait_until_ready(task)
+        else:
+            self._recorder.note_blocked_loop()
+
+
+def _running_loop() -> asyncio.AbstractEventLoop | None:
+    try:
+        return asyncio.get_running_loop()
+    except RuntimeError:
+        return None
+
+
+def _name_of(task: Task | None) -> str:
+    return "" if task is None else task.name
+
+
+def _joined(parts: Iterable[TurnPart]) -> list[TurnPart]:
+    """With one part for each run of a source's text."""
+    joined: list[TurnPart] = []
+    for part in parts:
+        last = joined[-1] if joined else None
+        if isinstance(part, TextDelta) and isinstance(last, TextDelta) and part.source == last.source:
+            joined[-1] = replace(last, text=last.text + part.text)
+        else:
+            joined.append(part)
+    return joined
+
+
+def _stored_part(part: TurnPart) -> dict[str, Any]:
+    return {name: value for name, value in vars(ConversationPart.of(part)).items() if value}
+
+
+def _part_of(stored: Mapping[str, Any]) -> TurnPart:
+    return ConversationPart(**stored).read()

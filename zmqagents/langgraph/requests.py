@@ -1,0 +1,105 @@
+"""Translates a graph's interrupts into requests, and their answers into the command that resumes it.
+
+A request's id is its interrupt's. For a review of ``HumanInTheLoopMiddleware`` a space and the index of the tool call
+follow, or ``call`` if the middleware asks per call.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+from langgraph.types import Command, Interrupt, StateSnapshot
+
+from zmqagents.conversations import Decision, InputRequest, TurnInput
+from zmqagents.conversations.messages import to_json
+from zmqagents.errors import InvalidAnswerError
+
+BREAKPOINT = "breakpoint"  # the id of the request at interrupt_before or interrupt_after
+
+
+def requests_of(waiting: StateSnapshot, *, reviews_as_approvals: bool) -> list[InputRequest]:
+    """What an interrupted graph waits for."""
+    requests: list[InputRequest] = []
+    for interrupt in waiting.interrupts:
+        reviews = list(_reviews_in(interrupt)) if reviews_as_approvals else []
+        requests += reviews or [_request_of(interrupt)]
+    if waiting.next and not requests:
+        return [_breakpoint_before(waiting.next, waiting.values)]
+    return requests
+
+
+def _request_of(interrupt: Interrupt) -> InputRequest:
+    value, schema = interrupt.value, getattr(interrupt, "response_schema", None)  # LangGraph 1.2 has no schemas
+    text, arguments = (value, None) if isinstance(value, str) else ("", to_json(value))
+    if schema is None:
+        return InputRequest(interrupt.id, "question", text, None, arguments)
+    if schema.get("type") == "boolean":
+        return InputRequest(interrupt.id, "approval", text, None, arguments)
+    return InputRequest(interrupt.id, "question", text, None, {"value": to_json(value), "response_schema": schema})
+
+
+def _breakpoint_before(nodes: Sequence[str], values: Any) -> InputRequest:
+    messages = values.get("messages", ()) if isinstance(values, dict) else ()
+    calls = [call for last in messages[-1:] for call in getattr(last, "tool_calls", ())]
+    arguments = {"tool_calls": [{"name": call["name"], "args": to_json(call["args"])} for call in calls]}
+    text = f"Continue with {', '.join(dict.fromkeys(nodes))}?"
+    return InputRequest(BREAKPOINT, "approval", text, None, arguments if calls else None)
+
+
+def _reviews_in(interrupt: Interrupt) -> Iterator[InputRequest]:
+    value = interrupt.value
+    if _is_review(value):
+        for index, action in enumerate(value["action_requests"]):
+            text = action.get("description", "")
+            yield InputRequest(f"{interrupt.id} {index}", "approval", text, action["name"], to_json(action["args"]))
+    elif isinstance(value, dict) and value.get("type") == "tool_approval":
+        text, arguments = value.get("description", ""), to_json(value.get("args"))
+        yield InputRequest(f"{interrupt.id} call", "approval", text, value.get("name"), arguments)
+
+
+def _is_review(value: Any) -> bool:
+    """Whether it is a request of LangChain's ``HumanInTheLoopMiddleware`` that yes and no can answer."""
+    if not isinstance(value, dict) or not value.get("action_requests"):
+        return False
+    reviews: Sequence[Any] = value.get("review_configs", ())
+    return bool(reviews) and all({"approve", "reject"} <= set(review["allowed_decisions"]) for review in reviews)
+
+
+def resumption_of(given: TurnInput, waiting: StateSnapshot) -> Command[Any] | None:
+    """The graph's input for the answers. Raises InvalidAnswerError."""
+    answers: Mapping[str, Any] = given.answers or {}
+    interrupts = {interrupt.id: interrupt for interrupt in waiting.interrupts}
+    known = {*interrupts, BREAKPOINT} if waiting.next else set(interrupts)
+    resume: dict[str, Any] = {}
+    for request_id in sorted(answers, key=lambda request_id: (len(request_id), request_id)):
+        interrupt_id, _, index = request_id.partition(" ")
+        decision = given.decisions.get(request_id, Decision())
+        if interrupt_id not in known:  # LangGraph would ignore the answer, and end the run
+            raise InvalidAnswerError("the graph no longer has the node that asked: dismiss the conversation's requests")
+        if not index:
+            if decision.arguments is not None:
+                raise InvalidAnswerError("only a tool call that HumanInTheLoopMiddleware reviews takes arguments")
+            resume[interrupt_id] = answers[request_id]
+            continue
+        review = _review_of(interrupts[interrupt_id].value, index, decision, is_approved=answers[request_id])
+        if index == "call":
+            resume[interrupt_id] = review
+        else:
+            resume.setdefault(interrupt_id, {"decisions": []})["decisions"].append(review)
+    return None if BREAKPOINT in answers else Command(resume=resume)
+
+
+def _review_of(request: Mapping[str, Any], index: str, decision: Decision, *, is_approved: bool) -> dict[str, Any]:
+    """The middleware's form of a decision."""
+    if not is_approved:
+        return {"type": "reject", "message": decision.reason} if decision.reason else {"type": "reject"}
+    if decision.arguments is None:
+        return {"type": "approve"}
+    if index == "call":  # its response_schema refuses an edit that isn't allowed
+        name = request["name"]
+    else:
+        name = request["action_requests"][int(index)]["name"]
+        if "edit" not in request["review_configs"][int(index)]["allowed_decisions"]:
+            raise InvalidAnswerError(f"the arguments of {name!r} can't be edited: 'edit' is not in allowed_decisions")
+    return {"type": "edit", "edited_action": {"name": name, "args": decision.arguments}}

@@ -1,0 +1,150 @@
+"""One attempt's run of a graph: its checkpointer, its callbacks, and what it has from earlier attempts.
+
+A retry doesn't replay the graph. The checkpointer's log brings back its last checkpoint with the writes of the finished
+tasks, and LangGraph resumes from there as it would from a database, with all its subgraphs and ``@task``s.
+
+*Rejected:* making each node a step whose result is its writes. That takes a wrapper around every node, and nothing
+finds the graphs that tools call.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
+from contextvars import ContextVar
+from typing import Any, Literal, TypeVar
+
+from langchain_core.callbacks import BaseCallbackHandler
+from langchain_core.runnables import RunnableConfig
+from langchain_core.tracers.context import register_configure_hook
+from langgraph.checkpoint.serde.base import SerializerProtocol
+from langgraph.constants import START
+from langgraph.pregel.protocol import StreamProtocol
+from langgraph.runtime import Runtime
+
+from zmqagents.conversations import ToolCall, ToolResult, TurnContext
+from zmqagents.langgraph import internals, legacy
+from zmqagents.langgraph.entries import Entry, in_force, invalid_answers
+from zmqagents.langgraph.logging_saver import LoggingSaver
+from zmqagents.langgraph.parts import PartCollector, UsageCounter
+from zmqagents.langgraph.recorder import Recorder, TaskGate
+from zmqagents.langgraph.saver import Place, TurnSaver
+from zmqagents.langgraph.tasks import Graph, TaskTracker, current_prefix, leave_tasks
+from zmqagents.runtime.events.storage import step_prefix
+
+T = TypeVar("T")
+
+# LangChain adds these handlers to every run in the context, even one that drops its caller's callbacks.
+_tracker: ContextVar[TaskTracker | None] = ContextVar("zmqagents_langgraph_tracker", default=None)
+_counter: ContextVar[UsageCounter | None] = ContextVar("zmqagents_langgraph_usage", default=None)
+register_configure_hook(_tracker, inheritable=True)
+register_configure_hook(_counter, inheritable=True)
+
+
+class GraphRun:
+    """Starts at the conversation's state."""
+
+    def __init__(self, turn: TurnContext, serde: SerializerProtocol | None, log: Sequence[Entry] | None) -> None:
+        self.turn = turn
+        self.root = Place(turn.identity.conversation, "")
+        self.config: RunnableConfig = {"configurable": {"thread_id": self.root.thread_id}}
+        self.is_legacy = log is None
+        """Whether release 0.3.0 has begun the turn, or may continue it."""
+        self.has_progress = False
+        """Whether earlier attempts have passed a checkpoint, so that the graph needs no input."""
+        self._log = log or ()
+        self._recorder = Recorder(turn)
+        self.saver = TurnSaver(serde=serde) if self.is_legacy else LoggingSaver(self._recorder, serde=serde)
+        self.saver.restore(self.root.thread_id, turn.state or {})
+        self._first = self.saver.latest(self.root)
+        for file in () if self.is_legacy else turn.input.files:  # 0.3.0 reads no files beside the checkpoints
+            if file.content is not None:
+                self.saver.add_file(base64.b64encode(file.content).decode())
+
+    @classmethod
+    async def restored(cls, turn: TurnContext, serde: SerializerProtocol | None) -> GraphRun:
+        """With the turn's log, which ``catch_up`` applies."""
+        return cls(turn, serde, await turn.read_log())
+
+    def catch_up(self) -> None:
+        """Go on to where the earlier attempts have ended."""
+        if isinstance(self.saver, LoggingSaver):
+            entries = in_force(self._log, self.turn.state or {})
+            self.saver.replay(entries)
+            self._recorder.restore(entries)
+            self.has_progress = self.saver.has_progress(self.root)
+
+    @property
+    def durability(self) -> Literal["async", "exit"]:
+        """With ``"sync"``, LangGraph fails in a subgraph without a checkpointer. The ``TaskGate`` waits instead."""
+        return "exit" if self.is_legacy else "async"
+
+    @asynccontextmanager
+    async def recording(self, graph: Graph) -> AsyncIterator[RunnableConfig]:
+        """Surrounds the graph's run, and yields its config."""
+        leave_tasks()
+        tracker = None if self.is_legacy else TaskTracker(self._recorder)
+        collector = PartCollector(legacy.put if self.is_legacy else self._recorder.put)
+        counter = UsageCounter(self.turn.add_usage)
+        handlers: list[BaseCallbackHandler] = [collector, counter]
+        configurable = {
+            **self.config["configurable"],
+            # Subgraphs use this writer too. It runs in the writing task, unlike a reader of the "custom" stream.
+            internals.RUNTIME: Runtime(store=graph.store, stream_writer=collector.write),
+            internals.STREAM: StreamProtocol(lambda _: None, set()),
+        }
+        with _setting(_tracker, tracker), _setting(_counter, counter):
+            if tracker is None:
+                with legacy.recording(graph, self.turn, self.saver):
+                    yield {"configurable": configurable, "callbacks": handlers}
+                return
+            try:
+                with _setting(step_prefix, current_prefix):
+                    async with self._recorder.running():
+                        handlers += [tracker, TaskGate(self._recorder)]  # a tool's result is a part before it is logged
+                        yield {"configurable": configurable, "callbacks": handlers}
+            except Exception as error:
+                origin = tracker.origin_of(error)
+                if self.turn.is_durable and origin is not None and not origin.running_calls:
+                    await self._void_invalid_answers(error)
+                raise
+
+    async def _void_invalid_answers(self, error: Exception) -> None:
+        """Otherwise every retry would fail on the same answer."""
+        entries = in_force(await self.turn.read_log() or (), self.turn.state or {})
+        if tasks := invalid_answers(entries, self.turn.identity.id, error):
+            self.turn.log({"void": [task["task_id"] for task in tasks]})
+            node = tasks[-1]["node"]
+            await self.turn.unrecorded(f"the node {node!r}", f"its model's answer has caused a {type(error).__name__}")
+
+    @property
+    def has_read_input(self) -> bool:
+        """Whether a message's values are in the latest checkpoint, or in its pending writes."""
+        latest = self.saver.latest(self.root)
+        if latest is None or (self._first is not None and latest.id == self._first.id):
+            return False
+        return START not in latest.values or any(write.position >= 0 for write in latest.writes)
+
+    def has_pending_write(self, channel: str) -> bool:
+        """Whether a task has written to a channel beside one that has interrupted."""
+        latest = self.saver.latest(self.root)
+        return latest is not None and any(write.channel == channel for write in latest.writes)
+
+    def finished_tools(self) -> list[tuple[ToolCall, ToolResult]]:
+        """Those that have finished within unfinished tasks."""
+        return [one for by_id in self._recorder.finished_tools.values() for one in by_id.values()]
+
+    def state(self, *, is_waiting: bool) -> dict[str, Any]:
+        """The conversation's next state. A graph that waits for answers also needs its running subgraphs."""
+        places = self.saver.places(self.root.thread_id)
+        return self.saver.state_of(place for place in places if is_waiting or place.has_memory)
+
+
+@contextmanager
+def _setting(variable: ContextVar[T], value: T) -> Iterator[None]:
+    previous = variable.set(value)
+    try:
+        yield
+    finally:
+        variable.reset(previous)

@@ -1,0 +1,111 @@
+"""Ends a graph's run where it was stopped, so that the next message can follow what it has done."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from langchain_core.messages import AIMessage, BaseMessage, ToolMessage, convert_to_messages
+from langchain_core.runnables import RunnableConfig
+from langgraph.constants import END
+from langgraph.pregel import Pregel
+
+from zmqagents.conversations import ToolCall, ToolResult
+from zmqagents.langgraph import internals
+from zmqagents.langgraph.saver import Place, TurnSaver
+
+NO_RESULT = "The user stopped the turn before this call returned a result."
+
+FinishedTool = tuple[ToolCall, ToolResult]
+
+
+async def end_run(
+    graph: Pregel[Any, Any, Any, Any],
+    saver: TurnSaver,
+    config: RunnableConfig,
+    finished_tools: Iterable[FinishedTool],
+    unread_input: Mapping[str, Any] | None,
+) -> None:
+    """Apply the writes of finished tasks, drop the other tasks, and close their tool calls. No node or edge runs.
+
+    Args:
+        graph: It has ``saver`` as its checkpointer.
+        saver: It has the checkpoints of the stopped run.
+        config: Addresses the root graph.
+        finished_tools: Those within unfinished tasks, except the ones in the state of a subgraph.
+        unread_input: The turn's input, if it has not reached the state.
+    """
+    root = Place.of(config)
+
+    async def apply(update: Mapping[str, Any]) -> None:
+        if update and (latest := saver.latest(root)) is not None:
+            latest.writes = []  # they would take the positions of these
+            saver.put_writes(root.config(latest.id), list(update.items()), internals.NO_TASK)
+        await graph.aupdate_state(config, None, as_node=END)
+
+    inner = [one for place in saver.places(root.thread_id) if place != root for one in _tools_in(saver, place)]
+    await apply({})
+    if unread_input:
+        await apply(unread_input)
+    messages = (await graph.aget_state(config)).values
+    messages = messages.get("messages") if isinstance(messages, dict) else None
+    if isinstance(messages, list) and (added := _closing(convert_to_messages(messages), [*inner, *finished_tools])):
+        is_appended = hasattr(graph.channels["messages"], "operator") or hasattr(graph.channels["messages"], "reducer")
+        await apply({"messages": added if is_appended else [*messages, *added]})
+
+
+def _closing(messages: list[BaseMessage], finished_tools: list[FinishedTool]) -> list[BaseMessage]:
+    """The results of the open tool calls, and then the finished calls that the model would not know about."""
+    answered = {message.tool_call_id for message in messages if isinstance(message, ToolMessage)}
+    unknown = {call.id: (call, result) for call, result in finished_tools if call.id not in answered}
+    last = next((message for message in reversed(messages) if not isinstance(message, ToolMessage)), None)
+    closed = {one.tool_call_id for one in _after(last, messages) if isinstance(one, ToolMessage)}
+    added: list[BaseMessage] = []
+    for open_call in getattr(last, "tool_calls", ()):
+        if open_call["id"] not in closed:
+            missing = ToolResult(open_call["id"], open_call["name"], NO_RESULT, is_error=True)
+            added.append(_message_of(unknown.pop(missing.id)[1] if missing.id in unknown else missing))
+    for call, result in unknown.values():
+        arguments = call.arguments if isinstance(call.arguments, dict) else {}
+        added += [
+            AIMessage("", tool_calls=[{"id": call.id, "name": call.name, "args": arguments}]),
+            _message_of(result),
+        ]
+    return added
+
+
+def _after(message: BaseMessage | None, messages: list[BaseMessage]) -> Iterator[BaseMessage]:
+    for later in reversed(messages):
+        if later is message:
+            return
+        yield later
+
+
+def _message_of(result: ToolResult) -> ToolMessage:
+    content = "" if result.result is None else result.result
+    return ToolMessage(
+        content, tool_call_id=result.id, name=result.name, status="error" if result.is_error else "success"
+    )
+
+
+def _tools_in(saver: TurnSaver, place: Place) -> Iterator[FinishedTool]:
+    """The finished tool calls in the messages of a subgraph whose state is lost with its task."""
+    if place.has_memory:
+        return
+    calls: dict[str, ToolCall] = {}
+    for record in saver.needed(place):
+        for blob in record.reduced_to(["messages"]).blobs():
+            for message in _messages_in(saver.loaded(blob)):
+                for call in getattr(message, "tool_calls", ()):
+                    calls[call["id"]] = ToolCall(call["id"], call["name"], call["args"])
+                if isinstance(message, ToolMessage) and (known := calls.get(message.tool_call_id)) is not None:
+                    yield known, ToolResult(known.id, known.name, message.content, message.status == "error")
+
+
+def _messages_in(value: Any) -> Iterator[BaseMessage]:
+    """Of a channel's value, a write, or the snapshot of a ``DeltaChannel``, which is a tuple."""
+    if isinstance(value, BaseMessage):
+        yield value
+    elif isinstance(value, list | tuple):
+        for item in value:
+            yield from _messages_in(item)

@@ -1,0 +1,242 @@
+"""Follows the tasks of a graph and of the graphs within it through LangChain's callbacks.
+
+A task is one run of a node or of a ``@task``. Its name comes from its position, since LangGraph's ids are random.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from typing import Any, Protocol, TypeAlias
+from uuid import UUID
+
+from langchain_core.callbacks import BaseCallbackHandler
+from langgraph.pregel import Pregel
+
+from zmqagents.conversations.messages import TurnPart
+
+Graph: TypeAlias = Pregel[Any, Any, Any, Any]
+
+
+def graphs_in(graph: Graph) -> Iterator[Graph]:
+    """The graph, and the subgraphs that LangGraph can find in it."""
+    yield graph
+    for node in graph.nodes.values():
+        for subgraph in node.subgraphs:
+            if isinstance(subgraph, Pregel):
+                yield from graphs_in(subgraph)
+
+
+@dataclass(eq=False)
+class Task:
+    """A task, in all tries of its retry policy."""
+
+    id: str
+    node: str
+    outer: Task | None
+    namespace: str | None
+    """That of its graph; None for a ``@task``, which belongs to the graph of its caller."""
+    superstep: int
+    caller_run_id: UUID | None
+    name: str = ""
+    """Such as ``tools ask_clerk 2.0/model 1``. It is the same in every attempt."""
+    source: str = ""
+    """For its parts, such as ``ask_clerk/model``."""
+    inner_source: str = ""
+    """What the sources of the tasks within it start with."""
+    is_foreign: bool = False
+    """Whether it belongs to a graph that is no subgraph, because it was called with a thread of its own."""
+    run_id: UUID | None = None
+    """None unless a try is running."""
+    output: Any = None
+    parts: list[TurnPart] = field(default_factory=list)
+    """Including those of the tasks within it."""
+    busy_sources: set[str] = field(default_factory=set)
+    running_calls: Counter[str] = field(default_factory=Counter)
+    """By ``"model"`` or ``"tool"``. It has a key for each kind of call that the task itself has made."""
+    has_ended_call: bool = False
+    is_committed: threading.Event = field(default_factory=threading.Event)
+
+    def and_outer(self) -> Iterator[Task]:
+        """This task, and those around it."""
+        task: Task | None = self
+        while task is not None:
+            yield task
+            task = task.outer
+
+
+_task: ContextVar[Task | None] = ContextVar("zmqagents_langgraph_task", default=None)
+
+
+def current_task() -> Task | None:
+    """The innermost running task.
+
+    LangGraph runs a superstep's only task in the context of the graph's caller, and reports its end in a copy. So the
+    variable can't be reset, and may still have a task that has ended.
+    """
+    latest = _task.get()
+    return None if latest is None else next((task for task in latest.and_outer() if task.run_id), None)
+
+
+def current_prefix() -> str:
+    """Precedes the names of the steps and questions in the running task."""
+    task = current_task()
+    return "" if task is None else f"{task.name}/"
+
+
+def leave_tasks() -> None:
+    """A turn begins, whose context may stem from a task of another."""
+    _task.set(None)
+
+
+class TaskListener(Protocol):
+    """Called in any thread."""
+
+    def task_started(self, task: Task) -> None:
+        """Its first try is about to run."""
+
+    def run_ended(self, run_id: UUID) -> None:
+        """A graph, a task or any other runnable has ended."""
+
+    def calls_overlap(self, task: Task) -> None:
+        """The task goes on, though one of its model or tool calls has ended or may end first."""
+
+
+class TaskTracker(BaseCallbackHandler):
+    """Maintains ``current_task``."""
+
+    # ruff: noqa: ARG002, D102
+
+    run_inline = True  # so that it sets the variable in the context that the task inherits
+    raise_error = True
+
+    def __init__(self, listener: TaskListener) -> None:
+        self._listener = listener
+        self._tasks: dict[str, Task] = {}
+        self._tries: dict[UUID, Task] = {}
+        self._calls: dict[UUID, tuple[Task, str]] = {}
+        self._failures: list[tuple[BaseException, Task]] = []
+
+    def on_chain_start(
+        self,
+        serialized: Any,
+        inputs: Any,
+        *,
+        run_id: UUID,
+        parent_run_id: UUID | None = None,
+        metadata: Mapping[str, Any] | None = None,
+        **kwargs: Any,
+    ) -> None:
+        if (
+            not metadata
+            or "langgraph_checkpoint_ns" not in metadata
+            or kwargs.get("name") != metadata["langgraph_node"]
+        ):
+            return
+        known = self._tasks.get(metadata["langgraph_checkpoint_ns"])
+        if known is not None and any(task is known for task in _running_tasks()):
+            return  # a runnable within the task has the name of its node
+        is_retry = known is not None and known.caller_run_id == parent_run_id
+        task = known if known is not None and is_retry else _new_task(metadata, inputs, parent_run_id)
+        task.run_id = run_id
+        self._tasks[metadata["langgraph_checkpoint_ns"]] = self._tries[run_id] = task
+        _task.set(task)
+        if not is_retry:
+            self._listener.task_started(task)
+
+    def on_chain_end(self, outputs: Any, *, run_id: UUID, **kwargs: Any) -> None:
+        task = self._tries.pop(run_id, None)
+        if task is not None and task.run_id == run_id:  # a try that has timed out may end after the next has begun
+            task.output = outputs
+            task.run_id = None
+        self._listener.run_ended(run_id)
+
+    def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        if run_id in self._tries:
+            self._failures.append((error, self._tries[run_id]))
+        self.on_chain_end(None, run_id=run_id)
+
+    def origin_of(self, error: BaseException) -> Task | None:
+        """The innermost task that has raised an exception."""
+        return next((task for raised, task in self._failures if raised is error), None)
+
+    def on_chat_model_start(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
+        self._start_call(run_id, "model")
+
+    def on_llm_start(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
+        self._start_call(run_id, "model")
+
+    def on_tool_start(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
+        self._start_call(run_id, "tool")
+
+    def _start_call(self, run_id: UUID, kind: str) -> None:
+        if (task := current_task()) is None:
+            return
+        self._calls[run_id] = task, kind
+        task.running_calls[kind] += 1
+        for one in task.and_outer():
+            if one.has_ended_call:
+                self._listener.calls_overlap(one)
+
+    def _end_call(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
+        if run_id not in self._calls:
+            return
+        task, kind = self._calls.pop(run_id)
+        task.running_calls[kind] -= 1
+        task.has_ended_call = True
+        if task.running_calls[kind]:
+            self._listener.calls_overlap(task)
+
+    on_llm_end = on_llm_error = on_tool_end = on_tool_error = _end_call
+
+
+def _running_tasks() -> Iterator[Task]:
+    task = current_task()
+    return iter(()) if task is None else task.and_outer()
+
+
+def _new_task(metadata: Mapping[str, Any], given: Any, caller_run_id: UUID | None) -> Task:
+    """Its namespace is like ``outer:<id>|1|node:<id>``, where 1 stands for the outer task's second subgraph."""
+    namespace, _, own = metadata["langgraph_checkpoint_ns"].rpartition("|")
+    node, path, outer = metadata["langgraph_node"], metadata["langgraph_path"], current_task()
+    is_call = path[-1] is True
+    task = Task(
+        own.rpartition(":")[2], node, outer, None if is_call else namespace, metadata["langgraph_step"], caller_run_id
+    )
+    last = namespace.rpartition("|")[2]
+    subgraph = int(last) if last.isdigit() and not is_call else 0
+    index = next((one for one in path if type(one) is int), None)  # among the Sends, or among the caller's tasks
+    tools = tools_in(given)
+
+    task.name = position_of(node, tools, task.superstep, index, subgraph)
+    task.source = _indexed(node, index)
+    task.inner_source = _indexed(tools[0] if tools else node, index)
+    if outer is not None:
+        task.is_foreign = outer.is_foreign or not namespace
+        # The supersteps of another thread go on from its earlier runs, so they don't identify a task.
+        task.name = outer.name if task.is_foreign else f"{outer.name}/{task.name}"
+        around = _indexed(outer.inner_source, subgraph)
+        task.source = f"{around}/{task.source}"
+        task.inner_source = f"{around}/{task.inner_source}"
+    return task
+
+
+def position_of(node: str, tools: list[str], superstep: int, index: int | None, subgraph: int) -> str:
+    """The name of a task within the one around it."""
+    position = str(superstep) if index is None else f"{superstep}.{index}"
+    return " ".join([node, *tools, position, *([f"of call {subgraph}"] if subgraph else [])])
+
+
+def tools_in(given: Any) -> list[str]:
+    """The name of the tool, if this is the input that a ToolNode gets by ``Send``."""
+    call = given[0] if isinstance(given, list) and len(given) == 1 else given
+    call = call.get("tool_call", call) if isinstance(call, dict) else None
+    is_call = isinstance(call, dict) and isinstance(call.get("type"), str) and call["type"] == "tool_call"
+    return [str(call.get("name"))] if is_call and call is not None else []
+
+
+def _indexed(name: str, index: int | None) -> str:
+    return f"{name}[{index}]" if index else name
