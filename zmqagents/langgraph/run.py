@@ -96,6 +96,8 @@ class GraphRun:
         }
         with _setting(_tracker, tracker), _setting(_counter, counter):
             if tracker is None:
+                why = "release 0.3.0 has begun the turn, or hosts the graph too"
+                await self.turn.unrecorded("the calls in any subagent, @task or sync subgraph", why)
                 with legacy.recording(graph, self.turn, self.saver):
                     yield {"configurable": configurable, "callbacks": handlers}
                 return
