@@ -18,7 +18,8 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from tests.integration.clusters import eventually, instance_of, within
 from tests.integration.programs.served import Clerk, Hold
-from zmqagents import BlockingClient, CallTimeoutError, ConfigError, JobCancelledError
+from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, calls, paid, script
+from zmqagents import BlockingClient, CallTimeoutError, ConfigError, JobCancelledError, step
 
 pytestmark = pytest.mark.integration
 
@@ -119,8 +120,29 @@ async def test_job_is_followed_cancelled_and_retried_by_another_client(connect, 
         assert job.cancel()
         with pytest.raises(JobCancelledError):
             job.result()
+        assert not job.resume()
         assert job.retry()
 
+    await to_thread(work)
+
+
+async def test_job_is_resumed_and_cancelled_with_its_children(connect, host):
+    async def parent(agent):
+        await agent.runtime.submit("never", ACTOR, job_id="child", in_s=3_600)
+        raise LookupError(await step("count", paid, "count"))
+
+    def work():
+        client = connect()
+        job = client.submit(script(parent), ACTOR)
+        for _ in range(2):
+            with pytest.raises(LookupError, match="count 1"):
+                job.result()
+            assert job.resume()
+        job.cancel(children=True)
+        assert client.job(ACTOR, "child").status().state == "cancelled"
+
+    calls.clear()
+    await Actor.register(host, "actor", Actor)
     await to_thread(work)
 
 
