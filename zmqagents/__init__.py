@@ -45,7 +45,7 @@ if TYPE_CHECKING:
     from zmqagents.runtime.calls.agent_operations import MessageSchemas, streams
     from zmqagents.runtime.calls.streaming import Stream, send_part
     from zmqagents.runtime.cluster.membership import PeerInfo
-    from zmqagents.runtime.context import call_timeout
+    from zmqagents.runtime.context import User, call_timeout, current_user
     from zmqagents.runtime.durable.jobs.client import Retry
     from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus, JobStep, JobWait, wait_for_job
     from zmqagents.runtime.durable.jobs.steps import durable_sleep, sleep_until, step, wait_for_signal
@@ -123,12 +123,14 @@ __all__ = [
     "Stats",
     "Stream",
     "UnsupportedError",
+    "User",
     "ZmqAgentRuntime",
     "ZmqAgentsError",
     "__version__",
     "call_timeout",
     "concurrency",
     "create_distributed_runtime",
+    "current_user",
     "durable_sleep",
     "idempotent",
     "interleave",

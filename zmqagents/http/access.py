@@ -21,6 +21,7 @@ from zmqagents._secret_files import SecretFile, explain, readings
 from zmqagents._secrets import masked
 from zmqagents.errors import ConfigError
 from zmqagents.http.problems import ProblemError
+from zmqagents.runtime.context import User
 
 logger = get_logger()
 
@@ -38,11 +39,12 @@ _LINE_FORMS = (
     re.compile(rf"(?P<user>{_QUOTED}|[\w.@+-]+)\s*(?P<separator>[:,;=|])\s*(?P<token>\S+)"),
     re.compile(rf"""(?:(?P<user>{_QUOTED}|[^\s"']\S*)\s+)?(?P<separator>)(?P<token>\S+)"""),
 )
+_WITH_GROUPS = re.compile(r"(?P<credential>.*\S)\s+groups=(?P<groups>[^\s,\"']+(?:,[^\s,\"']+)*)\s*")
 _EMAIL = re.compile(r"[\w.+-]+@[\w.-]+")
 _DEFAULT_USER = "default"
 
 
-def user_key(user: str | None, key: str) -> str:
+def user_key(user: User | str | None, key: str) -> str:
     """Return the agent key or conversation id that a user's HTTP requests reach under ``key``.
 
     Args:
@@ -51,7 +53,7 @@ def user_key(user: str | None, key: str) -> str:
     """
     if user is None:
         return key
-    return f"{hashlib.blake2b(user.encode(errors='surrogatepass'), digest_size=16).hexdigest()}.{key}"
+    return f"{hashlib.blake2b(str(user).encode(errors='surrogatepass'), digest_size=16).hexdigest()}.{key}"
 
 
 def check_id(what: str, text: str) -> str:
@@ -66,9 +68,9 @@ class TokenFile:
     """An ``authenticate`` function for ``Authorization: Bearer TOKEN``.
 
     Args:
-        path: A file with one ``USER TOKEN`` per line. A token alone belongs to the user ``default``, and ``#`` starts a
-            comment line. It is read once. A line such as ``USER:TOKEN`` logs a warning, and counts both as that user's
-            token and, as a whole, as a token of ``default``.
+        path: A file with one ``USER TOKEN`` or ``USER TOKEN groups=ONE,OTHER`` per line. A token alone belongs to the
+            user ``default``, and ``#`` starts a comment line. It is read once. A line such as ``USER:TOKEN`` logs a
+            warning, and counts both as that user's token and, as a whole, as a token of ``default``.
 
     Raises:
         ConfigError: The file is unreadable or has no token, or a token is repeated or shorter than 16 characters.
@@ -85,8 +87,8 @@ class TokenFile:
         if not self._users:
             raise ConfigError(f"{label} has no token: write one USER TOKEN per line")
 
-    async def __call__(self, request: Request) -> str | None:
-        """Return the user of the request's token, if it has one."""
+    async def __call__(self, request: Request) -> User | str | None:
+        """Return the user of the request's token, if it has one: its id, or a ``User`` if its line names groups."""
         scheme, _, token = request.headers.get("authorization", "").partition(" ")
         return self._users.get(_digest(token.strip())) if scheme.lower() == "bearer" else None
 
@@ -100,16 +102,20 @@ class _Credential(NamedTuple):
     """What stands between the two, if it is not whitespace."""
 
 
-def _users_by_token(text: str, label: str) -> dict[str, str]:
+def _users_by_token(text: str, label: str) -> dict[str, User | str]:
     """The literal reading of each line, and its intended one where that is unambiguous. Raises ConfigError.
 
     A literal reading always wins: clients may have used it, and the user's id is part of the keys of stored agents.
     """
     numbered = enumerate(text.splitlines(), 1)
     lines = {number: line for number, line in numbered if line.lstrip(BOM).strip()[:1] not in ("", "#")}
+    groups: dict[int, list[str]] = {}
+    for number, line in lines.items():
+        lines[number], groups[number] = _split_groups(line, f"{label}, line {number}")
     literal = {number: found for number, line in lines.items() if (found := _literal_reading(line))}
     intended = {number: found for number, line in lines.items() if (found := _intended_reading(line))}
     users: dict[str, str] = {}
+    line_of: dict[str, int] = {}
     for number in lines:
         credential = literal.get(number) or intended.get(number)
         if credential is None or credential.token in users:
@@ -118,13 +124,26 @@ def _users_by_token(text: str, label: str) -> dict[str, str]:
                 " characters, such as what `openssl rand -hex 16` prints"
             )
         users[credential.token] = credential.user
+        line_of[credential.token] = number
     claims = Counter(token for token, _ in {(one.token, one.user) for one in intended.values()})
     for number, credential in intended.items():
         if claims[credential.token] == 1:  # a token that two users share must not give one the other's agents
             users.setdefault(credential.token, credential.user)
+            line_of.setdefault(credential.token, number)
         if problem := _problem(credential, users.get(credential.token), claims[credential.token]):
             logger.warning("%s, line %d: %s. Write USER TOKEN, separated by a space", label, number, problem)
-    return users
+    return {token: User(user, names) if (names := groups[line_of[token]]) else user for token, user in users.items()}
+
+
+def _split_groups(line: str, label: str) -> tuple[str, list[str]]:
+    """The line without its groups, and those. A line that release 0.3.0 could read has none, and keeps its meaning."""
+    match = _WITH_GROUPS.fullmatch(line)
+    if match is None:
+        return line, []
+    if _literal_reading(line) or _intended_reading(line):
+        logger.warning("%s: what starts with groups= is taken for the token. Write USER TOKEN groups=NAME", label)
+        return line, []
+    return match["credential"], match["groups"].split(",")
 
 
 def _literal_reading(line: str) -> _Credential | None:

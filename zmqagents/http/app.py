@@ -51,8 +51,8 @@ def create_app(
         agents: The agent types whose calls and jobs are served.
         conversations: The names, as passed to ``host``, that are served as JSON, by AG-UI and, with the extra ``a2a``,
             by A2A.
-        authenticate: Takes a Starlette request, and returns the user's id, or None to refuse it. It may be ``async``.
-            Without it, only clients on this machine are served, and they share all agents.
+        authenticate: Takes a Starlette request, and returns a ``User`` or a user's id, or None to refuse it. It may be
+            ``async``. Without it, only clients on this machine are served, and they share all agents.
         allowed_hosts: Names that the Host header may have besides ``localhost`` and IP addresses. ``*`` may stand for
             a subdomain, or for any name.
         allowed_origins: The origins of other sites' pages that may send requests (CORS).

@@ -19,6 +19,7 @@ from zmqagents.http.bodies import MAX_DEPTH, is_too_deep
 from zmqagents.http.problems import ProblemError, problem_of
 from zmqagents.http.routing import own_path
 from zmqagents.http.settings import AppSettings
+from zmqagents.runtime.context import User, acting_as
 
 Refuse = Callable[[Request, ProblemError], Response]
 
@@ -62,7 +63,9 @@ class RequestGuard:
 
         self._open_requests += 1
         try:
-            await self._app(scope, await self._admit(Request(scope, receive)), send_with_headers)
+            user, receive_body = await self._admit(Request(scope, receive))
+            with acting_as(user):  # so every call, job and signal of a route is its user's
+                await self._app(scope, receive_body, send_with_headers)
         except ClientDisconnect:
             pass
         except Exception as error:
@@ -72,15 +75,16 @@ class RequestGuard:
         finally:
             self._open_requests -= 1
 
-    async def _admit(self, request: Request) -> Receive:
-        """Returns what replays the body. Raises ProblemError."""
+    async def _admit(self, request: Request) -> tuple[User | None, Receive]:
+        """Returns the user, and what replays the body. Raises ProblemError."""
         self._check_host(request)
         self._check_origin(request)
         if request.method in _READING and _PUBLIC.fullmatch(own_path(request)):
-            return request.receive
+            return None, request.receive
         if self._open_requests > self._settings.max_requests:
             raise ProblemError("unavailable", "the server has too many open requests")
-        request.scope[USER] = await self._user_of(request)
+        user = await self._user_of(request)
+        request.scope[USER] = None if user is None else user.id
         try:
             has_body = "content-length" in request.headers or request.method not in _READING
             body = await asyncio.wait_for(self._read_body(request), BODY_TIMEOUT_S) if has_body else b""
@@ -91,7 +95,7 @@ class RequestGuard:
         async def receive() -> Message:
             return pending.pop() if pending else await request.receive()
 
-        return receive
+        return user, receive
 
     def _check_host(self, request: Request) -> None:
         """A page that has rebound its name to this server sends that name. An address can't be rebound."""
@@ -110,7 +114,7 @@ class RequestGuard:
         if not is_own and request.headers.get("sec-fetch-site") != "same-origin":  # a proxy may rewrite Host
             raise ProblemError("forbidden", "the Origin header is not among the server's allowed origins")
 
-    async def _user_of(self, request: Request) -> str | None:
+    async def _user_of(self, request: Request) -> User | None:
         authenticate = self._settings.authenticate
         if authenticate is None:
             address = ip_or_none(request.client.host) if request.client else None
@@ -130,9 +134,10 @@ class RequestGuard:
             raise ProblemError("unauthenticated" if error.status_code == 401 else "forbidden", error.detail) from None
         if user is None or user == "":
             raise ProblemError("unauthenticated", "the request has no valid credentials")
-        if not isinstance(user, str):  # True would put all users into one account
-            raise TypeError(f"authenticate returned a {type(user).__name__}: return the user's id as a string, or None")
-        return user
+        if not isinstance(user, User | str):  # True would put all users into one account
+            kind = type(user).__name__
+            raise TypeError(f"authenticate returned a {kind}: return a zmqagents.User, the user's id, or None")
+        return User(user) if isinstance(user, str) else user
 
     async def _read_body(self, request: Request) -> bytes:
         limit = self._settings.max_body_bytes

@@ -13,9 +13,10 @@ from starlette.requests import Request
 from zmqagents._secrets import quoted
 from zmqagents.config import check_number
 from zmqagents.errors import ConfigError
+from zmqagents.runtime.context import User
 from zmqagents.runtime.durable.jobs.client import Retry
 
-Authenticate: TypeAlias = Callable[[Request], str | Awaitable[str | None] | None]
+Authenticate: TypeAlias = Callable[[Request], User | str | Awaitable[User | str | None] | None]
 
 _FORMS = {
     "agents": (r"[\w.-]+", "the types of agents, such as ['shop']"),

@@ -1,10 +1,10 @@
-"""What the calls of a handler inherit from it: its call chain (SPEC.md section 8.2) and its deadline.
+"""What the calls of a handler inherit from it: its call chain (SPEC.md section 8.2), its deadline and its user.
 
 A call is *nested* if a handler makes it before that handler has ended. Nested calls have a chain: ``current_chain()``
 here, ``Request.chain`` or ``Agent.chain`` on the wire. All calls that they lead to have the same one. For other calls
 it is None.
 
-Both are in context variables, because agents call through AutoGen's ``BaseAgent.send_message``, which takes neither.
+All are in context variables, because agents call through AutoGen's ``BaseAgent.send_message``, which takes none.
 Background tasks that a handler leaves behind inherit the context, but once it has ended, their calls are not nested
 any more. Times are those of the event loop's clock, in seconds.
 """
@@ -12,11 +12,13 @@ any more. Times are those of the event loop's clock, in seconds.
 from __future__ import annotations
 
 import asyncio
+import json
 import math
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import dataclass
 from time import monotonic
 from typing import Any, Protocol, TypeAlias
 
@@ -27,8 +29,9 @@ from zmqagents.errors import CallTimeoutError
 from zmqagents.protocol.agents.call_chains import Chains
 from zmqagents.protocol.causality.ancestry import Ancestry
 from zmqagents.protocol.causality.idle import Activity
-from zmqagents.protocol.wire.frames import Cause, Stamp
+from zmqagents.protocol.wire.frames import Cause, Context, Stamp
 from zmqagents.protocol.wire.ids import AgentKey, ChainId
+from zmqagents.runtime import validation
 from zmqagents.runtime.telemetry.counters import Counts, RunRecorder, Tally
 
 DEADLINE_SKEW_S = 0.1  # a remote caller's deadline is earlier than ours by the request's time in transit
@@ -102,6 +105,8 @@ class RunningHandler(Struct, eq=False):
     """What the tokens of its events derive from, and how many equal ones it has published."""
     published_tokens: list[str] | None = None
     """The tokens of the events that a job has published. Their receipts must last as long as the job."""
+    user: User | None = None
+    """Whom it works for, until it ends: a task that it leaves behind may go on to serve others."""
 
     def begin(self, counts: Counts, agent_type: str, message: Any, context: MessageContext) -> None:
         """Make this the current handler, and start to count and time it."""
@@ -144,7 +149,7 @@ class RunningHandler(Struct, eq=False):
         """The handler has ended."""
         self.has_ended = True
         self.task = None  # whose context refers to this object
-        self.message = self.context = None
+        self.message = self.context = self.user = None
         if self.activity is not None:
             self.activity.end(self, None)
         self.lineage = ()
@@ -259,3 +264,91 @@ def earliest(one_s: float | None, other_s: float | None) -> float | None:
     if one_s is None or other_s is None:
         return other_s if one_s is None else one_s
     return min(one_s, other_s)
+
+
+# -- users ---------------------------------------------------------------------------------------------------------
+# Calls and jobs carry their user in the trace context, which every release stores and relays as it is. Events and
+# reminders have none.
+
+_USER_KEY = "zmqagents-user"
+
+
+@dataclass(frozen=True, slots=True, init=False)
+class User:
+    """Someone on whose behalf an agent works. Raises TypeError or ValueError for an invalid argument."""
+
+    id: str
+    groups: frozenset[str]
+    """What ``approvers=`` refers to. A job has those that its user had when it was submitted."""
+
+    def __init__(self, id: str, groups: Collection[str] = ()) -> None:
+        validation.check("id", id, str, "the user's id as a string")
+        if not id:
+            raise ValueError("the id of a User is empty")
+        is_collection = isinstance(groups, Collection) and not isinstance(groups, str)
+        if not is_collection or not all(isinstance(group, str) for group in groups):
+            raise validation.wrong("groups", groups, "a set of names, such as {'managers'}")
+        object.__setattr__(self, "id", id)
+        object.__setattr__(self, "groups", frozenset(groups))
+
+    def __str__(self) -> str:
+        return self.id
+
+
+class Actor(Protocol):
+    """A running handler, or an ``acting_as`` block."""
+
+    user: User | None
+
+
+@dataclass(slots=True)
+class _NamedActor:
+    user: User | None
+
+
+current_actor: ContextVar[Actor | None] = ContextVar("zmqagents_actor", default=None)
+
+
+def current_user() -> User | None:
+    """Return the user whose call or job this handler or tool works on; None if nobody was named.
+
+    The handler's own calls and jobs inherit the user. Its events and reminders don't.
+    """
+    actor = current_actor.get()
+    return None if actor is None else actor.user
+
+
+def as_user(user: User | str | None) -> User | None:
+    """The argument ``user``, whose default is the current one. Raises TypeError or ValueError."""
+    if user is None:
+        return current_user()
+    validation.check("user", user, (User, str), "a User, or a user's id")
+    return User(user) if isinstance(user, str) else user
+
+
+@contextmanager
+def acting_as(user: User | None) -> Iterator[None]:
+    """The calls, jobs and signals of this block, and of the tasks that it starts, are this user's, or nobody's."""
+    token = current_actor.set(_NamedActor(user))
+    try:
+        yield
+    finally:
+        current_actor.reset(token)
+
+
+def add_user(context: Context, user: User | None) -> Context:
+    """A trace context that also names the user."""
+    if user is None:
+        return context
+    return {**(context or {}), _USER_KEY: json.dumps([user.id, *sorted(user.groups)])}
+
+
+def user_in(context: Context) -> User | None:
+    """The user that a trace context names. A malformed entry names nobody."""
+    if not context or _USER_KEY not in context:
+        return None
+    try:
+        user_id, *groups = json.loads(context[_USER_KEY])
+        return User(user_id, groups)
+    except (TypeError, ValueError):
+        return None

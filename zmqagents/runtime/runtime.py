@@ -44,7 +44,7 @@ from zmqagents.runtime.calls.agent_operations import MessageSchemas
 from zmqagents.runtime.calls.client import WARN_AFTER_S
 from zmqagents.runtime.calls.streaming import Stream
 from zmqagents.runtime.cluster.membership import PeerInfo
-from zmqagents.runtime.context import check_timeout, running_handler
+from zmqagents.runtime.context import User, acting_as, as_user, check_timeout, running_handler
 from zmqagents.runtime.durable.execution.outcomes import StoredJournal
 from zmqagents.runtime.durable.jobs.client import JobClient, JobOptions, Retry
 from zmqagents.runtime.durable.jobs.handle import Job, list_jobs
@@ -225,6 +225,7 @@ class ZmqAgentRuntime(AgentRuntime):
         cancellation_token: CancellationToken | None = None,
         message_id: str | None = None,
         timeout_s: float | None = None,
+        user: User | str | None = None,
     ) -> Any:
         """Call an agent in any process of the cluster.
 
@@ -236,6 +237,7 @@ class ZmqAgentRuntime(AgentRuntime):
             cancellation_token: Cancels the call, also in another process.
             message_id: Identifies the call. A persisted agent doesn't apply a retry with the same id twice.
             timeout_s: The call's deadline. Where it can't be passed, use ``call_timeout``.
+            user: Whom the handler works for; by default ``current_user()``.
 
         Returns:
             What the handler returned.
@@ -250,7 +252,7 @@ class ZmqAgentRuntime(AgentRuntime):
             BackpressureError: The receiver accepts no more messages.
             StateError: The agent's state could not be loaded or committed.
         """
-        return await self._sender.call(message, recipient, sender, cancellation_token, message_id, timeout_s)
+        return await self._sender.call(message, recipient, sender, cancellation_token, message_id, timeout_s, user)
 
     def stream(
         self,
@@ -261,13 +263,15 @@ class ZmqAgentRuntime(AgentRuntime):
         cancellation_token: CancellationToken | None = None,
         message_id: str | None = None,
         timeout_s: float | None = None,
+        user: User | str | None = None,
     ) -> Stream:
         """Call an agent, and read the parts that its handler sends. The arguments are those of ``send_message``.
 
         Returns:
             A ``Stream``. Entering it with ``async with`` sends the call.
         """
-        return Stream(partial(self._sender.call, message, recipient, sender, cancellation_token, message_id, timeout_s))
+        call = partial(self._sender.call, message, recipient, sender, cancellation_token, message_id, timeout_s, user)
+        return Stream(call)
 
     async def submit(
         self,
@@ -280,6 +284,7 @@ class ZmqAgentRuntime(AgentRuntime):
         retry: Retry | None = None,
         retention_s: float = 86_400.0,
         attempt_timeout_s: float | None = None,
+        user: User | str | None = None,
     ) -> Job:
         """Store a call as a job, which outlives this process and its worker.
 
@@ -294,6 +299,7 @@ class ZmqAgentRuntime(AgentRuntime):
             retry: The exceptions to retry, and how often. By default, none.
             retention_s: How long the result, and the id, are retained after the job has finished.
             attempt_timeout_s: An attempt that runs this long is cancelled, and counts as having raised TimeoutError.
+            user: Whom the handler works for; by default ``current_user()``.
 
         Returns:
             The job, once it is stored.
@@ -309,7 +315,9 @@ class ZmqAgentRuntime(AgentRuntime):
         job = self.job(recipient, secrets.token_hex(16) if job_id is None else job_id)
         validation.check_message(sender, None, None)
         options = JobOptions.of(in_s=in_s, retry=retry, retention_s=retention_s, attempt_timeout_s=attempt_timeout_s)
-        await (await self._jobs()).submit(message, recipient, job.id, sender, options)
+        jobs = await self._jobs()
+        with acting_as(as_user(user)):
+            await jobs.submit(message, recipient, job.id, sender, options)
         return job
 
     def job(self, agent: AgentId, job_id: str) -> Job:

@@ -21,7 +21,7 @@ from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime import validation
 from zmqagents.runtime.calls.client import Call
 from zmqagents.runtime.calls.streaming import PartQueue
-from zmqagents.runtime.context import current_chain, current_deadline_s, running_handler
+from zmqagents.runtime.context import User, as_user, current_chain, current_deadline_s, running_handler
 from zmqagents.runtime.dispatch.interventions import DROPPED
 from zmqagents.runtime.durable.jobs.steps import warn_if_repeated
 from zmqagents.runtime.identities import MessageIds, agent_key, check_topic
@@ -56,6 +56,7 @@ class Sender:
         cancellation_token: CancellationToken | None,
         message_id: str | None,
         timeout_s: float | None,
+        user: User | str | None,
         parts: PartQueue | None = None,
     ) -> Any:
         """Call an agent, and return its response. ``parts`` receives what is streamed before it."""
@@ -69,6 +70,7 @@ class Sender:
         chain = current_chain()
         call = Call(recipient, key, message, sender, cancellation_token, identity, deadline_s, now_s, chain)
         call.parts = parts
+        call.user = as_user(user)
         logged = log.enabled()
         if logged:
             log.message(message, sender, recipient, MessageKind.DIRECT, DeliveryStage.SEND)

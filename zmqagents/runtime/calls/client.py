@@ -34,7 +34,7 @@ from zmqagents.protocol.wire.ids import AgentKey, CallId, ChainId, NodeId, agent
 from zmqagents.protocol.wire.records import STREAMS_RESPONSES, Record
 from zmqagents.runtime.activations.placement import conflict_text
 from zmqagents.runtime.calls.streaming import LocalPartSender, PartQueue, StreamedResponse
-from zmqagents.runtime.context import Lineage, RunningHandler, current_chain
+from zmqagents.runtime.context import Lineage, RunningHandler, User, add_user, current_chain
 from zmqagents.runtime.dispatch.delivery import Delivery, after_lost_attempt, denies_execution
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.identities import agent_key
@@ -240,6 +240,7 @@ class Call(Struct, eq=False):
     """Whether an agent of this process handles it."""
     parts: PartQueue | None = None
     """The parts that have arrived; None unless the caller streams the response."""
+    user: User | None = None
 
 
 class RpcClient:
@@ -453,6 +454,7 @@ class RpcClient:
         delivery = Delivery(
             context, call.message, None, carrier, call.cause, None, call.deadline_s, False, call.losses > 0
         )
+        delivery.user = call.user
         try:
             if type(call.message) is UnknownPayload:  # as in another process, if its class is known here
                 decoded = self._payloads.decode(*self._payloads.encode(call.message, {}))
@@ -474,6 +476,7 @@ class RpcClient:
         check_text("the agent id", call.key)
         if sender is not None:
             check_text("the sender's agent id", sender)
+        context = call.carrier if call.user is None else add_user(call.carrier, call.user)
         return f.Request(
             call.call_id,
             call.key,
@@ -483,7 +486,7 @@ class RpcClient:
             content_type,
             None if call.deadline_s is None else self._remaining_ms(call.deadline_s),
             call.hops,
-            add_lineage(call.carrier, call.lineage, record) if call.lineage else call.carrier,
+            add_lineage(context, call.lineage, record) if call.lineage else context,
             payload,
             call.chain,
             call.losses,

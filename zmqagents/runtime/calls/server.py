@@ -17,7 +17,7 @@ from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, CallId, NodeId
 from zmqagents.protocol.wire.records import LEAVING
 from zmqagents.runtime.calls.streaming import PartTransmitter, RemotePartSender
-from zmqagents.runtime.context import RunningHandler
+from zmqagents.runtime.context import RunningHandler, user_in
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.identities import agent_id
@@ -86,6 +86,8 @@ class RpcServer:
         call = _IncomingCall(
             context, None, payload, request.context, request.cause, None, deadline_s, True, request.losses > 0
         )
+        if request.context:
+            call.user = user_in(request.context)
         serving = self._node.served.attach(peer, call_id, call)
         if serving is None:
             self._refuse(peer, call_id, f.ErrorCode.CANCELLED, "its caller is gone")

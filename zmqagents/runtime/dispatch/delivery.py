@@ -13,6 +13,7 @@ from msgspec import Struct
 from zmqagents.errors import CallTimeoutError, DeliveryError, MessageTooLargeError, RuntimeNotStartedError
 from zmqagents.protocol.wire import frames as f
 from zmqagents.runtime.activations.state_manager import Activation
+from zmqagents.runtime.context import User
 
 
 class Delivery(Struct, eq=False):
@@ -47,6 +48,7 @@ class Delivery(Struct, eq=False):
     """Set by the dispatcher just before the handler is called."""
     activation: Activation | None = None
     """Set by the dispatcher if the commit is deferred and the agent is persisted."""
+    user: User | None = None
 
     def gate(self) -> Awaitable[None] | None:
         """What to await last, once the message has its turn. An exception refuses the message."""

@@ -29,7 +29,7 @@ from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.placement import ReleaseMonitor, idempotent_messages
 from zmqagents.runtime.activations.state_manager import Activation, StateManager
 from zmqagents.runtime.autogen_compat import enter_handler
-from zmqagents.runtime.context import RunningHandler, set_deadline
+from zmqagents.runtime.context import RunningHandler, current_actor, set_deadline
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status, mark_executed
 from zmqagents.runtime.dispatch.inbox import Inbox, identity_of
 from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions
@@ -205,6 +205,9 @@ class Dispatcher:
         context = delivery.context
         logged = self._log.enabled()
         failure = _UNREADABLE  # the status of an exception in the present stage
+        # This task may have inherited another message's user. Factories get none, since users may share an agent.
+        if current_actor.get() is not None:
+            current_actor.set(None)
         try:
             if self._releases.mixed:
                 self._releases.warn_if_unhandled(key, self._type_name_of(delivery))
@@ -348,6 +351,8 @@ class Dispatcher:
             return Outcome(_REFUSED, None, CallTimeoutError(text, executed=False))
         delivery.started = True
         enter_handler(identity)
+        handler.user = delivery.user
+        current_actor.set(handler)
         usage = self._catalog.usage
         context = delivery.context
         carrier = delivery.carrier

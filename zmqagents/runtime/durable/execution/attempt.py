@@ -23,7 +23,7 @@ from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.activations.state_manager import Activation, StateManager
 from zmqagents.runtime.cluster.presence import has_withdrawn
 from zmqagents.runtime.cluster.view import ClusterView
-from zmqagents.runtime.context import RunningHandler, running_handler
+from zmqagents.runtime.context import RunningHandler, running_handler, user_in
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.dispatch.failures import Cause, cause_of
@@ -407,6 +407,7 @@ class Attempt:
             refusable=False,
             resumed=queued.was_interrupted,
             defers_commit=is_job,
+            user=user_in(body.trace),
             attempt=self,
             queued=queued,
         )

@@ -18,7 +18,7 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime import validation
 from zmqagents.runtime.cluster.view import ClusterView
-from zmqagents.runtime.context import current_deadline_s
+from zmqagents.runtime.context import add_user, current_deadline_s, current_user
 from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions
 from zmqagents.runtime.durable.execution.attempt import current_steps
 from zmqagents.runtime.durable.jobs.server import (
@@ -172,13 +172,14 @@ class JobClient:
     ) -> None:
         agent = str(recipient)
         if self._interventions:
-            context = MessageContext(sender, None, True, CancellationToken(), job_id)
-            message = await self._interventions.on_send(message, context, recipient)
+            message_context = MessageContext(sender, None, True, CancellationToken(), job_id)
+            message = await self._interventions.on_send(message, message_context, recipient)
             if message is DROPPED:
                 raise MessageDroppedException
         payload = self.codec.encode(message, self.view.member(await self._home_of(agent)))
         self._check_hosts(agent, options)
-        body = Body(payload, None if sender is None else str(sender), self._telemetry.carrier(), self._node.node_id)
+        context = add_user(self._telemetry.carrier(), current_user())
+        body = Body(payload, None if sender is None else str(sender), context, self._node.node_id)
         await self.ask(
             SUBMIT_JOB,
             Submission(
