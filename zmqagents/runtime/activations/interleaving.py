@@ -32,17 +32,16 @@ class OtherChanges:
     """The changes that other handlers make during one job's turn.
 
     Args:
-        read_committed: Returns the agent's state in the store. None if it has none yet.
+        read_committed: Returns the agent's state from before the turn, or None if that is unknown.
         position: Returns a value that changes whenever the job's own code runs, or None if that can't be told.
     """
 
     def __init__(
-        self, agent: Agent, read_committed: Callable[[], Awaitable[bytes]] | None, position: Callable[[], int | None]
+        self, agent: Agent, read_committed: Callable[[], Awaitable[bytes | None]], position: Callable[[], int | None]
     ) -> None:
         self._agent = agent
         self._read_committed = read_committed
         self._position = position
-        self._initial = _snapshot(agent) if read_committed is None else None
         self.state: bytes | None = None
         """The committed state with their changes; None while they have made none."""
         self.is_mixed = False
@@ -56,7 +55,7 @@ class OtherChanges:
     @asynccontextmanager
     async def recording(self) -> AsyncIterator[None]:
         """Surrounds another handler."""
-        if not self.running:
+        if not self.running and not self.is_mixed:
             self._before = _snapshot(self._agent)
             self._position_before = self._position()
         self.running += 1
@@ -71,15 +70,20 @@ class OtherChanges:
                 self.running -= 1
 
     async def _add_changes(self, *, is_atomic: bool) -> None:
-        before, after, position = self._before, _snapshot(self._agent), self._position()
+        if self.is_mixed:
+            return
+        before = self._before
+        after = None if before is None else _snapshot(self._agent)
+        position = self._position()
         has_job_paused = is_atomic or (position is not None and position == self._position_before)
-        self._before, self._position_before = after, position  # for the handlers that are still running
-        if self.is_mixed or (before is not None and before == after):
+        self._before = after  # for the handlers that are still running
+        self._position_before = position
+        if before is not None and before == after:
             return
         self._lock = self._lock or asyncio.Lock()
         try:
             async with self._lock:
-                base = self.state or (await self._read_committed() if self._read_committed else self._initial)
+                base = self.state or await self._read_committed()
                 version = state_version_of(type(self._agent))
                 if base is None or before is None or after is None or not has_job_paused or version_of(base) != version:
                     raise _ConflictError

@@ -386,15 +386,20 @@ class StateManager:
             for record_key in attached:
                 self.detach(key, record_key)
 
-    def watch_others(self, activation: Activation, position: Callable[[], int | None]) -> None:
+    async def watch_others(self, activation: Activation, position: Callable[[], int | None]) -> None:
         """A job takes the agent's turn; see ``OtherChanges``."""
+        initial = None
+        if activation.digest is None:  # a new agent has no stored state to return to
+            with suppress(Exception):  # the job's commit reports it
+                initial = await state_of(activation.agent)
 
-        async def read_committed() -> bytes:
+        async def read_committed() -> bytes | None:
+            if activation.digest is None:
+                return initial
             rows = await self.store.rows(activation.key, "", 1)
-            return next((row.value or b"" for row in rows if row.key == activation.key), b"")
+            return next((row.value for row in rows if row.key == activation.key), None)
 
-        is_stored = activation.digest is not None
-        activation.other_changes = OtherChanges(activation.agent, read_committed if is_stored else None, position)
+        activation.other_changes = OtherChanges(activation.agent, read_committed, position)
 
     async def discard_turn(self, activation: Activation, reason: str) -> None:
         """As ``discard``, but first commit what other handlers have changed during a job's turn. Raises StoreError."""

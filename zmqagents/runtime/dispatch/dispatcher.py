@@ -305,7 +305,7 @@ class Dispatcher:
                 await self._states.flush(key)  # the state that a rollback returns to
             delivery.activation = activation
             if handler.is_exclusive:
-                self._states.watch_others(activation, delivery.position)
+                await self._states.watch_others(activation, delivery.position)
         elif activation is not None:
             # If the agent had to be loaded, another process may have had it, and this call, meanwhile.
             is_first = ready is not None and not delivery.redelivered
