@@ -43,6 +43,8 @@ class Sagas(Crashes):
             order.approve_after_s = draw.uniform(0, SAGA_S / 2)
         if draw.random() < CANCELLED_SHARE:
             order.cancel_after_s = draw.uniform(0, SAGA_S)
+            if order.approve_after_s is not None:  # or few cancellations would find their job suspended
+                order.approve_after_s += order.cancel_after_s
         return order
 
 
