@@ -40,3 +40,9 @@ def test_only_a_step_that_was_cut_off_may_repeat(step, events, repeats, violatio
     findings = audit_steps({"by": "w", "order": 1, "step": step, "what": what, "outcome": of} for what, _, of in parts)
     assert findings.repeats == repeats
     assert [violation in text for text in findings.broken] == [True] * bool(violation)
+
+
+def test_loser_of_a_race_may_not_run_again():
+    events = [("began", "quote north"), ("seen", "reserve"), ("began", "quote north")]
+    findings = audit_steps({"by": "w", "order": 1, "step": step, "what": what, "outcome": ""} for what, step in events)
+    assert findings.broken == ["step 'quote north' of order 1 ran again on w after it had lost its race"]

@@ -46,7 +46,7 @@ class StepFindings:
 
 
 def audit_steps(entries: Iterable[Entry]) -> StepFindings:
-    """Once a handler has seen a step end, that step never runs again, and every replay sees the same."""
+    """Once a handler has seen a step end, or has cancelled it, that step never runs again, and every replay sees the same."""
     findings = StepFindings()
     seen: dict[str, str] = {}
     runs: Counter[str] = Counter()
@@ -60,6 +60,8 @@ def audit_steps(entries: Iterable[Entry]) -> StepFindings:
             failures[subject] += entry["step"] == "ship"
         elif subject in seen:
             findings.broken.append(f"{subject} ran again on {entry['by']} after it had given {seen[subject]!r}")
+        elif entry["step"].startswith("quote") and f"step 'reserve' of order {entry['order']}" in seen:
+            findings.broken.append(f"{subject} ran again on {entry['by']} after it had lost its race")
         else:
             runs[subject] += 1
     findings.runs = runs.total()
