@@ -14,6 +14,10 @@ from playwright.async_api import Page, Route, async_playwright, expect
 from tests.requirements import require_tool
 from zmqagents.dashboard.feed import ClusterSample, ProcessSample
 from zmqagents.dashboard.server import STATIC
+from zmqagents.runtime.durable.store.journal_records import FAILURE, Entry, JobHistory, Signal
+from zmqagents.runtime.durable.store.message import DurableMessage, Kind
+from zmqagents.runtime.inspection.reports import JobDetails
+from zmqagents.runtime.inspection.stored import summary_of, timeline_of
 from zmqagents.runtime.telemetry.stats import Backlog, Lag, Queue, Row, Run, Runs, Stats, Waiting
 
 pytestmark = [pytest.mark.integration]
@@ -198,3 +202,27 @@ async def test_draining_lagging_withdrawn_and_split_hosts_are_reported(show):
     )
     await expect(page.locator(".types td").nth(1)).to_have_text("3")
     await expect(page.locator(".types td").nth(2)).to_have_text("2")
+
+
+async def test_job_shows_its_failed_steps_and_its_clean_up(show):
+    at_ms = BEGAN_MS
+    job = DurableMessage(Kind.JOB, "shop/1", "o", "Order", 1_000 * at_ms, at_ms, has_steps=True)
+    job = job.cancel_requested(at_ms + 20_000).started(b"n", "worker-1", at_ms + 21_000)
+    failure = FAILURE, "application/json", b'{"name": "OSError", "text": "busy"}'
+    entries = [
+        Entry("step", (("ship", 0),), at_ms + 1_000, at_ms + 9_000, "failed", released=1),
+        Entry("cancel", (("cancel", 0),), at_ms + 22_000, at_ms + 22_000, "done"),
+        Entry("step", (("refund", 0),), at_ms + 23_000, at_ms + 30_000, "retrying", at_ms + 600_000, tries=2),
+    ]
+    history = JobHistory([(entry, failure) for entry in entries], [Signal("typo", "1", failure, at_ms + 10_000)])
+    details = JobDetails(**msgspec.structs.asdict(summary_of(job)))
+    details.timeline = [row for row, _ in timeline_of(job, history, at_ms + 40_000)]
+    view = {"agent": "shop/1", "hosts": [], "job": msgspec.to_builtins(details)}
+    page = await show([sample(0, stats(0, []))])
+    await page.route("**/inspect?*", lambda route: route.fulfill(json=view))
+    await page.goto(f"{ADDRESS}#agent=shop/1&job=o")
+    await expect(page.locator("dd").first).to_have_text("cancelled, cleaning up")
+    await expect(page.locator(".history span.hot")).to_have_text("failed, released")
+    await expect(page.locator(".history span.warm")).to_have_text(["unread", "retrying"])
+    await expect(page.locator(".history .clean-up")).to_contain_text("running")
+    await expect(page.locator(".history .step").last).to_contain_text("try 2 failed: OSError: busy; next try in")
