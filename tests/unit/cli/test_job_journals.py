@@ -209,6 +209,28 @@ async def test_running_job_cleans_up_once_and_can_then_be_retried(host):
     await job.cancel()
 
 
+@pytest.mark.parametrize("does_step_end", [False, True])
+async def test_job_that_is_cancelled_in_its_first_step_cleans_up(host, does_step_end):
+    charged = asyncio.Event()
+
+    async def charging(_):
+        try:
+            await step("charge", lambda: calls.update(["charge"]) or charged.wait())
+            await step("ship", paid, "ship")
+        except asyncio.CancelledError:
+            await step("refund", paid, "refund")
+            raise
+
+    job = await host.submit(script(charging), ACTOR, job_id="o")
+    await eventually(lambda: calls["charge"])
+    await run("jobs cancel actor/1 o")
+    if does_step_end:
+        charged.set()
+    await eventually(lambda: calls["refund"])
+    await cleaned_up(job)
+    assert (calls["charge"], calls["ship"], calls["refund"], (await job.status()).state) == (1, 0, 1, "cancelled")
+
+
 async def test_failed_clean_up_is_in_the_timeline(host):
     async def unrefundable(_):
         try:

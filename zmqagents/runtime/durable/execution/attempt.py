@@ -639,6 +639,9 @@ class Attempt:
                     applied, latest = await self.steps.journal.write(after)
                 else:
                     applied, latest = await self._storage.swap(self._message, after)
+                if not applied and latest is not None and self._has_missed_cleanup(latest):
+                    with_steps = replace(latest, has_steps=True)
+                    _, latest = await self._storage.swap(latest, with_steps.cancel_requested(self._now_ms()))
             except StoreError:
                 await asyncio.sleep(STORE_RETRY_S)
                 continue
@@ -646,6 +649,12 @@ class Attempt:
                 self._report(after)
             return latest
         raise StoreError(f"this process has lost the store, and leaves {self._message.label} to another host")
+
+    def _has_missed_cleanup(self, stored: DurableMessage) -> bool:
+        """Whether the job was cancelled in the store during its first step, of which the store knew nothing yet."""
+        has_unstored_step = self.steps is not None and self.steps.has_begun_step and not stored.has_steps
+        is_cancelled = stored.state == "cancelled" and stored.reference == self._message.reference
+        return self.cleans_up and has_unstored_step and is_cancelled
 
     def _report(self, after: DurableMessage | None) -> None:
         if after is not None and after.dead:

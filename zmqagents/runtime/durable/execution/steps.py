@@ -76,6 +76,7 @@ class StepRunner:
         self._root = _Scope(journal, inside=(self.control.order, self.control.identities))
         self._stored_entries = journal.job.entries
         self.is_replay = journal.job.entries > 0
+        self.has_begun_step = False
         self._has_finished_step = False
 
     # -- steps -------------------------------------------------------------------------------------------------
@@ -138,6 +139,7 @@ class StepRunner:
         name = entry.name
         scope_token = _scope.set(inner)
         path_token = current_step.set(repr(entry.path))
+        self.has_begun_step = True
         self.control.running_steps += 1
         try:
             with self._attempt.span(name):
