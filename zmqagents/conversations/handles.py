@@ -147,10 +147,11 @@ async def _stop(runtime: ZmqAgentRuntime, job: Job) -> bool:
     status = await job.status()
     agent = job.agent
     view = None
-    if await is_hosted(runtime, agent.type):
+    if status.state == "succeeded":  # only a host knows whether its requests are still open
+        view = await query(runtime, agent, ConversationQuery(last=1, stopping=job.id))
+    elif await is_hosted(runtime, agent.type):
         with suppress(*UNREACHABLE):  # its worker has just been lost, and the next one gets the job
-            last = 1 if status.state == "succeeded" else 0
-            view = await query(runtime, agent, ConversationQuery(last, stopping=job.id))
+            view = await query(runtime, agent, ConversationQuery(stopping=job.id))
     if view is not None:
         check_can_keep(view, agent.type)
         has_asked = bool(view.requests and view.turns) and view.turns[0]["id"] == job.id
