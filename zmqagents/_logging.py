@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 from pathlib import Path
 
-from zmqagents._secrets import redacted
+from zmqagents._secrets import HIDDEN, redacted
 from zmqagents._text import printable, traceback_of
 
 _PACKAGE = f"{Path(__file__).parent}{os.sep}"
 _MARGIN = "  | "  # marks the further lines of an exception's message, which could otherwise pass for log records
+_URL_TOKEN = re.compile(r"(?<=[?&]access_token=)[^&\s]+")
 
 
 def get_logger(name: str = "zmqagents") -> logging.Logger:
@@ -18,6 +20,34 @@ def get_logger(name: str = "zmqagents") -> logging.Logger:
     logger = logging.getLogger(name)
     logger.addFilter(_make_harmless if name.startswith("zmqagents") else _make_ours_harmless)  # never added twice
     return logger
+
+
+def protect_loggers(*names: str) -> None:
+    """Keep each record of these libraries one line too. They log what clients have sent, such as ids and texts.
+
+    A logger's filter doesn't apply to its children, so this covers the children that exist now.
+    """
+    children = [name for name in list(logging.root.manager.loggerDict) if name.partition(".")[0] in names]
+    for name in (*names, *children):
+        logging.getLogger(name).addFilter(_make_foreign_harmless)
+
+
+def log_to_stderr(line_format: str) -> None:
+    """For a process of our own. As ``logging.basicConfig``, but the records of all loggers stay one line."""
+    handler = logging.StreamHandler()
+    handler.addFilter(lambda record: _make_foreign_harmless(record) and _make_harmless(record))
+    logging.basicConfig(format=line_format, handlers=[handler])
+
+
+def _make_foreign_harmless(record: logging.LogRecord) -> bool:
+    """Handlers may depend on a record's structure: on AutoGen's event objects, or on Uvicorn's five arguments."""
+    if record.name == "uvicorn.access" and isinstance(record.args, tuple):
+        record.args = tuple(
+            printable(_URL_TOKEN.sub(HIDDEN, one)) if isinstance(one, str) else one for one in record.args
+        )
+        return True
+    is_event = not isinstance(record.msg, str | BaseException)
+    return is_event or _make_harmless(record)
 
 
 def _make_ours_harmless(record: logging.LogRecord) -> bool:

@@ -15,6 +15,7 @@ from typing import Annotated, Any
 import typer
 
 from zmqagents._extras import importing_extra
+from zmqagents._logging import log_to_stderr
 from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
 from zmqagents._secrets import masked
 from zmqagents.cli.output import print_note
@@ -65,7 +66,7 @@ class ServeOptions:
 
 def serve_agents(options: ServeOptions, target: Target, *, verbose: bool) -> None:
     """Run until SIGINT or SIGTERM. Raises typer.Exit if it can't."""
-    logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
+    log_to_stderr("%(asctime)s %(levelname)s %(message)s")
     if verbose:
         logging.getLogger("zmqagents").setLevel(logging.INFO)
     try:

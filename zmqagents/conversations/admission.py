@@ -19,6 +19,7 @@ from zmqagents.conversations.messages import (
     load,
 )
 from zmqagents.conversations.notes import TurnNotes
+from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.transcript import Transcript
 from zmqagents.errors import InputRequiredError, InvalidAnswerError, ReplaceRefusedError
 
@@ -48,7 +49,7 @@ class TurnRequest:
     context: Mapping[str, Any] = field(default_factory=dict)
     replaces: str = ""
     force: bool = False
-    send: Callable[[TurnPart], Awaitable[None]] | None = None
+    send: Callable[[ToolErrors, TurnPart], Awaitable[None]] | None = None
     can_wait: bool = False
     """Whether the caller waits for an earlier turn if the response names one. Other calls overtake a retry."""
     native: NativeTurn | None = None

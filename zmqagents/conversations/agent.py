@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timezone
+from functools import partial
 from typing import Any, ClassVar, NamedTuple, TypeAlias, cast
 
 from autogen_core import AgentInstantiationContext, MessageContext, RoutedAgent, rpc
@@ -46,6 +47,7 @@ from zmqagents.conversations.objects import copied
 from zmqagents.conversations.order import TurnOrder
 from zmqagents.conversations.source import AgentSource
 from zmqagents.conversations.stopping import StoppedTurn, StoppedTurns
+from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.transcript import RecentTurns, Transcript, conflict
 from zmqagents.conversations.turn import Turn, TurnToken, digest_of
 from zmqagents.errors import (
@@ -334,7 +336,15 @@ class ConversationAgent(HostedAgent):
         response = replace(result.response, usage=turn.usage, output_type=output_type)
         waiting = self._waiting_after(start, turn, response, is_paused=is_paused) if response.requests else None
         flags = {"tools": turn.has_finished_tools}
-        written = self._finish(request, start, turn.identity, TurnResult(result.state, response), flags, waiting)
+        written = self._finish(
+            request,
+            start,
+            turn.identity,
+            TurnResult(result.state, response),
+            flags,
+            waiting,
+            tool_errors=turn.tool_errors,
+        )
         if request.id and request.native is not None and native is not None:
             self._recent.add(request.id, request.native.digest, native)
         return Outcome(written, native)
@@ -344,17 +354,19 @@ class ConversationAgent(HostedAgent):
     ) -> TurnContext:
         origin = "" if start.given.answers is None else start.waiting["key"]
         resumed, notes = start.resumed()
+        tool_errors = ToolErrors()
         return TurnContext(
             Turn(self._name, self.id.key, turn_id, origin, copied(start.context)),
             resumed,
             start.state,
             self.token_class(),
-            send=request.send,
+            send=None if request.send is None else partial(request.send, tool_errors),
             journal=journal,
             notes=notes,
             is_streaming=self.hosting.stream and has_reader(),
             reported=self.hosting.reported,
             on_usage=self._count_tokens,
+            tool_errors=tool_errors,
         )
 
     def _count_tokens(self, usage: Usage) -> None:
@@ -405,11 +417,15 @@ class ConversationAgent(HostedAgent):
         result: TurnResult,
         flags: Mapping[str, bool],
         waiting: dict[str, Any] | None = None,
+        *,
+        tool_errors: ToolErrors | None = None,
     ) -> dict[str, Any]:
         """Replace the snapshot with that after this turn. Returns the dumped response."""
         public_ids = [] if waiting is None else waiting["ids"]
         requests = tuple(replace(one, id=new) for new, one in zip(public_ids, result.response.requests, strict=True))
         response = dump(replace(result.response, requests=requests))
+        if tool_errors is not None:
+            response = tool_errors.noted(response)
         given = dict(request.input) if start.given.answers is None else dump(start.given)
         finished = datetime.now(timezone.utc).isoformat(timespec="milliseconds")
         turn: dict[str, Any] = {"id": identity.id, "finished": finished, "input": given, "response": response}
@@ -579,10 +595,12 @@ def has_reader() -> bool:
     return handler is not None and handler.parts is not None
 
 
-async def _send_part(part: TurnPart) -> None:
-    await send_part(ConversationPart.of(part))
+async def _send_part(tool_errors: ToolErrors, part: TurnPart) -> None:
+    message = ConversationPart.of(part)
+    message.tool_errors = tool_errors.within([message.part, message.custom]) or None
+    await send_part(message)
 
 
-async def _send_text(part: TurnPart) -> None:
+async def _send_text(_: ToolErrors, part: TurnPart) -> None:
     if isinstance(part, TextDelta):
         await send_part(part.text)

@@ -35,6 +35,7 @@ from zmqagents.conversations.messages import (
 )
 from zmqagents.conversations.notes import TurnNotes
 from zmqagents.conversations.recording import Call, Recording
+from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.turn import Turn, TurnToken, digest_of
 
 logger = logging.getLogger("zmqagents")
@@ -86,6 +87,7 @@ class TurnContext:
         options: Mapping[str, Any] | None = None,
         reported: set[str] | None = None,
         on_usage: Callable[[Usage], None] | None = None,
+        tool_errors: ToolErrors | None = None,
     ) -> None:
         self.identity = identity
         """The same as ``current_turn()``."""
@@ -100,6 +102,8 @@ class TurnContext:
         self.options = options or {}
         """What the host's ``options`` function has returned for this turn."""
         self.notes = notes or TurnNotes()
+        self.tool_errors = tool_errors or ToolErrors()
+        """What HTTP clients must not see. ``emit`` adds the result of each failed tool."""
         self.requests: dict[str, InputRequest] = {}
         self.has_ended = False
         self._send = send
@@ -140,7 +144,9 @@ class TurnContext:
             return await _run_on(self._loop, lambda: self.emit(part))
         if isinstance(part, TextDelta) and (source := self._recording.own_source(part.source)) != part.source:
             part = replace(part, source=source)
-        elif isinstance(part, ToolResult) and not part.is_error:
+        elif isinstance(part, ToolResult) and part.is_error:
+            self.tool_errors.add(part.result)
+        elif isinstance(part, ToolResult):
             self._recording.add_tool()
         if not self._is_repeat(part) and self._send is not None:
             await self._send(part)

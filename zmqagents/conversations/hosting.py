@@ -12,6 +12,7 @@ from typing import Any, TypeVar, cast
 
 from autogen_core import Agent, AgentId
 
+from zmqagents._logging import protect_loggers
 from zmqagents.config import Concurrency
 from zmqagents.conversations.adapter import Adapter
 from zmqagents.conversations.agent import DEFAULT_MAX_HISTORY, TRANSCRIPT_KEY, ConversationAgent, Hosting, OptionsOf
@@ -36,6 +37,8 @@ ADAPTERS: dict[str, str] = {
     "pydantic_ai": "zmqagents.pydantic_ai:PydanticAIAdapter",
 }
 """The adapters in this package, by the top-level module of their framework. They are imported when needed."""
+
+_FRAMEWORK_LOGGERS = (*ADAPTERS, "autogen_core", "autogen_ext", "langchain", "langchain_core")
 
 _REGISTRATIONS = {
     "zmqagents.agent_framework.adapter": "zmqagents.agent_framework.agents:register_agents",
@@ -187,6 +190,7 @@ async def register(
     type_name: str | None = None,
 ) -> None:
     """Register a subclass of ``base`` with these options."""
+    protect_loggers(*_FRAMEWORK_LOGGERS)
     takes_turns = source.is_shared and source.first.is_exclusive
     cls = limited(base, replace(options.limits, per_process=1) if takes_turns else options.limits)
     cls.hosting = Hosting(options.stream, options.options)

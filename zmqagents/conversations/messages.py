@@ -243,6 +243,8 @@ class ConversationPart:
     source: str = ""
     custom: dict[str, Any] | None = None
     """The ``data`` of a ``CustomEvent``, under that key."""
+    tool_errors: list[str] | None = None
+    """The texts of failed tools that it contains; see ``tool_errors.py``."""
 
     @classmethod
     def of(cls, part: TurnPart) -> ConversationPart:

@@ -101,8 +101,9 @@ class AgentRoutes:
         try:
             return self._response(await job.raw().result(self._settings.timeout_s), {"content-location": location})
         except Exception as error:
-            if (await job.status()).state not in (*UNFINISHED, "succeeded"):
-                raise job_problem(error) from None
+            status = await job.status()
+            if status.state not in (*UNFINISHED, "succeeded"):
+                raise job_problem(error, job, status) from None
             if not isinstance(error, CallTimeoutError):
                 raise
             detail = "the job has not finished yet: repeat the request, or follow the job"

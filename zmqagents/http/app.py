@@ -14,6 +14,7 @@ from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
 from zmqagents._extras import importing_extra, install_hint
+from zmqagents._logging import protect_loggers
 from zmqagents.errors import RuntimeNotStartedError
 from zmqagents.http.ag_ui import AgUiRoutes
 from zmqagents.http.agents import TYPE_HEADER, AgentRoutes
@@ -99,6 +100,7 @@ def create_app(
     middleware = [*([_cors(allowed_origins)] if allowed_origins else ()), Middleware(RequestGuard, settings, refuse)]
     app = Starlette(routes=routes, middleware=middleware, exception_handlers={HTTPException: _routing_problem})
     app.router.redirect_slashes = False
+    protect_loggers("a2a", "sse_starlette", "uvicorn.access", "uvicorn.error")
     return app
 
 

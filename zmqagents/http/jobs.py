@@ -68,14 +68,15 @@ def summary_of(job_id: str, status: JobStatus) -> JobDocument:
 
 async def document_of(job: Job, read: Callable[[UnknownPayload], Any]) -> JobDocument:
     """The job with its outcome. ``read`` converts its result."""
-    document = summary_of(job.id, await job.status())
+    status = await job.status()
+    document = summary_of(job.id, status)
     if document.state not in UNFINISHED:
         try:
             document.response = read(await job.raw().result(0))
         except Exception as error:
             if document.state == "succeeded":  # so the lookup has failed
                 raise
-            document.error = job_problem(error).document()
+            document.error = job_problem(error, job, status).document()
     return document
 
 

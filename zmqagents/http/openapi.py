@@ -40,6 +40,7 @@ _PROBLEM = {
         "detail": _TEXT,
         "field": {**_TEXT, "description": "The invalid field or parameter."},
         "exception": {**_TEXT, "description": "The class of the exception."},
+        "error_id": {**_TEXT, "description": "Finds the reason in the server's log."},
         "executed": {"type": "boolean", "description": "Whether the handler ran; absent if that is unknown."},
         "instance": {**_TEXT, "description": "The path of the job."},
     },

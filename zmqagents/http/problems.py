@@ -5,6 +5,9 @@ The texts of exceptions name hosts, clusters and paths, so they go to the log. A
 
 from __future__ import annotations
 
+import hashlib
+import secrets
+from collections import deque
 from http import HTTPStatus
 from typing import Any
 
@@ -14,11 +17,13 @@ from starlette.responses import JSONResponse, Response
 from zmqagents import errors
 from zmqagents._logging import get_logger
 from zmqagents._text import printable
+from zmqagents.runtime.durable.jobs.handle import Job, JobStatus
 
 logger = get_logger("zmqagents.http")
 
 MEDIA_TYPE = "application/problem+json"
 RETRY_AFTER_S = 1
+ERROR_ID_BYTES = 6
 
 STATUSES = {
     "invalid-json": 400,
@@ -84,6 +89,8 @@ _JOB_OUTCOMES = (
     errors.ReplaceRefusedError,
 )
 _WITHOUT_JOBS = ("has no store for jobs", "can't run jobs", "upgrade it to zmqagents")
+_logged_ids: deque[str] = deque(maxlen=1_000)
+"""Of the latest failed jobs, which clients may poll."""
 
 
 class ProblemError(Exception):
@@ -125,23 +132,39 @@ def problem_of(error: BaseException) -> ProblemError:
                 logger.warning("responding with %d: %s", STATUSES[code], error)
             executed = getattr(error, "executed", None)
             return ProblemError(code, detail, **({} if executed is None else {"executed": executed}))
-    logger.error("a request has failed", exc_info=error)
-    return _failure(error)
+    return _logged_failure("a request", error)
 
 
 def call_problem(error: BaseException) -> ProblemError:
     """As ``problem_of``, for a call. An error about a job is its handler's own."""
     if isinstance(error, errors.JobError):
-        logger.error("a handler has failed", exc_info=error)
-        return _failure(error)
+        return _logged_failure("a handler", error)
     return problem_of(error)
 
 
-def job_problem(error: BaseException) -> ProblemError:
-    """What to report for a job that has ended with this exception. Repeating the request won't change it."""
-    return problem_of(error) if isinstance(error, _JOB_OUTCOMES) else _failure(error)
+def job_problem(error: BaseException, job: Job, status: JobStatus) -> ProblemError:
+    """What to report for a job that has ended with this exception. Every server gives it the same ``error_id``."""
+    if isinstance(error, _JOB_OUTCOMES):
+        return problem_of(error)
+    subject = f"job {job.id!r} of {job.agent}"
+    error_id = hashlib.blake2b(f"{subject} {status.updated}".encode(), digest_size=ERROR_ID_BYTES).hexdigest()
+    if error_id not in _logged_ids:
+        _logged_ids.append(error_id)
+        _log_failure(subject, error, error_id)
+    return _failure(error, error_id)
 
 
-def _failure(error: BaseException) -> ProblemError:
+def _logged_failure(subject: str, error: BaseException) -> ProblemError:
+    error_id = secrets.token_hex(ERROR_ID_BYTES)
+    _log_failure(subject, error, error_id)
+    return _failure(error, error_id)
+
+
+def _log_failure(subject: str, error: BaseException, error_id: str) -> None:
+    logger.error("error %s: %s has failed: %.500r", error_id, subject, error, exc_info=error)
+
+
+def _failure(error: BaseException, error_id: str) -> ProblemError:
     name = error.type_name if isinstance(error, errors.RemoteCallError) else type(error).__name__
-    return ProblemError("failed", "it failed; the operator can see why", exception=name.rpartition(".")[2])
+    detail = f"it failed; the operator can see why under error {error_id}"
+    return ProblemError("failed", detail, exception=name.rpartition(".")[2], error_id=error_id)

@@ -22,8 +22,16 @@ from zmqagents.conversations import (
     TurnInput,
     TurnResponse,
 )
-from zmqagents.conversations.messages import ConversationPart, ConversationResponse, TurnPart, load
+from zmqagents.conversations.messages import (
+    ConversationPart,
+    ConversationQuery,
+    ConversationResponse,
+    ConversationView,
+    TurnPart,
+    load,
+)
 from zmqagents.conversations.order import is_turn
+from zmqagents.conversations.tool_errors import MASK, masked, masked_response
 from zmqagents.http.access import USER, check_id, user_key
 from zmqagents.http.bodies import encode_json, invalid_field, plain_payload
 from zmqagents.http.jobs import UNFINISHED
@@ -36,6 +44,14 @@ T = TypeVar("T")
 
 MAX_UNFINISHED_TURNS = 16  # of one conversation; nobody types that far ahead
 FIRST_SEARCHED_TURNS = 8  # clients mostly ask for recent ones
+
+
+class MaskedConversation(Conversation):
+    """Its history lacks the texts of failed tools."""
+
+    async def _query(self, asked: ConversationQuery) -> ConversationView:
+        view = await super()._query(asked)
+        return replace(view, turns=[{**turn, "response": masked_response(turn["response"])} for turn in view.turns])
 
 
 class ConversationService:
@@ -55,7 +71,7 @@ class ConversationService:
     def open(self, request: Request, conversation_id: str, field: str) -> Conversation:
         """The user's conversation. ``field`` names the id in an error."""
         name = self.name_of(request)
-        return Conversation(self.runtime, name, user_key(request.scope[USER], check_id(field, conversation_id)))
+        return MaskedConversation(self.runtime, name, user_key(request.scope[USER], check_id(field, conversation_id)))
 
     async def jobs_of(self, chat: Conversation, states: tuple[str, ...] | None = UNFINISHED) -> list[Job]:
         """Its turns in these states, oldest first."""
@@ -133,7 +149,7 @@ async def input_of(job: Job) -> TurnInput:
 def response_of(result: UnknownPayload) -> TurnResponse:
     """The result of a turn's job; empty if it is a framework's own."""
     if result.type_name == ConversationResponse.__name__:
-        return _decode(result, ConversationResponse).read()
+        return load(TurnResponse, masked_response(_decode(result, ConversationResponse).response))
     return TurnResponse(_decode(result, str) if result.type_name == "str" else "")
 
 
@@ -141,9 +157,11 @@ def part_of(message: UnknownPayload) -> TurnPart | None:
     """What clients may see of a part; None if a tool has sent one of its own class."""
     if message.type_name != ConversationPart.__name__:
         return TextDelta(_decode(message, str)) if message.type_name == "str" else None
-    part = _decode(message, ConversationPart).read()
+    sent = _decode(message, ConversationPart)
+    sent.part, sent.custom = masked([sent.part, sent.custom], sent.tool_errors or ())
+    part = sent.read()
     if isinstance(part, ToolResult) and part.is_error:  # an exception's text, or even its traceback
-        return replace(part, result="the tool has failed")
+        return replace(part, result=MASK)
     return part
 
 

@@ -10,7 +10,7 @@ from contextlib import aclosing
 from dataclasses import replace
 from typing import Any, ClassVar, cast
 
-from langchain_core.messages import HumanMessage, convert_to_messages
+from langchain_core.messages import HumanMessage, ToolMessage, convert_to_messages
 from langchain_core.runnables.config import merge_configs
 from langgraph import errors
 from langgraph.channels import DeltaChannel
@@ -136,6 +136,7 @@ class LangGraphAdapter(Adapter[Graph]):
         if requests and requests[0].id == BREAKPOINT:
             result["before"] = state.get("before", state)
         self._run = None
+        _note_failed_tool(turn, values)
         return TurnResult(result, replace(self.response_of(values), requests=tuple(requests)))
 
     @property
@@ -225,6 +226,14 @@ class LangGraphAdapter(Adapter[Graph]):
             for name, channel in graph.channels.items():
                 if type(channel).__name__ == "TranscriptChannel":
                     yield f"{name!r} is a TranscriptChannel; use add_messages or a DeltaChannel"
+
+
+def _note_failed_tool(turn: TurnContext, values: Any) -> None:
+    """A tool that returns directly may have failed without a part: in an earlier attempt, or with a hidden result."""
+    messages = values.get("messages") if isinstance(values, dict) else None
+    last = messages[-1] if isinstance(messages, list) and messages else None
+    if isinstance(last, ToolMessage) and last.status == "error":
+        turn.tool_errors.add(last.text)
 
 
 def _version_of(channel: str, run: GraphRun) -> Any:

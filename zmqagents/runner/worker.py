@@ -10,7 +10,7 @@ from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
 
-from zmqagents._logging import get_logger
+from zmqagents._logging import get_logger, log_to_stderr
 from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
 from zmqagents._tasks import create_task
 from zmqagents.errors import ConfigError, StoreError
@@ -49,7 +49,7 @@ async def serve(
 
 def _configure_logging(*, verbose: bool) -> None:
     """Called after the set-up, so that the application's own configuration wins."""
-    logging.basicConfig(format="%(asctime)s %(levelname)s [%(process)d] %(name)s: %(message)s")
+    log_to_stderr("%(asctime)s %(levelname)s [%(process)d] %(name)s: %(message)s")
     if verbose:
         logger.setLevel(logging.INFO)
 
