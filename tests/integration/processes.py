@@ -68,7 +68,10 @@ class Program:
         stdin = self._process.stdin
         assert stdin is not None
         stdin.write(json.dumps({"do": command, **arguments}).encode() + b"\n")
-        await stdin.drain()
+        try:
+            await stdin.drain()
+        except ConnectionError as error:
+            raise type(error)(f"{self} has ended{self._so_far()}") from error
 
     async def ask(self, command: str, **arguments: Any) -> Any:
         """Send a command, and return the ``value`` of the report that has its name."""

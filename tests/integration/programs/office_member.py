@@ -4,6 +4,7 @@ import asyncio
 import itertools
 
 from autogen_core import TopicId
+from autogen_core.exceptions import UndeliverableException
 
 from tests.compatibility import office
 from tests.integration.programs.reporting import SETTINGS, Commands, report
@@ -19,7 +20,7 @@ async def retried(request, *arguments, **options):
     while True:
         try:
             return await request(*arguments, **options)
-        except (PeerLost, StateError):
+        except (PeerLost, StateError, UndeliverableException):  # the last: `remind` never reached that host
             await asyncio.sleep(0.05)
 
 
