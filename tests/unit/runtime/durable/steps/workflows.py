@@ -84,14 +84,14 @@ worlds = {}
 class Run:
     """One attempt's interpreter. ``place`` names one visit of a node; ``name`` is the same in all visits."""
 
-    def __init__(self, world, attempt, job, seen):
-        self.world, self.attempt, self.job, self.seen = world, attempt, job, seen
+    def __init__(self, world, attempt, job, seen, outer=None):
+        self.world, self.attempt, self.job, self.seen, self.outer = world, attempt, job, seen, outer
         self.has_ended = False
 
     @property
     def counts(self):
         """Nothing is stored for a killed process, nor for a task that has outlived its handler or its step."""
-        return not self.attempt.is_dead and not self.has_ended
+        return not self.attempt.is_dead and not self.has_ended and (self.outer is None or self.outer.counts)
 
     async def run(self, nodes, name, place):
         try:
@@ -157,7 +157,7 @@ class Run:
     async def _nested(self, name, place, node):
         async def outer(place):
             # What happens inside a step is replayed only if that step was cut off.
-            return repr(await Run(self.world, self.attempt, self.job, []).run([node], "inner", f"{place}/inner"))
+            return repr(await Run(self.world, self.attempt, self.job, [], self).run([node], "inner", f"{place}/inner"))
 
         return await self.observing(place, step(name, outer, place))
 
