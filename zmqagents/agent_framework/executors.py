@@ -20,7 +20,7 @@ from agent_framework import Executor, FunctionExecutor, Workflow, WorkflowAgent,
 from zmqagents.agent_framework import checkpoints
 from zmqagents.agent_framework.effects import Effects, Holder
 from zmqagents.conversations.context import TurnContext, current_context
-from zmqagents.conversations.objects import may_wait, setting
+from zmqagents.conversations.objects import setting
 from zmqagents.conversations.private_names import require_names
 from zmqagents.runtime.autogen_compat import patch
 
@@ -52,9 +52,6 @@ def _recorded_handler(original: Callable[..., Any]) -> Callable[..., Any]:
                 # Release 0.3.0 has recorded the steps within a handler without one around them.
                 if not _is_applications(self) or turn.notes.is_legacy:
                     await handler(data, context)
-                elif _may_wait(self, handler):
-                    await turn.unrecorded(f"executor {self.id}", "it waits durably, which a step can't do")
-                    await handler(data, context)
                 else:
                     await _handler_step(turn, self, lambda: handler(data, context), context)
 
@@ -66,12 +63,6 @@ def _recorded_handler(original: Callable[..., Any]) -> Callable[..., Any]:
 def _is_applications(executor: Executor) -> bool:
     inherited = (cls for cls in type(executor).__mro__ if cls not in (*Executor.__mro__, FunctionExecutor))
     return not any(cls.__module__.startswith("agent_framework") for cls in inherited)
-
-
-def _may_wait(executor: Executor, handler: Callable[..., Any]) -> bool:
-    own_classes = (cls for cls in type(executor).__mro__ if cls not in FunctionExecutor.__mro__)
-    methods = [one for cls in own_classes for one in vars(cls).values() if inspect.isfunction(one)]
-    return any(map(may_wait, [handler, *methods]))
 
 
 async def _handler_step(
@@ -87,6 +78,7 @@ async def _handler_step(
     async def run() -> dict[str, Any]:
         nonlocal has_run
         has_run = True
+        turn.allow_waits()
         log.watch(context)
         effects.begin()
         try:

@@ -22,7 +22,7 @@ from zmqagents.agentchat.compat import Participant, inner_agents, is_shipped, le
 from zmqagents.agentchat.remote import RemoteAgent
 from zmqagents.agentchat.wire import read, write
 from zmqagents.conversations.context import TurnContext, current_context
-from zmqagents.conversations.objects import copied, may_wait, referenced_by
+from zmqagents.conversations.objects import copied, referenced_by
 from zmqagents.conversations.private_names import require_names
 from zmqagents.runtime.autogen_compat import patch
 
@@ -180,8 +180,13 @@ def _recorded_input(original: Callable[..., Any]) -> Callable[..., Any]:
     async def get_input(self: UserProxyAgent, *arguments: Any, **options: Any) -> Any:
         turn = current_context()
         # Release 0.3.0 has noted the answer to an ask() in the input function without a step around it.
-        if turn is None or turn.notes.is_legacy or may_wait(self.input_func):
+        if turn is None or turn.notes.is_legacy:
             return await original(self, *arguments, **options)
-        return await turn.step(f"input {self.name}", lambda: original(self, *arguments, **options))
+
+        async def read() -> Any:
+            turn.allow_waits()
+            return await original(self, *arguments, **options)
+
+        return await turn.step(f"input {self.name}", read)
 
     return get_input

@@ -15,6 +15,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Literal, TypeVar
 
 from autogen_core import CancellationToken
@@ -37,6 +38,7 @@ from zmqagents.conversations.notes import TurnNotes
 from zmqagents.conversations.recording import Call, Recording
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.turn import Turn, TurnToken, digest_of
+from zmqagents.runtime.durable.jobs.steps import allow_waits
 
 logger = logging.getLogger("zmqagents")
 
@@ -272,6 +274,10 @@ class TurnContext:
             why: The reason, for ``unrecorded``. Leave it out if the step has not finished, as when it interrupts.
         """
         self._recording.scope().decline(why)
+
+    def allow_waits(self) -> None:
+        """Let the application's code in the running step wait for a signal. If it does, the step is not recorded."""
+        allow_waits(partial(self._recording.scope().decline, "it waits durably, which a step can't do"))
 
     async def unrecorded(self, what: str, why: str) -> None:
         """Report a call that can't be replayed faithfully, and so runs again in a retry.

@@ -8,14 +8,12 @@ from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
 from functools import partial
-from types import CodeType, NoneType
+from types import NoneType
 from typing import Any
 
 from zmqagents.runtime.serialization.state import JsonList
 
 _IMMUTABLE = frozenset({str, int, float, bool, NoneType})
-_WAITS = frozenset({"durable_sleep", "sleep_until", "wait_for_job", "wait_for_signal"})
-_WAIT_DEPTH = 3  # of calls; a deeper search would wander through libraries
 
 is_in_factory = ContextVar("zmqagents_in_factory", default=False)
 """Whether the factory of a hosted agent is running."""
@@ -76,21 +74,3 @@ def referenced_by(function: Any) -> Iterator[Any]:
             with suppress(ValueError):  # not assigned yet
                 yield cell.cell_contents
         yield from (names[name] for name in code.co_names if name in names)
-
-
-def may_wait(function: Any, depth: int = _WAIT_DEPTH) -> bool:
-    """Whether it, or a function that it names, names a durable wait. Such code can't run inside a step."""
-    function = inspect.unwrap(getattr(function, "__func__", getattr(function, "func", function)))
-    if not inspect.isfunction(function):
-        return False
-    if function.__name__ in _WAITS or not _WAITS.isdisjoint(_names_in(function.__code__)):
-        return True
-    named = (one for one in referenced_by(function) if inspect.isroutine(one) or isinstance(one, partial))
-    return depth > 0 and any(may_wait(one, depth - 1) for one in named)
-
-
-def _names_in(code: CodeType) -> Iterator[str]:
-    yield from code.co_names
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _names_in(constant)

@@ -23,6 +23,7 @@ from pydantic import BaseModel, ValidationError
 from tests.conformance.speakers import Speaker
 from tests.integration.clusters import within
 from tests.integration.conversations.test_agentchat_turns import INFO, Model, assistant
+from tests.unit.runtime.durable.steps.scripts import reach
 from zmqagents import Retry, wait_for_signal
 from zmqagents.agentchat import RemoteAgent
 from zmqagents.agentchat.images import EncodedImage
@@ -170,12 +171,16 @@ async def test_invalid_answer_is_asked_for_again(there):
 
 
 async def test_input_function_may_wait_for_a_signal(there):
+    services = {"reply": wait_for_signal}
+
     async def read_input(prompt, token):
-        return await wait_for_signal("reply")
+        return await services["reply"]("reply")
 
     await host(there, lambda: UserProxyAgent("person", input_func=read_input))
     turn = await Conversation(there, "person", "ann").submit("Well?")
-    await (await turn.job()).signal("reply", "Yes")
+    job = await turn.job()
+    await reach(job, "waiting")
+    await job.signal("reply", "Yes")
     assert (await within(turn.result())).text == "Yes"
 
 

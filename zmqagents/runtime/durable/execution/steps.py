@@ -52,6 +52,8 @@ class _Scope:
     """Inner steps and child jobs. While there are any, a step does nothing by itself."""
     has_ended: bool = False
     is_discarded: bool = False
+    on_wait: Callable[[], None] | None = None
+    """Set if a wait may leave the step, which is then discarded."""
     parts: deque[Payload] = field(default_factory=deque)
     parts_bytes: int = 0
 
@@ -212,6 +214,10 @@ class StepRunner:
         """See ``discard_step``."""
         self._current_scope().is_discarded = True
 
+    def allow_waits(self, on_wait: Callable[[], None]) -> None:
+        """See ``allow_waits``."""
+        self._current_scope().on_wait = on_wait
+
     async def send(self, part: Any) -> None:
         """See ``send_part``."""
         self._send_encoded(self.codec.encode(part))
@@ -231,8 +237,7 @@ class StepRunner:
 
     async def wait(self, kind: WaitKind, name: str, deadline_of: Callable[[int], int]) -> Payload | None:
         """The value of a signal, or None at the deadline. ``deadline_of`` takes the time at which the wait begins."""
-        scope = self._root_for(f"the wait {name!r}")
-        with self._asked(scope):
+        with self._asked_to_wait(f"the wait {name!r}") as scope:
             entry, ended = await self._begin(scope, kind, name)
             if ended is None or not ended.has_ended or not await self._has_replayed(scope, ended):
                 entry = await self._open(entry, ended, deadline_of)
@@ -247,14 +252,21 @@ class StepRunner:
         mailbox = self.journal.mailbox
         return None if ended.signal is None or mailbox is None else mailbox.signals[ended.signal].value
 
-    def _root_for(self, subject: str) -> _Scope:
-        scope = self._current_scope()
+    @contextmanager
+    def _asked_to_wait(self, subject: str) -> Iterator[_Scope]:
+        """As ``_asked``. Every wait stands outside all steps."""
+        innermost = scope = self._current_scope()
+        while scope.outer is not None and scope.on_wait is not None:
+            scope.is_discarded = True
+            scope.on_wait()
+            scope = scope.outer
         if enclosing := step_prefix.get()() if scope is self._root else scope.path[-1][0]:
             raise RuntimeError(
                 f"{subject} is inside step {enclosing!r}, which could not finish while the job is suspended: wait"
                 " between steps"
             )
-        return scope
+        with self._awaiting(innermost), self._asked(scope):
+            yield scope
 
     async def _open(self, entry: Entry, stored: Entry | None, deadline_of: Callable[[int], int]) -> Entry:
         """The entry of a wait that has no outcome yet. Its deadline counts from the first time that it was reached."""
@@ -315,8 +327,7 @@ class StepRunner:
         self, key: str, deadline_of: Callable[[int], int], read: Callable[[WaitEnd], Awaitable[Payload]]
     ) -> Payload:
         """As ``result``, but the job is suspended until the wait ends. ``read`` then returns or raises the outcome."""
-        scope = self._root_for("wait_for_job")
-        with self._asked(scope):
+        with self._asked_to_wait("wait_for_job") as scope:
             entry, stored = await self._begin(scope, "result", key)
             if stored is not None and stored.has_ended and await self._has_replayed(scope, stored):
                 payload: Payload = self._outcome_of(scope, stored)

@@ -237,6 +237,12 @@ def discard_step() -> None:
         steps.discard()
 
 
+def allow_waits(on_wait: Callable[[], None]) -> None:
+    """Let the code of the running step wait. If it does, ``on_wait`` is called, and the step is discarded."""
+    if (steps := current_steps()) is not None:
+        steps.allow_waits(on_wait)
+
+
 def release_steps(paths: Iterable[tuple[str, ...]]) -> None:
     """Make these steps run again in the next attempt. Each is given by the names of its enclosing steps and its own."""
     if (steps := current_steps()) is not None:
