@@ -14,6 +14,7 @@ from tests.timeouts import NEVER_S
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, calls, paid, reach, script
 from zmqagents import JobCancelledError, Retry, step, wait_for_job, wait_for_signal
 from zmqagents.cli.main import app
+from zmqagents.runtime.durable.jobs.server import JobServer
 from zmqagents.runtime.durable.store import message as messages
 from zmqagents.runtime.durable.store.journal_records import JobHistory
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
@@ -267,6 +268,33 @@ async def test_children_of_a_job_that_was_cancelled_alone_can_be_cancelled_later
     await cleaned_up(jobs[0])
     assert (await jobs[1].status()).state == "waiting"
     assert "cancelled 2 descendants of job 'top'" in await run("jobs cancel actor/1 top --children")
+
+
+async def test_clean_up_does_not_submit_a_child_whose_submission_was_cut_off(cluster, url, monkeypatch):
+    async def parent(agent):
+        await step("charge", paid, "charge")
+        try:
+            await wait_for_job(await agent.runtime.submit(script(approved_order), OTHER, job_id="child"))
+        except asyncio.CancelledError:
+            await step("refund", paid, "refund")
+            raise
+
+    async def hang_once(server, submission):
+        calls[submission.id] += 1
+        if (submission.id, calls["child"]) == ("child", 1):
+            await asyncio.sleep(NEVER_S)
+        await submit(server, submission)
+
+    submit = JobServer._submit
+    monkeypatch.setattr(JobServer, "_submit", hang_once)
+    first = await cluster.host(Actor, state=url, drain_timeout_s=0.01)
+    job = await first.submit(script(parent), ACTOR, job_id="top")
+    await eventually(lambda: calls["child"])
+    await first.stop()
+    await run("jobs cancel actor/1 top --children")
+    await cluster.host(Actor, state=url)
+    await cleaned_up(job)
+    assert (calls["refund"], [one["id"] for one in (await document("jobs list"))["jobs"]]) == (1, ["top"])
 
 
 async def test_cancelled_child_wakes_its_parent(host, monkeypatch):

@@ -46,7 +46,7 @@ class StepFindings:
 
 
 def audit_steps(entries: Iterable[Entry]) -> StepFindings:
-    """Once a handler has seen a step end, or has cancelled it, that step never runs again, and every replay sees the same."""
+    """A step that a handler has seen end, or has cancelled, never runs again, and every replay sees the same."""
     findings = StepFindings()
     seen: dict[str, str] = {}
     runs: Counter[str] = Counter()

@@ -201,9 +201,13 @@ class Control:
         """Or until the handler has had all stored outcomes for a while: it was cancelled in code outside steps."""
         is_behind = True
         while is_behind and not self._has_parked.is_set():
-            is_behind = self.order.is_before(self._cancellation) or self.has_unreached_wait()
+            is_behind = self.is_behind()
             with suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._has_parked.wait(), PAUSE_S)
+
+    def is_behind(self) -> bool:
+        """Whether an earlier attempt has got further before the job was cancelled."""
+        return self.order.is_before(self._cancellation) or self.has_unreached_wait()
 
     def has_unreached_wait(self) -> bool:
         """Whether an earlier attempt has begun a wait that this one has not."""

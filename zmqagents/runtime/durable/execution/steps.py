@@ -303,6 +303,11 @@ class StepRunner:
                 seen = self._current_scope().seen[:1] or (control.order.seen,)
                 journal.append(Entry("job", ((key, 0),), self._now_ms(), seen=seen))
                 await self._flush()
+            elif control.phase is Phase.CANCELLING and not control.is_behind():
+                # If the submission was cut off, ``cancel(children=True)`` has found no child. None may begin now.
+                [child] = await journal.read_jobs([key])
+                if child is None:
+                    await control.admit()
             control.submitting += 1
             try:
                 await request()
