@@ -12,7 +12,7 @@ import msgspec
 
 from zmqagents.errors import JobError
 from zmqagents.protocol.wire.ids import agent_type_of
-from zmqagents.runtime.durable.retention import delete_agent
+from zmqagents.runtime.durable.retention import UserDeletion, delete_agent
 from zmqagents.runtime.durable.store.journal_records import check_resumable, read_children, read_jobs, wake_parent
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.schema import (
@@ -29,8 +29,11 @@ from zmqagents.runtime.durable.store.schema import (
 from zmqagents.runtime.durable.store.storage import MessageStore, by_prefix, message_of, new_version
 from zmqagents.runtime.inspection.stored import unfinished
 from zmqagents.runtime.legacy.reminders import ReminderRow
+from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
 from zmqagents.state.store import Store
+
+NOTICE_WAIT_S = 8.0  # a sweep, and the time that a cancelled handler has for its clean-up
 
 PAGE = 100  # records read at a time; each may have megabytes
 SUBMISSION_S = 0.5  # for a running job's ``submit`` to reach the store
@@ -208,6 +211,17 @@ async def forget(store: Store, records: MessageStore, agent: str) -> None:
         await records.notify_hosts(message for message in messages if message.state == "running")
 
     await delete_agent(store, records, agent, with_state=True, on_deleted=on_deleted)
+
+
+async def forget_user(store: GroupCommit, user_id: str) -> int:
+    """As ``UserDeletion.run``. If it deletes running jobs, it waits for the sweep in which their hosts cancel them."""
+
+    async def on_deleted(messages: list[DurableMessage]) -> None:
+        if running := [message for message in messages if message.state == "running"]:
+            await MessageStore(store).notify_hosts(running)
+            await asyncio.sleep(NOTICE_WAIT_S)
+
+    return await UserDeletion(store, user_id, on_deleted).run()
 
 
 async def export_records(store: RecordStore, prefix: str) -> AsyncIterator[Any]:

@@ -62,6 +62,9 @@ class ServeOptions:
     attempts: Annotated[
         int, typer.Option(metavar="N", min=1, max=1_000, help="How often a job or turn may raise before it fails.")
     ] = 1
+    allow_delete_me: Annotated[
+        bool, typer.Option("--allow-delete-me", help="Let each user delete all their data with DELETE /me.")
+    ] = False
 
 
 def serve_agents(options: ServeOptions, target: Target, *, verbose: bool) -> None:
@@ -103,6 +106,7 @@ async def _serve(options: ServeOptions, target: Target, *, verbose: bool) -> Non
         max_body_bytes=options.max_body << 20,
         max_requests=options.max_requests,
         timeout_s=options.timeout,
+        allow_delete_me=options.allow_delete_me,
         retry=Retry(options.attempts) if options.attempts > 1 else None,
     )
     stop_requested = asyncio.Event()

@@ -29,6 +29,7 @@ Examples:
 _FORGET_EXAMPLES = """\b
 Examples:
   zmqagents state forget cart/4711
+  zmqagents state forget --user ann
   zmqagents state list old/ --json | jq -r '.agents[].agent' | xargs zmqagents state forget
 """
 _EXPORT_EXAMPLES = """\b
@@ -106,7 +107,12 @@ def show(
 @app.command(epilog=_FORGET_EXAMPLES)
 def forget(
     *,
-    agents: Annotated[list[str], typer.Argument(metavar="TYPE/KEY...", help="The agents.")],
+    agents: Annotated[
+        list[str] | None, typer.Argument(metavar="[TYPE/KEY...]", help="The agents.", show_default=False)
+    ] = None,
+    user: Annotated[
+        str | None, typer.Option(metavar="ID", help="Instead: this user's agents, and their jobs and events anywhere.")
+    ] = None,
     url: StoreUrl = None,
     cluster: Cluster = None,
     as_json: AsJson = False,
@@ -119,11 +125,14 @@ def forget(
     from zmqagents.cli import state_actions
     from zmqagents.cli.store import StoreTarget
 
-    run(
-        state_actions.forget_agents(StoreTarget(url, cluster), agents, as_json=as_json),
-        as_json=as_json,
-        verbose=verbose,
-    )
+    if user == "" or bool(agents) == (user is not None):
+        raise typer.BadParameter("write either agents as TYPE/KEY, or --user ID")
+    target = StoreTarget(url, cluster)
+    if user is None:
+        work = state_actions.forget_agents(target, agents or (), as_json=as_json)
+    else:
+        work = state_actions.forget_user(target, user, as_json=as_json)
+    run(work, as_json=as_json, verbose=verbose)
 
 
 @app.command(epilog=_EXPORT_EXAMPLES)

@@ -138,3 +138,15 @@ async def forget_agents(target: StoreTarget, agents: Sequence[str], *, as_json: 
         print_json({"forgotten": keys})
     else:
         typer.echo(f"forgot {len(keys):,} agents" if len(keys) > 1 else f"forgot {keys[0]}")
+
+
+async def forget_user(target: StoreTarget, user_id: str, *, as_json: bool) -> None:
+    """Delete all that a user owns. Raises typer.Exit if there is nothing, since the id may be misspelt."""
+    async with target.opened() as (store, name):
+        count = await durable.forget_user(store, user_id)
+    if not count:
+        raise CommandError(f"{name} has nothing of the user {user_id!r}")
+    if as_json:
+        print_json({"user": user_id, "deleted": count})
+    else:
+        typer.echo(f"forgot the user {user_id!r}: {count:,} agents, jobs and events")

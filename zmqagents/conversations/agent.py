@@ -48,7 +48,7 @@ from zmqagents.conversations.order import TurnOrder
 from zmqagents.conversations.source import AgentSource
 from zmqagents.conversations.stopping import StoppedTurn, StoppedTurns
 from zmqagents.conversations.tool_errors import ToolErrors
-from zmqagents.conversations.transcript import RecentTurns, Transcript, conflict
+from zmqagents.conversations.transcript import TRANSCRIPT_KEY, RecentTurns, Transcript, conflict, summary_of
 from zmqagents.conversations.turn import Turn, TurnToken, digest_of
 from zmqagents.errors import (
     InputRequiredError,
@@ -70,7 +70,6 @@ from zmqagents.runtime.limits.concurrency import concurrency, interleave
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.runtime.serialization.state import FrozenState, encode_state
 
-TRANSCRIPT_KEY = "conversation"
 DEFAULT_MAX_HISTORY = 1_000
 MAX_HISTORY_BYTES = 32 << 20  # or a quarter of max_message_bytes, so that a response can carry the whole history
 
@@ -128,6 +127,8 @@ class ConversationAgent(HostedAgent):
     token_class: ClassVar[type[TurnToken]] = TurnToken
     hosting: ClassVar[Hosting] = Hosting()
     """``host`` registers a subclass with its own."""
+    _summarize = staticmethod(summary_of)
+    """For ``StateSummaries``."""
 
     def __init__(self, source: AgentSource, name: str, max_history: int = DEFAULT_MAX_HISTORY) -> None:
         super().__init__(source.first.description or f"The agent {name}")

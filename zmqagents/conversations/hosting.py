@@ -15,11 +15,11 @@ from autogen_core import Agent, AgentId
 from zmqagents._logging import protect_loggers
 from zmqagents.config import Concurrency
 from zmqagents.conversations.adapter import Adapter
-from zmqagents.conversations.agent import DEFAULT_MAX_HISTORY, TRANSCRIPT_KEY, ConversationAgent, Hosting, OptionsOf
+from zmqagents.conversations.agent import DEFAULT_MAX_HISTORY, ConversationAgent, Hosting, OptionsOf
 from zmqagents.conversations.history import StateFiles
 from zmqagents.conversations.objects import call_factory
 from zmqagents.conversations.source import AgentSource
-from zmqagents.conversations.transcript import Transcript
+from zmqagents.conversations.transcript import TRANSCRIPT_KEY, Transcript
 from zmqagents.conversations.turn import agent_type
 from zmqagents.errors import ConfigError
 from zmqagents.runtime.activations.persistence import Migrate, persistent

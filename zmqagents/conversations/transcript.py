@@ -5,10 +5,13 @@ An *exchange* is a turn with a message, and the turns that answer its requests. 
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from itertools import takewhile
 from typing import Any
+
+import msgspec
 
 from zmqagents.conversations import history
 from zmqagents.conversations.differences import restore
@@ -16,6 +19,8 @@ from zmqagents.conversations.history import StateFiles, StoredTurn
 from zmqagents.errors import JobConflictError, ReplaceRefusedError
 from zmqagents.runtime.serialization.state import JsonList
 
+TRANSCRIPT_KEY = "conversation"
+MAX_TITLE_CHARS = 80
 MAX_RECENT = 16  # their responses are part of the conversation's state
 
 
@@ -126,6 +131,41 @@ class Transcript:
         if turns != self.turns:
             return replace(self, turns=turns)
         return None if self.undo is None else replace(self, undo=None)
+
+
+class _ListedInput(msgspec.Struct):
+    text: str = ""
+
+
+class _ListedTurn(msgspec.Struct):
+    finished: str
+    input: _ListedInput
+    cancelled: bool = False
+
+
+class _ListedTranscript(msgspec.Struct):
+    latest_turns: list[_ListedTurn] = []
+
+
+class _ListedState(msgspec.Struct):
+    """What a listing needs of a stored conversation. Decoding skips the rest."""
+
+    transcript: _ListedTranscript = msgspec.field(name=TRANSCRIPT_KEY, default_factory=_ListedTranscript)
+
+
+def summary_of(encoded_state: bytes) -> tuple[str, str]:
+    """The time of a stored conversation's last turn, and the start of its first text. Both are empty without turns."""
+    try:
+        try:
+            listed = msgspec.json.decode(encoded_state, type=_ListedState)
+        except ValueError:  # it has a lone surrogate or NaN, which only Python's parser takes
+            listed = msgspec.convert(json.loads(encoded_state), _ListedState)
+    except ValueError:  # a damaged state must not hide the others
+        return "", ""
+    turns = listed.transcript.latest_turns
+    first = next((turn.input.text for turn in reversed(turns) if turn.input.text and not turn.cancelled), "")
+    title = " ".join(first[: 4 * MAX_TITLE_CHARS].split())[:MAX_TITLE_CHARS]
+    return turns[0].finished if turns else "", title.encode(errors="replace").decode()
 
 
 def conflict(turn_id: str) -> JobConflictError:

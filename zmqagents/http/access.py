@@ -21,7 +21,7 @@ from zmqagents._secret_files import SecretFile, explain, readings
 from zmqagents._secrets import masked
 from zmqagents.errors import ConfigError
 from zmqagents.http.problems import ProblemError
-from zmqagents.runtime.context import User
+from zmqagents.runtime.context import User, user_prefix
 
 logger = get_logger()
 
@@ -51,9 +51,7 @@ def user_key(user: User | str | None, key: str) -> str:
         user: What ``authenticate`` returns; None for an app without it.
         key: The key or id in the URL.
     """
-    if user is None:
-        return key
-    return f"{hashlib.blake2b(str(user).encode(errors='surrogatepass'), digest_size=16).hexdigest()}.{key}"
+    return key if user is None else user_prefix(str(user)) + key
 
 
 def check_id(what: str, text: str) -> str:

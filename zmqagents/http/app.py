@@ -27,6 +27,7 @@ from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import route
 from zmqagents.http.settings import AppSettings, Authenticate
 from zmqagents.http.turns import ConversationService
+from zmqagents.http.users import UserRoutes
 from zmqagents.runtime.durable.jobs.client import Retry
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
@@ -44,6 +45,7 @@ def create_app(
     timeout_s: float = 300.0,
     retry: Retry | None = None,
     retention_s: float = 86_400.0,
+    allow_delete_me: bool = False,
 ) -> Starlette:
     """Return an ASGI app that serves these agents, alone or mounted in another app.
 
@@ -62,6 +64,7 @@ def create_app(
         timeout_s: How long a request waits for an agent's response.
         retry: Which exceptions of jobs and turns are retried; by default none.
         retention_s: How long finished jobs are retained, and with them idempotency keys.
+        allow_delete_me: Whether ``DELETE /me`` deletes all that is stored for its user. It needs ``authenticate``.
 
     Raises:
         ConfigError: An argument is invalid.
@@ -77,6 +80,7 @@ def create_app(
         timeout_s=timeout_s,
         retry=retry,
         retention_s=retention_s,
+        allow_delete_me=allow_delete_me,
     )
     catalog = MessageCatalog(runtime)
     service = ConversationService(runtime, settings)
@@ -94,6 +98,7 @@ def create_app(
         openapi_route(settings, catalog),
         *AgentRoutes(runtime, settings, catalog).routes(),
         *ConversationRoutes(service).routes(),
+        *UserRoutes(service).routes(),
         *AgUiRoutes(service).routes(),
         *a2a_routes,
     ]

@@ -24,6 +24,7 @@ from zmqagents.http.jobs import EVENT_ID_PATTERN, JobDocument, State
 from zmqagents.http.problems import MEDIA_TYPE, STATUSES
 from zmqagents.http.routing import app_path, route
 from zmqagents.http.settings import AppSettings
+from zmqagents.http.users import LIST_CURSOR_PATTERN, ConversationPage
 from zmqagents.runtime.calls.agent_operations import Schema
 
 _COMPONENTS = "#/components/schemas/"
@@ -57,6 +58,8 @@ def openapi_route(settings: AppSettings, catalog: MessageCatalog) -> Route:
             document.add_agent(agent_type, messages if isinstance(messages, dict) else {})
         for name in settings.conversations:
             document.add_conversation(name)
+        if settings.allow_delete_me:
+            document.add_user_deletion()
         return json_response(document.build(app_path(request), is_protected=settings.authenticate is not None))
 
     return route("/openapi.json", GET=serve)
@@ -66,7 +69,7 @@ class OpenApiDocument:
     """Collects paths and schemas."""
 
     def __init__(self) -> None:
-        own = [JobDocument, TurnBody, ConversationDocument, TurnResponse, *PART_EVENTS]
+        own = [JobDocument, TurnBody, ConversationDocument, ConversationPage, TurnResponse, *PART_EVENTS]
         _, self._schemas = msgspec.json.schema_components(own, ref_template=_COMPONENTS + "{name}")
         self._schemas["Problem"] = _PROBLEM
         self._schemas["JobDocument"]["properties"]["error"] = _ref("Problem")
@@ -128,9 +131,7 @@ class OpenApiDocument:
         filters = [
             _parameter("query", "state", {"type": "array", "items": {"enum": get_args(State)}}, "Only these states."),
             _parameter("query", "after", {**_TEXT, "pattern": CURSOR_PATTERN}, "`next` of the previous page."),
-            _parameter(
-                "query", "limit", {"type": "integer", "minimum": 1, "maximum": MAX_PAGE}, f"{DEFAULT_PAGE} by default."
-            ),
+            _limit_parameter(),
         ]
         listed = {"200": _json("The jobs, without their outcomes.", page)}
         self._operation(f"GET {base}/jobs", f"{name}.list", "List jobs, newest first.", listed, parameters=filters)
@@ -147,6 +148,13 @@ class OpenApiDocument:
     def add_conversation(self, name: str) -> None:
         """The conversations with one hosted agent."""
         base = f"/conversations/{quote(name)}/{{id}}"
+        listed = {"200": _json("Those with a finished turn.", _ref("ConversationPage"))}
+        paging = [
+            _parameter("query", "after", {**_TEXT, "pattern": LIST_CURSOR_PATTERN}, "`next` of the previous page."),
+            _limit_parameter(),
+        ]
+        line = f"GET /conversations/{quote(name)}"
+        self._operation(line, f"{name}.conversation.list", "List your conversations.", listed, parameters=paging)
         turn = _job(_ref("TurnResponse"))
         read = {"200": _json("The conversation; empty if it is new.", _ref("ConversationDocument"))}
         self._operation(f"GET {base}", f"{name}.conversation.get", "Read a conversation.", read)
@@ -158,6 +166,11 @@ class OpenApiDocument:
         self._add_job(path, f"{name}.turns", "turn", turn, {kind: _ref(c.__name__) for c, kind in PART_EVENTS.items()})
         keep = _parameter("query", "keep", {"type": "boolean"}, "The model remembers the message and finished calls.")
         self._paths[path]["delete"]["parameters"].append(keep)
+
+    def add_user_deletion(self) -> None:
+        """``DELETE /me``."""
+        deleted = {"204": {"description": "Nothing of it is left."}}
+        self._operation("DELETE /me", "me.delete", "Delete all that is stored for you.", deleted)
 
     def _add_job(self, path: str, name: str, noun: str, job: Schema, parts: Mapping[str, Schema]) -> None:
         found = {"200": _json(f"The {noun}.", job)}
@@ -261,6 +274,11 @@ def _accepted(job: Schema, operations: str, owner: str, noun: str) -> dict[str, 
         one: {"operationId": f"{operations}.{one}", "parameters": parameters} for one in ("get", "cancel", "events")
     }
     return _json("It is stored.", job) | {"headers": {"Location": {"required": True, "schema": _TEXT}}, "links": links}
+
+
+def _limit_parameter() -> dict[str, Any]:
+    schema = {"type": "integer", "minimum": 1, "maximum": MAX_PAGE}
+    return _parameter("query", "limit", schema, f"{DEFAULT_PAGE} by default.")
 
 
 def _parameter(place: str, name: str, schema: Schema, description: str) -> dict[str, Any]:

@@ -40,6 +40,7 @@ class AppSettings:
     timeout_s: float
     retry: Retry | None
     retention_s: float
+    allow_delete_me: bool
 
     def __post_init__(self) -> None:
         for name, (form, advice) in _FORMS.items():
@@ -55,9 +56,16 @@ class AppSettings:
             raise ConfigError("authenticate: write a function that takes a request and returns a user id or None")
         if "*" in self.allowed_origins and self.authenticate is None:
             raise ConfigError("the origin '*' needs authentication, or any web page could call your agents")
+        self._check_deletion()
         if self.retry is not None and not isinstance(self.retry, Retry):
             raise ConfigError(f"retry={self.retry!r:.80}: write Retry(attempts=3), or leave it out")
         for name in ("max_body_bytes", "max_requests"):
             check_number(name, getattr(self, name), 1, math.inf, "write a whole number above 0", whole=True)
         for name in ("timeout_s", "retention_s"):
             check_number(name, getattr(self, name), 0.001, 1e10, "write a number of seconds above 0")
+
+    def _check_deletion(self) -> None:
+        if not isinstance(self.allow_delete_me, bool):
+            raise ConfigError(f"allow_delete_me={quoted(self.allow_delete_me)}: write True or False")
+        if self.allow_delete_me and self.authenticate is None:
+            raise ConfigError("DELETE /me needs authentication, since without it there are no users")

@@ -9,7 +9,7 @@ from dataclasses import replace
 from typing import Any, TypeVar
 
 import msgspec
-from autogen_core import UnknownPayload
+from autogen_core import AgentId, UnknownPayload
 from starlette.requests import Request
 
 from zmqagents.conversations import (
@@ -37,6 +37,7 @@ from zmqagents.http.bodies import encode_json, invalid_field, plain_payload
 from zmqagents.http.jobs import UNFINISHED
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.settings import AppSettings
+from zmqagents.runtime.calls.agent_operations import StateSummary
 from zmqagents.runtime.durable.jobs.handle import Job
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
@@ -72,6 +73,11 @@ class ConversationService:
         """The user's conversation. ``field`` names the id in an error."""
         name = self.name_of(request)
         return MaskedConversation(self.runtime, name, user_key(request.scope[USER], check_id(field, conversation_id)))
+
+    async def summaries(self, request: Request, name: str) -> list[StateSummary]:
+        """The user's stored conversations, also those without a finished turn."""
+        agent_type = (await Conversation(self.runtime, name, "any").agent_id()).type
+        return await self.runtime._summaries(AgentId(agent_type, user_key(request.scope[USER], "")))  # noqa: SLF001
 
     async def jobs_of(self, chat: Conversation, states: tuple[str, ...] | None = UNFINISHED) -> list[Job]:
         """Its turns in these states, oldest first."""

@@ -12,6 +12,7 @@ any more. Times are those of the event loop's clock, in seconds.
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import json
 import math
 from collections import Counter
@@ -271,6 +272,7 @@ def earliest(one_s: float | None, other_s: float | None) -> float | None:
 # reminders have none.
 
 _USER_KEY = "zmqagents-user"
+_OWNER_KEY = "zmqagents-owner"
 
 
 @dataclass(frozen=True, slots=True, init=False)
@@ -341,6 +343,23 @@ def add_user(context: Context, user: User | None) -> Context:
     if user is None:
         return context
     return {**(context or {}), _USER_KEY: json.dumps([user.id, *sorted(user.groups)])}
+
+
+def add_owner(context: Context) -> Context:
+    """The trace context of a stored event, which is deleted with the current user. Its handlers have no user."""
+    user = current_user()
+    return context if user is None else {**(context or {}), _OWNER_KEY: user_prefix(user.id)}
+
+
+def belongs_to(context: Context, user_id: str) -> bool:
+    """Whether it is the trace context of this user's job or stored event."""
+    user = user_in(context)
+    return user.id == user_id if user is not None else (context or {}).get(_OWNER_KEY) == user_prefix(user_id)
+
+
+def user_prefix(user_id: str) -> str:
+    """The start of the keys of the agents that a user reaches by HTTP."""
+    return f"{hashlib.blake2b(user_id.encode(errors='surrogatepass'), digest_size=16).hexdigest()}."
 
 
 def user_in(context: Context) -> User | None:

@@ -40,7 +40,7 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime import validation
 from zmqagents.runtime.activations.placement import hosted_type
 from zmqagents.runtime.autogen_compat import extend_serializer_lookup, report_teams
-from zmqagents.runtime.calls.agent_operations import MessageSchemas
+from zmqagents.runtime.calls.agent_operations import MessageSchemas, StateSummary
 from zmqagents.runtime.calls.client import WARN_AFTER_S
 from zmqagents.runtime.calls.streaming import Stream
 from zmqagents.runtime.cluster.membership import PeerInfo
@@ -605,6 +605,13 @@ class ZmqAgentRuntime(AgentRuntime):
     async def _may_exist(self, agent: AgentId) -> bool:
         running = self._lifecycle.joined
         return running is None or await running.agent_operations.may_exist(agent_key(agent))
+
+    async def _summaries(self, prefix: AgentId) -> list[StateSummary]:
+        await self._lifecycle.wait_until_joined()
+        return await self._lifecycle.require_running().summaries.of(f"{prefix.type}/{prefix.key}")
+
+    async def _forget_user(self, user_id: str) -> None:
+        await (await self._durable()).forget_user(user_id)
 
     async def _journal_of(self, job: Job) -> StoredJournal:
         records = (await self._durable()).records

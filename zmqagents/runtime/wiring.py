@@ -22,7 +22,7 @@ from zmqagents.protocol.wire.records import IN_MEMORY, LEAVING, Record
 from zmqagents.runtime.activations.catalog import Catalog, Factories
 from zmqagents.runtime.activations.migration import Handoff
 from zmqagents.runtime.activations.placement import ConflictLog, ReleaseMonitor
-from zmqagents.runtime.calls.agent_operations import AgentOperations
+from zmqagents.runtime.calls.agent_operations import AgentOperations, StateSummaries
 from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.calls.server import RpcServer
 from zmqagents.runtime.calls.streaming import PartTransmitter, StreamedResponse
@@ -228,6 +228,7 @@ class Services:
         self.operations = Operations(driver, self.client, config.max_message_bytes)
         self._long_polls = LongPolls(self.node, self.operations, self.background)
         self.view = ClusterView(self.node, self.operations, self.record.refresh, self.client.where)
+        self.summaries = StateSummaries(self.view, self.operations, self._registry.catalog)
         self.agent_operations = AgentOperations(
             config,
             driver,
@@ -273,6 +274,7 @@ class Services:
             turns=self.turns,
             catalog=registry.catalog,
             drop=self.handoff.drop,
+            delete_instance=self.agent_operations.delete,
             dead_letters=self.dead_letters,
             payloads=registry.payloads,
             exceptions=registry.exceptions,
@@ -331,6 +333,7 @@ class Services:
         handlers = [
             *self._long_polls.handlers(),
             *self.agent_operations.handlers(),
+            *self.summaries.handlers(),
             *self._deadlocks.handlers(),
             *self._leases.handlers(),
             *self._rates.handlers(),

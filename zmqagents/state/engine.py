@@ -132,6 +132,14 @@ class Engine(Store, RecordStore):
         """As in ``Store``."""
         return [(await self._assemble(row))[0] for row in await self._rows(prefix, after, limit)]
 
+    async def raw_rows(self, prefix: str, after: str, limit: int) -> list[Row]:
+        """As ``rows``, but a state in chunks is not read: its value is the manifest, which changes with the state."""
+        return await self._rows(prefix, after, limit)
+
+    async def erase(self, keys: Sequence[str]) -> None:
+        """As ``forget``, but the store retains no trace of the keys."""
+        await self.forget(keys)
+
     async def list_records(self, prefix: str, after: str, limit: int) -> list[StoredRecord]:
         """As in ``RecordStore``."""
         return [one for one in await self._list_records(prefix, after, limit) if not one.key.startswith(_INTERNAL)]

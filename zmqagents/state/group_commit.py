@@ -158,6 +158,16 @@ class GroupCommit(Store, RecordStore):
         _check_encodable(keys)
         await self._enqueue(self._forget, keys, keys)
 
+    async def raw_rows(self, prefix: str, after: str, limit: int) -> list[Row]:
+        """As in ``Engine``."""
+        read = self._store.rows if self.engine is None else self.engine.raw_rows
+        return list(await self._call_unbatched(read, prefix, after, limit))
+
+    async def erase(self, keys: Sequence[str]) -> None:
+        """As in ``Engine``."""
+        _check_encodable(keys)
+        await self._call_unbatched(self._store.forget if self.engine is None else self.engine.erase, keys)
+
     async def get_records(self, keys: Sequence[str]) -> list[StoredRecord | None]:
         """As in ``RecordStore``."""
         _check_encodable(keys)

@@ -122,6 +122,7 @@ DELETE FROM zmqagents_records WHERE ctid = ANY (ARRAY(
 ))
 """
 
+_DELETE_OUTCOMES = "DELETE FROM zmqagents_outcomes WHERE key = ANY (%s::bytea[])"
 _PURGE_OUTCOMES = """
 DELETE FROM zmqagents_outcomes WHERE ctid = ANY (ARRAY(
     SELECT ctid FROM zmqagents_outcomes WHERE kept_until < now() ORDER BY kept_until LIMIT %s FOR UPDATE SKIP LOCKED
@@ -217,6 +218,9 @@ class PostgresqlStore(ServerEngine):
             await self._call("zmqagents_forget", *ticket, names, chunks)
         else:
             await self._run(_FORGET_WITHOUT_TRACE, names, names, chunks)
+
+    async def _delete_outcomes(self, keys: Sequence[str]) -> None:
+        await self._run(_DELETE_OUTCOMES, text_array(keys))
 
     async def _purge_outcomes(self, added: int) -> None:
         if self._new_outcomes >= _PURGE_AFTER:

@@ -115,6 +115,9 @@ class RedisStore(ServerEngine):
         declared = [name for key in keys for name in (_row_key(key), *self._outcomes_keys(key))]
         await self._run(scripts.FORGET, [(key, *_range(chunk_prefix(key))) for key in keys], declared, ticket)
 
+    async def _delete_outcomes(self, keys: Sequence[str]) -> None:
+        await self._run(scripts.DELETE_KEYS, (), [name for key in keys for name in self._outcomes_keys(key)])
+
     async def _outcomes(self, asked: Sequence[tuple[str, str]]) -> list[bytes | None]:
         declared = [name for key, _ in asked for name in self._outcomes_keys(key)]
         found = await self._read(scripts.OUTCOMES, [message_id for _, message_id in asked], declared)

@@ -200,6 +200,8 @@ advance('')
 return reply(found)
 """
 
+DELETE_KEYS = f"{_BEGIN} while taken < #KEYS do redis.call('UNLINK', next_key()) end return reply(found)"
+
 OUTCOMES = f"""{_BEGIN}
 for i, id in ipairs(items) do
     local current, before, after = next_key(), next_key(), next_key()

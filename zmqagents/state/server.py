@@ -166,6 +166,11 @@ class ServerEngine(Engine):
         for key in keys:
             self._live.pop(key, None)
 
+    async def erase(self, keys: Sequence[str]) -> None:
+        """As in ``Engine``. A ``FORGOTTEN`` outcome names its key, so this gives up that protection in a failover."""
+        await self.forget(keys)
+        await self._retrying(self._delete_outcomes, keys)
+
     # -- requests ----------------------------------------------------------------------------------------------
 
     async def _claim(self, keys: Sequence[str]) -> list[Row]:
@@ -343,6 +348,9 @@ class ServerEngine(Engine):
 
     @abstractmethod
     async def _send_claim(self, ticket: Ticket, keys: Sequence[str]) -> list[Row]: ...
+
+    @abstractmethod
+    async def _delete_outcomes(self, keys: Sequence[str]) -> None: ...
 
     @abstractmethod
     async def _send_forget(self, ticket: Ticket, keys: Sequence[str]) -> None: ...

@@ -17,7 +17,8 @@ ORDER, TEA = "/agents/shop/k/calls/Order", {"article": "tea"}
 JSON = {"content-type": "application/json"}
 
 
-async def test_user_reaches_nothing_of_another(client):
+async def test_user_reaches_nothing_of_another(serve):
+    client = await serve(allow_delete_me=True)
     await client.post("/agents/shop/k/calls/Refund", json={"order": 7}, headers={**ASYNC, "idempotency-key": "j"})
     await client.post(ORDER, json=TEA)
     [request] = (await take_turn(client, "m1", text="refund"))["response"]["requests"]
@@ -33,6 +34,8 @@ async def test_user_reaches_nothing_of_another(client):
         answer = await client.put(f"{chat}/turns/m2", json={"answers": {request["id"]: True}}, headers=BOB)
         assert problem(answer) == (409, "invalid-answer")
         await client.delete(chat, headers=BOB)
+    assert (await client.get("/conversations/support", headers=BOB)).json() == {"conversations": [], "next": None}
+    assert (await client.delete("/me", headers=BOB)).status_code == 204
     assert (await client.get("/conversations/support/c")).json()["requests"] == [request]
     assert (await client.get("/agents/shop/k/jobs/j")).json()["state"] in ("running", "waiting")
 

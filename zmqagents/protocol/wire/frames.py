@@ -129,6 +129,8 @@ class Operation(IntEnum):
     INSPECT = 56
     DESCRIBE = 65
     MAY_EXIST = 66
+    SUMMARIZE_STATES = 70
+    FORGET_USER = 71
 
 
 class WireStruct(Struct, frozen=True, array_like=True, gc=False):

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Mapping
 
-from zmqagents.errors import RuntimeNotStartedError, StateError
+from zmqagents.errors import RuntimeNotStartedError, StateError, UnsupportedError
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import (
@@ -156,6 +156,14 @@ class ClusterView:
     def lacks_replay(self, node_id: NodeId) -> bool:
         """Whether it is of release 0.3.0 or earlier, which replays only results, and runs no clean-up."""
         return self.lacks(node_id, REPLAYS)
+
+    async def current_host(self, agent: AgentKey, feature: str) -> NodeId:
+        """The agent's home, or another host if that is of release 0.3.0 or earlier. Raises UnsupportedError."""
+        agent_type = agent_type_of(agent)
+        for host in (await self.home_of(agent), *self.hosts(agent_type)):
+            if not self.lacks_replay(host):
+                return host
+        raise UnsupportedError(f"{feature} needs zmqagents 0.4.0 or later in a process that hosts {agent_type!r}")
 
     def can_take_over(self, agent: AgentKey, type_name: str) -> bool:
         """Whether another process could continue a job with steps, whichever host becomes the agent's home."""

@@ -1,4 +1,4 @@
-"""Deletes stored records, as ``store/schema.py`` prescribes: all that an agent owns, and those that have expired.
+"""Deletes stored records, as ``store/schema.py`` prescribes: what an agent or a user owns, and what has expired.
 
 Nothing is written when a job ends, which may happen in any process or release. Instead each record that a job owns is
 checked when the job could have expired at the earliest, and is then deleted or postponed.
@@ -8,23 +8,31 @@ Every function raises StoreError if the store fails.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 import msgspec
 
+from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.context import belongs_to, user_prefix
 from zmqagents.runtime.durable.store.journal_records import Ownership
-from zmqagents.runtime.durable.store.message import DurableMessage, JobReference
+from zmqagents.runtime.durable.store.message import DurableMessage, JobReference, decode_body
 from zmqagents.runtime.durable.store.schema import (
     JOURNAL,
     MAILBOX,
+    MARKER,
+    MARKER_RENEWAL_MS,
     MESSAGE,
+    NOTICE,
     PIN,
+    REMINDER_ROWS,
     USAGE,
     AgentInKey,
     Expiry,
     Queue,
     RecordKind,
+    journal_of,
     owned_by_agents,
     reminder_row_of,
 )
@@ -124,6 +132,142 @@ def _is_foreign(value: bytes, agent: AgentKey) -> bool:
         return msgspec.msgpack.decode(value, type=_RowOwner).agent != agent
     except msgspec.DecodeError:  # forgetting its agent is the only way to remove a damaged row
         return False
+
+
+# -- what a user owns ----------------------------------------------------------------------------------------------
+
+MAX_PASSES = 16  # each finds what handlers have written during the previous one, and another generation of children
+BODIES_PAGE = 16  # each may have megabytes
+_LAST_CHAR = chr(0x10FFFF)
+
+
+class UserDeletion:
+    """Deletes the agents under a user's key prefix, and the user's jobs and stored events at all other agents.
+
+    No index leads from a user to a job at a shared agent, so this reads every message of the store.
+
+    Args:
+        store: Has the rows and the records.
+        user_id: The user.
+        on_deleted: As for ``delete_agent``. It returns once the handlers of running messages were cancelled.
+        drop: Removes an agent's instance from the memory of its host, if the caller can reach that.
+    """
+
+    def __init__(
+        self,
+        store: GroupCommit,
+        user_id: str,
+        on_deleted: Callable[[list[DurableMessage]], Awaitable[None]],
+        drop: Callable[[AgentKey], Awaitable[None]] | None = None,
+    ) -> None:
+        self._store = store
+        self._records = MessageStore(store) if store.has_records else None
+        self._user_id = user_id
+        self._prefix = user_prefix(user_id)
+        self._on_deleted = on_deleted
+        self._drop = drop
+        self._agents: set[AgentKey] = set()
+        self._messages: set[str] = set()
+        """The keys of the deleted messages at other agents."""
+
+    async def run(self) -> int:
+        """Delete until a pass finds nothing. Returns the number of agents, and of messages at other agents."""
+        for _ in range(MAX_PASSES):
+            found = await self._delete_agents()
+            if self._records is not None:
+                found += await self._delete_messages(self._records)
+                found += await self._delete_references(self._records)
+            if not found:
+                return len(self._agents) + len(self._messages)
+        raise StoreError("the user's data is still being written: end the user's requests, and try again")
+
+    def _is_own(self, agent: AgentKey | None) -> bool:
+        return agent is not None and agent.partition("/")[2].startswith(self._prefix)
+
+    def _is_own_message(self, key: str) -> bool:
+        return key in self._messages or self._is_own(MESSAGE.agent_in(key))
+
+    async def _delete_agents(self) -> int:
+        agents = {key async for key in self._own_rows("")}
+        agents |= {key.partition("\x1f")[0] async for key in self._own_rows(REMINDER_ROWS)}
+        for kind in owned_by_agents() if self._records is not None else ():
+            async for page in by_prefix(self._store.list_records, kind.prefix):
+                agents.update(filter(self._is_own, (kind.agent_in(record.key) for record in page)))
+        # Together, since `on_deleted` may wait for the hosts' next sweep.
+        deleted: list[DurableMessage] = []
+
+        async def collect(messages: list[DurableMessage]) -> None:
+            deleted.extend(messages)
+
+        for agent in agents:
+            await delete_agent(self._store, self._records, agent, with_state=False, on_deleted=collect)
+        await self._on_deleted(deleted)
+        for agent in agents:
+            if self._drop is not None:
+                await self._drop(agent)
+            await self._store.erase([agent])
+        self._agents |= agents
+        return len(agents)
+
+    async def _own_rows(self, start: str) -> AsyncIterator[str]:
+        """The user's keys of the form ``{start}TYPE/KEY``, without ``start``. It reads one row of others per type."""
+        after = ""
+        while first := await self._store.raw_rows(start, after, 1):
+            agent_type, slash, _ = first[0].key.removeprefix(start).partition("/")
+            async for page in by_prefix(self._store.raw_rows, f"{start}{agent_type}/{self._prefix}", BODIES_PAGE):
+                for row in page:
+                    yield row.key.removeprefix(start)
+            after = max(first[0].key, f"{start}{agent_type}/{_LAST_CHAR}" if slash else "")
+
+    async def _delete_messages(self, records: MessageStore) -> int:
+        deleted: list[DurableMessage] = []
+        async for page in by_prefix(self._store.list_records, MESSAGE.prefix, BODIES_PAGE):
+            stored = await self._store.get_records([record.key for record in page])
+            for message in filter(self._is_users, messages_in([record for record in stored if record is not None])):
+                # The journal goes first, so that a repeat finds its job, and again for what an attempt has added.
+                await self._delete_all(records, journal_of(message.key))
+                await records.delete([message.key])
+                await self._delete_all(records, journal_of(message.key))
+                self._messages.add(message.key)
+                deleted.append(message.header())
+        await self._on_deleted(deleted)
+        return len(deleted)
+
+    def _is_users(self, message: DurableMessage) -> bool:
+        """Messages of release 0.3.0 name no user, but their parent or their sender."""
+        if message.parent is not None and self._is_own_message(message.parent.key):
+            return True
+        try:
+            body = decode_body(message.body or b"")
+        except msgspec.DecodeError:
+            return False
+        is_own_topic = body.event is not None and body.event.topic_source.startswith(self._prefix)
+        return belongs_to(body.trace, self._user_id) or self._is_own(body.sender) or is_own_topic
+
+    async def _delete_all(self, records: MessageStore, prefix: str) -> None:
+        async for page in by_prefix(self._store.list_records, prefix):
+            await records.delete(record.key for record in page)
+
+    async def _delete_references(self, records: MessageStore) -> int:
+        """Pins, notices and markers have no text, but name the user's agents or jobs."""
+        found = []
+        for kind in (PIN, NOTICE, MARKER):
+            async for page in by_prefix(self._store.list_records, kind.prefix):
+                for record in page:
+                    if not self._refers_to_user(kind, record):
+                        continue
+                    if kind is MARKER:  # until then, its home would add jobs behind it without writing it again
+                        await asyncio.sleep((record.due_ms + MARKER_RENEWAL_MS - records.clock.now_ms()) / 1_000)
+                    found.append(record)
+        await self._store.transact([Transaction([_deletion(record)]) for record in found])
+        return len(found)
+
+    def _refers_to_user(self, kind: RecordKind, record: StoredRecord) -> bool:
+        rest = record.key.removeprefix(kind.prefix)
+        if kind is PIN:
+            owner = _owner_of(record)
+            return owner is not None and self._is_own_message(owner.key)
+        return self._is_own(rest) if kind is MARKER else self._is_own_message(rest)
 
 
 # -- what has expired ----------------------------------------------------------------------------------------------

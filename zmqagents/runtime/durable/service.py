@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from types import NoneType
 
-from zmqagents.errors import StateError, StoreError, ZmqAgentsError
+from zmqagents.errors import StateError, StoreError, UnsupportedError, ZmqAgentsError
 from zmqagents.protocol.wire.frames import Operation
-from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.protocol.wire.records import STORES_EVENTS
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.events.publisher import DurableEvents
 from zmqagents.runtime.durable.execution.attempt import current_attempt
@@ -21,13 +22,13 @@ from zmqagents.runtime.durable.housekeeping import AgentExpiry, EventUpkeep, Hou
 from zmqagents.runtime.durable.jobs.client import JobClient
 from zmqagents.runtime.durable.jobs.server import JobServer
 from zmqagents.runtime.durable.reminders import LegacyReminders, ReminderClient
-from zmqagents.runtime.durable.retention import delete_agent
+from zmqagents.runtime.durable.retention import UserDeletion, delete_agent
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler, SchedulerServices
 from zmqagents.runtime.durable.store.message import DurableMessage
 from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.runtime.telemetry.stats import Backlog
-from zmqagents.state import Store
+from zmqagents.state.group_commit import GroupCommit
 
 RETRY_S = 1.0
 
@@ -35,6 +36,7 @@ FORGET_MESSAGES = OperationSpec[tuple[AgentKey, str], None](
     Operation.FORGET_MESSAGES, tuple[str, str], NoneType, background=True
 )
 """Its argument is the agent, and the key of a message whose handler must go on, since it is the caller."""
+FORGET_USER = OperationSpec[str, int](Operation.FORGET_USER, str, int, background=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +53,7 @@ class StoreWork:
     """What a process with a store does as a home. ``records`` is None for a custom store that has only rows."""
 
     def __init__(
-        self, services: SchedulerServices, store: Store, records: RecordWork | None, legacy: LegacyReminders
+        self, services: SchedulerServices, store: GroupCommit, records: RecordWork | None, legacy: LegacyReminders
     ) -> None:
         self._services = services
         self._view = services.view
@@ -144,6 +146,21 @@ class StoreWork:
         if records is not None:
             await records.job_server.interrupt_all(running)
 
+    async def forget_user(self, user_id: str, drop: Callable[[AgentKey], Awaitable[None]]) -> int:
+        """As ``UserDeletion.run``."""
+        records = self.records
+
+        async def on_deleted(messages: list[DurableMessage]) -> None:
+            if records is not None:
+                for message in messages:
+                    records.scheduler.invalidate(message)
+                await records.job_server.interrupt_all([one for one in messages if one.state == "running"])
+
+        try:
+            return await UserDeletion(self._store, user_id, on_deleted, drop).run()
+        except StoreError as error:
+            raise StateError(f"a user's data was not fully deleted: {error}") from error
+
     def close(self) -> None:
         """Start nothing more; the next homes do."""
         self._is_closed = True
@@ -171,6 +188,8 @@ class DurableService:
     """None without a store, and in a guest."""
     served: list[Handler]
     """The operation handlers of its parts."""
+    delete_instance: Callable[[AgentKey], Awaitable[None]]
+    """Has an agent's host delete its instance and its state."""
 
     @property
     def records(self) -> RecordWork | None:
@@ -179,7 +198,8 @@ class DurableService:
 
     def handlers(self) -> list[Handler]:
         """The operations that it serves."""
-        return [FORGET_MESSAGES.served_by(self._forget_here), *self.served]
+        forgetting = [FORGET_MESSAGES.served_by(self._forget_here), FORGET_USER.served_by(self._forget_user_here)]
+        return [*forgetting, *self.served]
 
     def backlogs(self) -> list[Backlog]:
         """The due and the blocked messages of the types hosted here, as last measured."""
@@ -239,3 +259,24 @@ class DurableService:
     async def _forget_here(self, argument: tuple[AgentKey, str]) -> None:
         if self.stored is not None:
             await self.stored.forget(*argument)
+
+    async def forget_user(self, user_id: str) -> None:
+        """Have one member delete a user's data from each store of the cluster. Raises StateError if there is none."""
+        view = self.view
+        deleters: dict[str, list[NodeId]] = {}
+        for member in (view.node.record, *view.members()):
+            for store in (feature for feature in member.features if feature.startswith(STORES_EVENTS)):
+                deleters.setdefault(store, []).extend(() if view.lacks_replay(member.node_id) else [member.node_id])
+        if not deleters:
+            raise StateError("a user can't be deleted while no process with a store is running")
+        if not all(deleters.values()):
+            raise UnsupportedError("deleting a user needs zmqagents 0.4.0 or later in a process with the store")
+        for members in deleters.values():
+            await self.operations.ask(members[0], FORGET_USER, user_id)
+
+    async def _forget_user_here(self, user_id: str) -> int:
+        return 0 if self.stored is None else await self.stored.forget_user(user_id, self._drop_if_hosted)
+
+    async def _drop_if_hosted(self, agent: AgentKey) -> None:
+        if self.view.is_hosted(agent_type_of(agent)):
+            await self.delete_instance(agent)

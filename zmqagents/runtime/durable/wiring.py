@@ -66,6 +66,8 @@ class Core:
     catalog: Catalog
     drop: Callable[[AgentKey], None]
     """Closes an instance."""
+    delete_instance: Callable[[AgentKey], Awaitable[None]]
+    """As in ``DurableService``."""
     dead_letters: DeadLetters
     payloads: PayloadRegistry
     exceptions: ExceptionRegistry
@@ -154,6 +156,7 @@ class _Wiring:
             stored=stored,
             withdrawal=withdrawal,
             served=self._served,
+            delete_instance=core.delete_instance,
         )
 
     def _job_client(self) -> JobClient:

@@ -25,7 +25,7 @@ from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.frames import Event
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.runtime.activations.catalog import Catalog
-from zmqagents.runtime.context import RunningHandler, running_handler
+from zmqagents.runtime.context import RunningHandler, add_owner, running_handler
 from zmqagents.runtime.dispatch.ordering import Causality, Stamped
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.events.delivery import EventDelivery, Opened, frame_of
@@ -281,7 +281,7 @@ class Publisher:
         return event.message_id, event.token, accepted
 
     def _storable(self, message: Any, context: MessageContext, keys: list[AgentKey]) -> f.Event:
-        carrier = self._telemetry.carrier() if self._telemetry.enabled else None
+        carrier = add_owner(self._telemetry.carrier() if self._telemetry.enabled else None)
         event = frame_of((message, context, carrier, (None, None), None), keys, self._payloads, {})
         if len(event.payload) > self._max_bytes:
             raise MessageTooLargeError(len(event.payload), self._max_bytes)

@@ -27,7 +27,7 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import HostedType
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.store.message import DurableMessage
-from zmqagents.runtime.durable.store.schema import MARKER, backlog_of, blocked_queue_of, markers_of
+from zmqagents.runtime.durable.store.schema import MARKER, MARKER_RENEWAL_MS, backlog_of, blocked_queue_of, markers_of
 from zmqagents.runtime.durable.store.storage import (
     PAGE,
     START,
@@ -278,8 +278,6 @@ class QueueReader:
 # recently renewed the marker, and the marker of an empty queue is deleted only after a longer time. No job is therefore
 # left without one, and a submission needs no second write.
 
-RENEW_MS = 30_000
-
 
 class Backlogs:
     """Reads and writes the backlogs in one store. Every coroutine raises StoreError if the store fails."""
@@ -291,7 +289,7 @@ class Backlogs:
 
     def queue_for(self, agent: AgentKey) -> str | None:
         """The agent's queue, if a new job may be inserted there without renewing the marker."""
-        is_fresh = self._records.clock.now_ms() - self._renewed_ms.get(agent, 0) < RENEW_MS
+        is_fresh = self._records.clock.now_ms() - self._renewed_ms.get(agent, 0) < MARKER_RENEWAL_MS
         return backlog_of(agent) if is_fresh else None
 
     async def add(self, agent: AgentKey, jobs: Sequence[DurableMessage]) -> None:
@@ -301,7 +299,9 @@ class Backlogs:
             key = backlog_of(agent)
             marker = StoredRecord(key, new_version(), markers_of(agent_type_of(agent)), now_ms, b"", b"")
             await self._records.store.transact([Transaction([Write(key, None, marker)])])
-            self._renewed_ms = {one: at_ms for one, at_ms in self._renewed_ms.items() if now_ms - at_ms < RENEW_MS}
+            self._renewed_ms = {
+                one: at_ms for one, at_ms in self._renewed_ms.items() if now_ms - at_ms < MARKER_RENEWAL_MS
+            }
             self._renewed_ms[agent] = now_ms
         await self._move(jobs, backlog_of(agent))
 

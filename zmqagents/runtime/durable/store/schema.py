@@ -53,6 +53,7 @@ class Queue(NamedTuple):
 
 
 NOTICE_MS = 15_000  # three sweeps
+MARKER_RENEWAL_MS = 30_000  # for so long after writing a marker, a home adds jobs to its backlog
 
 PENDING = Queue("pending/", Expiry.NEVER)
 BLOCKED = Queue("blocked/", Expiry.NEVER)

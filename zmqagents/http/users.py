@@ -1,0 +1,89 @@
+"""The routes for all of a user's data: the list of conversations, and ``DELETE /me``."""
+
+from __future__ import annotations
+
+import base64
+import re
+from contextlib import suppress
+
+from msgspec import Struct
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from zmqagents.http.access import USER, check_id, user_key
+from zmqagents.http.agents import DEFAULT_PAGE, MAX_PAGE
+from zmqagents.http.bodies import invalid_field, json_response
+from zmqagents.http.problems import ProblemError
+from zmqagents.http.routing import route
+from zmqagents.http.turns import ConversationService
+
+LIST_CURSOR_PATTERN = "^([0-9A-F]{2})+$"
+
+
+class ListedConversation(Struct):
+    """A conversation's id, the start of its first message, and the time of its last turn."""
+
+    id: str
+    title: str
+    updated: str
+
+    @property
+    def position(self) -> bytes:
+        """Sorts by time."""
+        return f"{self.updated} {self.id}".encode()
+
+
+class ConversationPage(Struct):
+    """Conversations, the latest changed first. `next` continues the list, and is null at its end."""
+
+    conversations: list[ListedConversation]
+    next: str | None
+
+
+class UserRoutes:
+    """Serves each user's own data."""
+
+    def __init__(self, service: ConversationService) -> None:
+        self._service = service
+        self._deleting: set[str] = set()
+
+    def routes(self) -> list[Route]:
+        """All of them."""
+        return [route("/conversations/{name}", GET=self._list), route("/me", DELETE=self._delete)]
+
+    async def _list(self, request: Request) -> Response:
+        name = self._service.name_of(request)
+        limit = request.query_params.get("limit", str(DEFAULT_PAGE))
+        if not re.fullmatch("[0-9]{1,9}", limit) or not 1 <= int(limit) <= MAX_PAGE:
+            raise invalid_field("limit", f"write a number from 1 to {MAX_PAGE:,}")
+        after = request.query_params.get("after")
+        if after is not None and not re.fullmatch(LIST_CURSOR_PATTERN, after):
+            raise invalid_field("after", "send `next` of the previous page")
+        prefix = user_key(request.scope[USER], "")
+        found = []
+        for summary in await self._service.summaries(request, name):
+            with suppress(ProblemError):  # a Python caller's conversation, whose id no request can have
+                conversation_id = check_id("id", summary.agent.partition("/")[2].removeprefix(prefix))
+                if summary.updated:
+                    found.append(ListedConversation(conversation_id, summary.title, summary.updated))
+        if after is not None:
+            end = base64.b16decode(after)
+            found = [one for one in found if one.position < end]
+        found.sort(key=lambda one: one.position, reverse=True)
+        page = found[: int(limit)]
+        cursor = base64.b16encode(page[-1].position).decode() if len(found) > len(page) else None
+        return json_response(ConversationPage(page, cursor))
+
+    async def _delete(self, request: Request) -> Response:
+        if not self._service.settings.allow_delete_me:
+            raise ProblemError("forbidden", "this server doesn't let users delete all their data: ask its operator")
+        user_id = request.scope[USER]
+        if user_id in self._deleting:  # each deletion reads all messages of the store
+            raise ProblemError("queue-full", "your data is being deleted already")
+        self._deleting.add(user_id)
+        try:
+            await self._service.runtime._forget_user(user_id)  # noqa: SLF001
+        finally:
+            self._deleting.remove(user_id)
+        return Response(status_code=204)
