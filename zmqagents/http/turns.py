@@ -37,8 +37,8 @@ from zmqagents.http.bodies import encode_json, invalid_field, plain_payload
 from zmqagents.http.jobs import UNFINISHED
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.settings import AppSettings
-from zmqagents.runtime.calls.agent_operations import StateSummary
 from zmqagents.runtime.durable.jobs.handle import Job
+from zmqagents.runtime.inspection.stored import StateSummary
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 T = TypeVar("T")

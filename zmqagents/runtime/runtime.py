@@ -40,7 +40,7 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime import validation
 from zmqagents.runtime.activations.placement import hosted_type
 from zmqagents.runtime.autogen_compat import extend_serializer_lookup, report_teams
-from zmqagents.runtime.calls.agent_operations import MessageSchemas, StateSummary
+from zmqagents.runtime.calls.agent_operations import MessageSchemas
 from zmqagents.runtime.calls.client import WARN_AFTER_S
 from zmqagents.runtime.calls.streaming import Stream
 from zmqagents.runtime.cluster.membership import PeerInfo
@@ -54,6 +54,7 @@ from zmqagents.runtime.durable.service import DurableService
 from zmqagents.runtime.events.dead_letters import DeadLetter
 from zmqagents.runtime.identities import agent_id, agent_key
 from zmqagents.runtime.inspection.statistics import STATS
+from zmqagents.runtime.inspection.stored import StateSummary
 from zmqagents.runtime.lifecycle import Lifecycle
 from zmqagents.runtime.limits.concurrency import TypeLimits
 from zmqagents.runtime.sender import Sender

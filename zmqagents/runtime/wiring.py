@@ -22,7 +22,7 @@ from zmqagents.protocol.wire.records import IN_MEMORY, LEAVING, Record
 from zmqagents.runtime.activations.catalog import Catalog, Factories
 from zmqagents.runtime.activations.migration import Handoff
 from zmqagents.runtime.activations.placement import ConflictLog, ReleaseMonitor
-from zmqagents.runtime.calls.agent_operations import AgentOperations, StateSummaries
+from zmqagents.runtime.calls.agent_operations import AgentOperations
 from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.calls.server import RpcServer
 from zmqagents.runtime.calls.streaming import PartTransmitter, StreamedResponse
@@ -43,6 +43,7 @@ from zmqagents.runtime.events.storage import EventStorage
 from zmqagents.runtime.events.subscriptions import SubscriptionHandoff, Subscriptions
 from zmqagents.runtime.inspection.inspector import INSPECT, Inspector
 from zmqagents.runtime.inspection.statistics import STATS, StatsCollector
+from zmqagents.runtime.inspection.stored import StateSummaries
 from zmqagents.runtime.legacy.reminders import RowReminders, send_as_call
 from zmqagents.runtime.limits.cluster_limits import RateLimiter, SlotLeases
 from zmqagents.runtime.limits.concurrency import TypeLimits

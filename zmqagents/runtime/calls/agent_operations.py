@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import inspect
 import json
 from collections.abc import Awaitable, Callable, Iterable
@@ -12,14 +11,13 @@ from types import NoneType, SimpleNamespace
 from typing import Any, TypeAlias, TypeVar
 
 from autogen_core import Agent
-from msgspec import Struct
 from pydantic import TypeAdapter
 from pydantic.errors import PydanticInvalidForJsonSchema, PydanticSchemaGenerationError, PydanticUndefinedAnnotation
 
 from zmqagents._tasks import raise_if_interrupted
 from zmqagents.config import RuntimeConfig
 from zmqagents.driver import Driver
-from zmqagents.errors import SerializationError, StateError, StateVersionError, StoreError, UnsupportedError
+from zmqagents.errors import SerializationError, StateVersionError
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire.frames import Operation, Reply
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
@@ -27,7 +25,6 @@ from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.placement import ReleaseMonitor
 from zmqagents.runtime.calls.client import RpcClient
-from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.context import current_chain
 from zmqagents.runtime.limits.pool import RedirectedError
 from zmqagents.runtime.operations.flow_control import check_size
@@ -42,8 +39,6 @@ from zmqagents.runtime.operations.requests import (
 from zmqagents.runtime.serialization.exceptions import AgentNotFound
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.serialization.state import decode_state, encode_state
-from zmqagents.state.chunks import digests_in
-from zmqagents.state.store import Row
 
 HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
 
@@ -221,93 +216,6 @@ def _schema(cls: Any, *, is_output: bool = False) -> Schema | None:
         return TypeAdapter(cls).json_schema(by_alias=by_alias, mode="serialization" if is_output else "validation")
     except (PydanticInvalidForJsonSchema, PydanticSchemaGenerationError, PydanticUndefinedAnnotation):
         return None
-
-
-# -- summaries -----------------------------------------------------------------------------------------------------
-# A user's agents share a key prefix, so the order of the rows is their index. A separate record would have gone stale
-# whenever an earlier release, an import or an expiry changed a state.
-
-SUMMARIES_PAGE = 64  # rows read at a time; one in chunks has only its manifest
-MAX_CACHED_SUMMARIES = 50_000  # about 30 MiB
-
-
-class StateSummary(Struct, frozen=True, array_like=True):
-    """A persisted agent in a listing."""
-
-    agent: AgentKey
-    size_bytes: int
-    updated: str
-    """An ISO 8601 time; empty if the state has nothing to list."""
-    title: str
-
-
-class SummaryRequest(Struct):
-    """The argument of SUMMARIZE_STATES."""
-
-    prefix: str
-    after: str
-
-
-class SummaryPage(Struct):
-    """Its result."""
-
-    items: list[StateSummary]
-    has_more: bool
-
-
-SUMMARIZE_STATES = OperationSpec[SummaryRequest, SummaryPage](
-    Operation.SUMMARIZE_STATES, SummaryRequest, SummaryPage, background=True
-)
-
-
-class StateSummaries:
-    """Lists persisted agents without activating them, by their class's ``_summarize(encoded_state)``."""
-
-    def __init__(self, view: ClusterView, operations: Operations, catalog: Catalog) -> None:
-        self._view = view
-        self._operations = operations
-        self._catalog = catalog
-        self._cache: dict[AgentKey, tuple[int, StateSummary]] = {}
-        """With the hash of the row, so that only changed states are read and decoded. The oldest comes first."""
-
-    def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
-        return [SUMMARIZE_STATES.served_by(self._page)]
-
-    async def of(self, prefix: str) -> list[StateSummary]:
-        """Those of the agents of one type whose ids have this prefix. Raises UnsupportedError or StateError."""
-        host = await self._view.current_host(prefix, "listing conversations")  # always the same, for its cache
-        page = await self._operations.ask(host, SUMMARIZE_STATES, SummaryRequest(prefix, ""))
-        found = page.items
-        while page.has_more:
-            page = await self._operations.ask(host, SUMMARIZE_STATES, SummaryRequest(prefix, found[-1].agent))
-            found += page.items
-        return found
-
-    async def _page(self, request: SummaryRequest) -> SummaryPage:
-        if not self._catalog.states.has_store:
-            raise UnsupportedError("listing conversations needs hosts with a store: set `state` (ZMQAGENTS_STATE)")
-        try:
-            rows = await self._catalog.states.store.raw_rows(request.prefix, request.after, SUMMARIES_PAGE)
-            return SummaryPage([await self._summary_of(row) for row in rows], len(rows) == SUMMARIES_PAGE)
-        except StoreError as error:
-            raise StateError(f"the states could not be listed: {error}") from error
-
-    async def _summary_of(self, row: Row) -> StateSummary:
-        known = self._cache.pop(row.key, None)
-        if known is None or known[0] != hash(row.value):
-            state = row.value or b""
-            if digests_in(state):  # if it has changed since, the next listing sees another hash
-                whole = await self._catalog.states.store.rows(row.key, "", 1)
-                state = next((one.value or b"" for one in whole if one.key == row.key), b"")
-            summarize = getattr(self._catalog.class_of(row.key), "_summarize", None)
-            updated, title = summarize(state) if summarize is not None and state else ("", "")
-            known = hash(row.value), StateSummary(row.key, len(state), updated, title)
-            await asyncio.sleep(0)  # decoding a page of states must not hold up other requests
-        self._cache[row.key] = known
-        if len(self._cache) > MAX_CACHED_SUMMARIES:
-            del self._cache[next(iter(self._cache))]
-        return known[1]
 
 
 # -- agent operations ----------------------------------------------------------------------------------------------
