@@ -2,6 +2,7 @@
 
 import asyncio
 import operator
+import sys
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -27,7 +28,10 @@ from tests.differential.killing import compare_killed
 from zmqagents.conversations import CustomEvent, TextDelta
 from zmqagents.langgraph import LangGraphAdapter
 
-pytestmark = pytest.mark.integration
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.skipif(sys.version_info < (3, 11), reason="LangGraph passes no config to async code before 3.11"),
+]
 
 patterns = Patterns(LangGraphAdapter, unhosted, usage_per_call=USAGE)
 NOTES = Say(data={"notes": ["start"]})
@@ -553,5 +557,6 @@ async def test_hosted_graph_behaves_as_unhosted(pattern):
     await compare(pattern)
 
 
+@pytest.mark.soak  # test_langchain.py has a sample that always runs
 async def test_hosted_graph_behaves_as_unhosted_through_sigkill(tmp_path):
     await compare_killed(patterns, tmp_path)

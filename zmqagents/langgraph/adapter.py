@@ -118,6 +118,7 @@ class LangGraphAdapter(Adapter[Graph]):
         structured_version = _version_of(STRUCTURED, run)
         run.catch_up()
         self._run = run
+        run.check_nodes(graph)
         try:
             values, is_interrupted = await self._stream(graph, None if run.has_progress else given, run)
         except ValueError as error:

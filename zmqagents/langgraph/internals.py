@@ -12,7 +12,7 @@ require_names(
     {
         _constants: "CONFIG_KEY_CHECKPOINTER CONFIG_KEY_CHECKPOINT_MAP CONFIG_KEY_DURABILITY CONFIG_KEY_RESUMING"
         " CONFIG_KEY_RUNTIME CONFIG_KEY_SEND CONFIG_KEY_STREAM"
-        " ERROR ERROR_SOURCE_NODE INTERRUPT NULL_TASK_ID RESUME RETURN",
+        " ERROR ERROR_SOURCE_NODE INTERRUPT NULL_TASK_ID RESUME RETURN TASKS",
         Pregel: "_apply_checkpointer_allowlist",
     },
 )
@@ -32,6 +32,7 @@ HANDLED_ERROR = _constants.ERROR_SOURCE_NODE  # accompanies an error that goes t
 INTERRUPT = _constants.INTERRUPT
 RESUME = _constants.RESUME
 RETURN = _constants.RETURN
+TASKS = _constants.TASKS  # for Sends
 
 NO_TASK = _constants.NULL_TASK_ID  # its pending writes are applied when their checkpoint is loaded
 

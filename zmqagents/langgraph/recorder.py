@@ -9,6 +9,7 @@ Callbacks and sync subgraphs call from any thread, so one queue takes everything
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import threading
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
@@ -23,7 +24,8 @@ from zmqagents._tasks import create_task
 from zmqagents.conversations import TextDelta, ToolCall, ToolResult, TurnContext
 from zmqagents.conversations.messages import ConversationPart, TurnPart
 from zmqagents.errors import MessageTooLargeError
-from zmqagents.langgraph.tasks import Task, current_task
+from zmqagents.langgraph.tasks import Task, current_prefix, current_task
+from zmqagents.runtime.events.storage import step_prefix
 
 MAX_THREAD_WAIT_S = 1.0  # for the event loop, which may itself be waiting for this thread
 
@@ -44,6 +46,8 @@ class Recorder:
         self._loop = asyncio.get_running_loop()
         self._queue: asyncio.Queue[Callable[[], Awaitable[None] | None]] = asyncio.Queue()
         self._runner: asyncio.Task[Any] | None = None
+        self._has_ended: asyncio.Future[None] = self._loop.create_future()
+        """A graph that a node has started in the background may go on."""
         self._error: BaseException | None = None
         self._namespaces: set[str] = set()
         """Those of the graphs whose tasks the checkpointer records."""
@@ -78,6 +82,7 @@ class Recorder:
             raise self._error from None
         finally:
             self._runner = None
+            self._has_ended.set_result(None)
             for task in (worker, *self._ending, *(step.holder for step in self._steps.values())):
                 task.cancel()
 
@@ -111,7 +116,14 @@ class Recorder:
         await reached.wait()
 
     async def wait_until_ready(self, task: Task) -> None:
-        """Wait until the earlier tasks are persisted, and the step of this one has begun."""
+        """Wait until the earlier tasks are persisted, and the step of this one has begun; or else the run's end."""
+        ready = create_task(self._until_ready(task))
+        try:
+            await asyncio.wait([ready, self._has_ended], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            ready.cancel()
+
+    async def _until_ready(self, task: Task) -> None:
         await asyncio.sleep(0)  # LangGraph has only scheduled their writes
         await self._settled()
         if self._ending:
@@ -125,10 +137,12 @@ class Recorder:
                 other.is_committed.wait(MAX_THREAD_WAIT_S)  # by another thread of the subgraph
         is_loop_running = threading.Event()
         self._loop.call_soon_threadsafe(is_loop_running.set)
-        if is_loop_running.wait(MAX_THREAD_WAIT_S):
-            asyncio.run_coroutine_threadsafe(self.wait_until_ready(task), self._loop).result()
-        else:
+        if not is_loop_running.wait(MAX_THREAD_WAIT_S):
             self.note_blocked_loop()
+            return
+        ready = asyncio.run_coroutine_threadsafe(self.wait_until_ready(task), self._loop)
+        while not ready.done() and self._loop.is_running():
+            concurrent.futures.wait([ready], MAX_THREAD_WAIT_S)
 
     def note_blocked_loop(self) -> None:
         """A node runs a sync graph without leaving the event loop: its threads must not wait for the loop."""
@@ -148,6 +162,8 @@ class Recorder:
 
     def task_started(self, task: Task) -> None:
         """See ``TaskListener``."""
+        if self._has_ended.done() and not self._turn.token.is_cancelled():
+            return
         if task.outer is not None and not self._is_recorded(task):
             caller = next((one for one in task.outer.and_outer() if one.id in self._tasks), task.outer)
             why = "it has checkpointer=False, durability='exit' or a thread of its own, or didn't get the node's config"
@@ -156,8 +172,10 @@ class Recorder:
         self._tasks[task.id] = task
         self._submit(partial(self._begin_step, task))
         self._replay_parts(None)
-        if _running_loop() is None and not self._is_loop_blocked and not self._turn.has_ended:
+        if _running_loop() is None and not self._is_loop_blocked and not self._has_ended.done():
             self._block_until_ready(task)
+        if self._turn.token.is_cancelled():  # nothing else stops a sync subgraph, whose nodes a retry would repeat
+            raise asyncio.CancelledError
 
     def _is_recorded(self, task: Task) -> bool:
         if task.namespace is None and task.outer is not None:
@@ -194,14 +212,18 @@ class Recorder:
                 self._turn.decline()
 
         async def hold() -> None:
+            prefix = "" if task.outer is None else f"{task.outer.name}/"
             try:
                 while not has_begun.is_set():  # the task runs again, though it had finished in an earlier attempt
-                    await self._turn.step(task.name, wait_for_task, is_tool=False, is_ordered=False)
+                    await _within(prefix, self._step, task.name.removeprefix(prefix), wait_for_task)
             except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - the job is cancelled, or is full
                 if has_begun.is_set() or not is_logged.done():
                     self._abort(error)
 
         self._steps[task] = _OpenStep(has_begun, is_logged, create_task(hold()))
+
+    async def _step(self, name: str, function: Callable[[], Awaitable[None]]) -> None:
+        await self._turn.step(name, function, is_tool=False, is_ordered=False)
 
     def _end_step(self, task: Task, *, is_logged: bool) -> None:
         if (step := self._steps.pop(task, None)) is not None:
@@ -247,7 +269,7 @@ class Recorder:
         """Say that something will be repeated if this attempt fails."""
         if self._turn.is_durable and what not in self._reported:
             self._reported.add(what)
-            self._submit(partial(self._turn.unrecorded, what, why))
+            self._submit(partial(_within, current_prefix() or "graph/", self._turn.unrecorded, what, why))
 
     def calls_overlap(self, task: Task) -> None:
         """See ``TaskListener``. A turn that is stopped must not forget the tools that have finished."""
@@ -259,11 +281,9 @@ class Recorder:
         for result in task.parts[:]:
             if isinstance(result, ToolResult) and result.id in calls and result.id not in known:
                 known[result.id] = calls[result.id], result
-                self.log({"task": task.name, "tool": list(map(_stored_part, known[result.id]))})
-                self._submit(partial(self._persist_log, f"{task.name}/{result.name} {result.id}"))
-
-    async def _persist_log(self, name: str) -> None:
-        await self._turn.step(name, partial(asyncio.sleep, 0), is_tool=False, is_ordered=False)
+                self.log({"task": task.name, "tool": [_stored_part(calls[result.id]), _stored_part(result)]})
+                name = f"{result.name} {result.id}"  # of a step that only persists the entry
+                self._submit(partial(_within, f"{task.name}/", self._step, name, partial(asyncio.sleep, 0)))
 
     # -- parts -------------------------------------------------------------------------------------------------
 
@@ -310,6 +330,15 @@ class TaskGate(AsyncCallbackHandler):
             await self._recorder.wait_until_ready(task)
         else:
             self._recorder.note_blocked_loop()
+
+
+async def _within(prefix: str, function: Callable[..., Awaitable[None]], *arguments: Any) -> None:
+    """Take a step as a part of a running one. A stopping worker would hold back any other, and wait for that one."""
+    previous = step_prefix.set(lambda: prefix)
+    try:
+        await function(*arguments)
+    finally:
+        step_prefix.reset(previous)
 
 
 def _running_loop() -> asyncio.AbstractEventLoop | None:

@@ -20,6 +20,7 @@ from langchain_core.runnables import RunnableConfig
 from langchain_core.tracers.context import register_configure_hook
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.constants import START
+from langgraph.pregel import Pregel
 from langgraph.pregel.protocol import StreamProtocol
 from langgraph.runtime import Runtime
 
@@ -34,6 +35,8 @@ from zmqagents.langgraph.tasks import Graph, TaskTracker, current_prefix, leave_
 from zmqagents.runtime.events.storage import step_prefix
 
 T = TypeVar("T")
+
+EDGE = "branch:to:"  # and the name of a node: the channel that makes it run
 
 # LangChain adds these handlers to every run in the context, even one that drops its caller's callbacks.
 _tracker: ContextVar[TaskTracker | None] = ContextVar("zmqagents_langgraph_tracker", default=None)
@@ -51,8 +54,6 @@ class GraphRun:
         self.config: RunnableConfig = {"configurable": {"thread_id": self.root.thread_id}}
         self.is_legacy = log is None
         """Whether release 0.3.0 has begun the turn, or may continue it."""
-        self.has_progress = False
-        """Whether earlier attempts have passed a checkpoint, so that the graph needs no input."""
         self._log = log or ()
         self._recorder = Recorder(turn)
         self.saver = TurnSaver(serde=serde) if self.is_legacy else LoggingSaver(self._recorder, serde=serde)
@@ -73,7 +74,31 @@ class GraphRun:
             entries = in_force(self._log, self.turn.state or {})
             self.saver.replay(entries)
             self._recorder.restore(entries)
-            self.has_progress = self.saver.has_progress(self.root)
+
+    @property
+    def has_progress(self) -> bool:
+        """Whether earlier attempts have passed a checkpoint, so that the graph needs no input."""
+        return self._was_replayed(self.root)
+
+    def check_nodes(self, root: Graph) -> None:
+        """Raises RuntimeError if a deploy has removed a node that is due. LangGraph would end the run without it."""
+        for place in self.saver.places(self.root.thread_id):
+            graph, latest = _graph_at(root, place.namespace), self.saver.latest(place)
+            if graph is None or latest is None or not self._was_replayed(place):
+                continue
+            for channel, blob in [*latest.values.items(), *((one.channel, one.value) for one in latest.writes)]:
+                due = [channel.removeprefix(EDGE)] if channel.startswith(EDGE) else []
+                if channel == internals.TASKS:
+                    sends = self.saver.loaded(blob)
+                    due = [send.node for send in (sends if isinstance(sends, list) else [sends])]
+                if missing := [node for node in due if node not in graph.nodes]:
+                    raise RuntimeError(
+                        f"the turn can't resume, since the graph no longer has the node {missing[0]!r}: deploy that"
+                        " again, or send the message as a new turn"
+                    )
+
+    def _was_replayed(self, place: Place) -> bool:
+        return isinstance(self.saver, LoggingSaver) and self.saver.has_progress(place)
 
     @property
     def durability(self) -> Literal["async", "exit"]:
@@ -141,6 +166,16 @@ class GraphRun:
         """The conversation's next state. A graph that waits for answers also needs its running subgraphs."""
         places = self.saver.places(self.root.thread_id)
         return self.saver.state_of(place for place in places if is_waiting or place.has_memory)
+
+
+def _graph_at(root: Graph, namespace: str) -> Graph | None:
+    """None unless the namespace is that of the root, or of a subgraph that is a node."""
+    graph: Any = root
+    for part in filter(None, namespace.split("|")):
+        graph = getattr(graph.nodes.get(part.partition(":")[0]), "bound", None)
+        if not isinstance(graph, Pregel):
+            return None
+    return graph
 
 
 @contextmanager

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import sys
 import threading
 from typing import Annotated, Any
 
@@ -17,7 +18,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Send, interrupt
 
-from tests.integration.clusters import within
+from tests.integration.clusters import eventually, within
 from tests.integration.conversations.graphs.support import (
     Model,
     Notes,
@@ -30,7 +31,10 @@ from zmqagents import Retry, step, wait_for_signal
 from zmqagents.conversations import Conversation, File, ask, host
 from zmqagents.langgraph import LangGraphAdapter
 
-pytestmark = pytest.mark.integration
+pytestmark = [
+    pytest.mark.integration,
+    pytest.mark.skipif(sys.version_info < (3, 11), reason="LangGraph passes no config to async code before 3.11"),
+]
 
 
 # -- steps and questions in nodes --------------------------------------------------------------------------------
@@ -135,6 +139,94 @@ async def test_sync_graph_that_blocks_the_event_loop_is_recorded(hosted, ran):
 
     assert (await retried(await hosted(chain(blocking=blocking)))).output == {"notes": ["left", "right", "last"]}
     assert sorted(ran) == ["last", "last", "left", "right"]
+
+
+async def test_graph_that_a_node_starts_in_the_background_outlives_the_turn(hosted, note, ran):
+    may_go_on, started = asyncio.Event(), []
+
+    async def waiting(state):
+        await may_go_on.wait()
+
+    async def start(state):
+        started.append(asyncio.create_task(chain(waiting=waiting, late=note("late")).ainvoke(state)))
+
+    await within((await (await hosted(chain(start=start))).submit(data={"notes": []})).result())
+    may_go_on.set()
+    assert await within(started[0]) == {"notes": ["late"]}
+
+
+async def test_sync_subgraph_starts_no_node_after_its_turn_is_cancelled(hosted, ran):
+    may_go_on = threading.Event()
+
+    def slow(state):
+        ran.append("a")
+        may_go_on.wait()
+
+    inner = chain(a=slow, b=lambda state: ran.append("b"))
+
+    def consult(state):
+        try:
+            inner.invoke(state)
+        finally:
+            ran.append("ended")
+
+    chat = await hosted(chain(consult=consult))
+    turn = await chat.submit(data={"notes": []})
+    try:
+        await eventually(lambda: ran)
+        await within(turn.cancel(keep=True))
+    finally:
+        may_go_on.set()
+    await eventually(lambda: "ended" in ran)
+    assert ran == ["a", "ended"]
+
+
+# -- deploys -----------------------------------------------------------------------------------------------------
+
+
+async def test_stopping_worker_finishes_a_node_with_its_subgraph_and_steps_and_hands_over(cluster, store, here):
+    ran, may_go_on = [], asyncio.Event()
+
+    def graph_on(name):
+        def noting(node):
+            return lambda state: ran.append(f"{node} on {name}")
+
+        async def slow(state):
+            ran.append("slow")
+            await may_go_on.wait()
+            await step("pay", ran.append, f"pay on {name}")
+
+        return chain(a=noting("a"), inner=chain(slow=slow, b=noting("b")), c=noting("c"))
+
+    old, new = await cluster.host(state=store, drain_timeout_s=3_600), await cluster.host(state=store)
+    await host(old, graph_on("old"), name="graph")
+    await here.wait_for_agents("graph")
+    turn = await Conversation(here, "graph", "ann").submit(data={"notes": []})
+    await eventually(lambda: "slow" in ran)
+    await host(new, graph_on("new"), name="graph")
+    await old.wait_for_agents("graph", 2)
+    stopping = asyncio.ensure_future(old.stop())
+    await eventually(lambda: any(peer.draining for peer in here.peers()))
+    may_go_on.set()
+    await within(asyncio.gather(turn.result(), stopping))
+    assert ran == ["a on old", "slow", "pay on old", "b on old", "c on new"]
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+async def test_retry_at_a_node_that_a_deploy_has_renamed_fails(hosted, there, cluster, store, note, is_nested):
+    def graph_with(name):
+        graph = chain(a=note("a"), **{name: note("b", failures=1)})
+        return chain(inner=graph) if is_nested else graph
+
+    turn = await (await hosted(graph_with("old"))).submit(data={"notes": []}, retry=Retry(attempts=1))
+    with pytest.raises(ConnectionError):
+        await within(turn.result())
+    await there.close()
+    await host(deployed := await cluster.host(state=store), graph_with("new"), name="graph")
+    turn = Conversation(deployed, "graph", "ann").turn(turn.id)
+    await turn.retry()
+    with pytest.raises(RuntimeError, match="no longer has the node 'old'"):
+        await within(turn.result())
 
 
 # -- the log -----------------------------------------------------------------------------------------------------
