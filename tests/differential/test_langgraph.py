@@ -144,6 +144,35 @@ def pydantic_state(probe):
     return chain(Order, first=remark, second=remark)
 
 
+@patterns.add(Say(data={"number": 7}))
+def pydantic_state_that_is_returned_whole(probe):
+    class Checked(Order):
+        remarks: Annotated[list[str], operator.add] = []
+        verdict: str | None = None
+        draft: Annotated[str, UntrackedValue] = ""
+
+    async def judge(order):
+        return {"verdict": (await model(probe).ainvoke(repr(order))).text}
+
+    def copy(order):
+        return Checked(number=order.number, draft="new")
+
+    return chain(Checked, copy=copy, first=judge, second=judge, third=judge)
+
+
+@patterns.add(Say(data={"notes": ["start"], "secret": "outer"}))
+def subgraph_whose_input_schema_omits_a_shared_key(probe):
+    class Private(Notes):
+        secret: str
+
+    async def tell(state: Private):
+        return {"notes": [(await model(probe).ainvoke(f"{state.get('secret')} {len(state['notes'])}")).text]}
+
+    builder = StateGraph(Private, input_schema=Notes).add_sequence([("first", tell), ("second", tell)])
+    builder.add_node("beside", writer(probe, "beside")).add_edge(START, "beside")
+    return chain(Private, inner=builder.add_edge(START, "first").compile())
+
+
 @patterns.add("One", "Two", "Three")
 def trimmed_messages(probe):
     def trim(state):

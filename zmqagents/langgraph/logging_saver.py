@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, is_dataclass
+from dataclasses import dataclass, field
 from typing import Any
 
 from langchain_core.runnables import RunnableConfig
@@ -24,10 +24,9 @@ from langgraph.checkpoint.base import ChannelVersions, Checkpoint, CheckpointMet
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.constants import END, START
 from langgraph.types import Command
-from pydantic import BaseModel
 
 from zmqagents.langgraph import internals
-from zmqagents.langgraph.blobs import Blob
+from zmqagents.langgraph.blobs import Blob, Stored
 from zmqagents.langgraph.entries import Entry
 from zmqagents.langgraph.recorder import Recorder
 from zmqagents.langgraph.saver import DELTA_CHANNELS, Place, Record, TurnSaver
@@ -73,6 +72,8 @@ class LoggingSaver(TurnSaver):
         self._unlogged: set[str] = set()
         """The ids of those from which a retry could not go on faithfully."""
         self._last_steps: dict[Place, int] = {}
+        self._undecided: dict[str, list[tuple[str, Any]]] = {}
+        """The inputs and objects that may have untracked values, with their tasks' ids, by the checkpoint's."""
 
     # -- replaying ---------------------------------------------------------------------------------------------
 
@@ -96,7 +97,7 @@ class LoggingSaver(TurnSaver):
         earlier = self._resumptions.setdefault(place, _Resumption(record.id))
         if record.checkpoint is None:
             for channel, value in entry["untracked"].items():
-                blob = None if value is None else Blob.restored(value, known)
+                blob = None if value is None else Blob.restored(value, {})
                 earlier.untracked_writes.append((entry["task_id"], channel, blob))
             self._drop_subgraphs(place, entry["task_id"])
             return
@@ -142,6 +143,8 @@ class LoggingSaver(TurnSaver):
         versions = found.checkpoint["channel_versions"]
         settled = [(internals.NO_TASK, name, blob) for name, blob in resumption.untracked.items() if name in versions]
         for task_id, channel, blob in [*settled, *resumption.untracked_writes]:
+            if channel in found.checkpoint["channel_values"]:  # a node of a plain Pregel has only returned this key
+                continue
             if blob is not None:
                 yield task_id, channel, self.loaded(blob)
             else:
@@ -162,6 +165,7 @@ class LoggingSaver(TurnSaver):
             result = super().put(config, checkpoint, metadata, new_versions)
             stored = self._places[place][checkpoint["id"]]
             record = Record(stored.id, stored.parent, stored.checkpoint, stored.metadata, stored.values)
+            self._log_undecided(config, record, new_versions)
             if (entry := self._entry_of(config, record, [record.parent])) is not None:
                 self._recorder.log(entry | {"last_step": self._last_steps.get(place)})
             self._prune(place, record)
@@ -185,11 +189,7 @@ class LoggingSaver(TurnSaver):
             memories = self._memories_of(place, task_id)
             entry = self._entry_of(config, Record(checkpoint_id, writes=own), [checkpoint_id, *memories])
             if entry is not None:
-                sources = self._sources(place, checkpoint_id, entry["enclosing"])
-                untracked = {
-                    channel: None if blob.error else blob.stored(one for one in sources if not _is_of(task_id, one))
-                    for channel, blob in self._untracked_in(stored, task_id, task_path, channels)
-                }
+                untracked = _stored_values(self._dropped_by(stored, task_id, task_path, channels), self.serde)
                 entry |= {"task_id": task_id, "memories": memories, "untracked": untracked}
             self._recorder.commit(task_id, entry)
             self._drop_subgraphs(place, task_id)
@@ -228,19 +228,41 @@ class LoggingSaver(TurnSaver):
         inner = [one for one in self.places(place.thread_id) if one.has_memory and f"{one.namespace}|".startswith(own)]
         return [latest.id for latest in map(self.latest, inner) if latest is not None]
 
-    def _untracked_in(
-        self, record: Record, task_id: str, task_path: str, written: set[str]
-    ) -> Iterator[tuple[str, Blob]]:
-        """What a task has returned, but LangGraph has not passed to the checkpointer."""
-        if written & _WHOLE_OUTPUTS:
-            return
+    # -- untracked values --------------------------------------------------------------------------------------
+
+    def _dropped_by(self, record: Record, task_id: str, task_path: str, written: set[str]) -> dict[str, Any]:
+        """What a task has returned, but LangGraph has not passed to the checkpointer.
+
+        LangGraph writes each key of a dictionary that is a channel, so these are untracked or no channels at all. Of an
+        input or an object it omits other keys too: those wait for the next checkpoint to tell.
+        """
         task = self._recorder.task_with(task_id)
-        output = None if task is None else task.output
+        if written & _WHOLE_OUTPUTS:
+            return {}
         if task_path.endswith(START):
-            output = self.loaded(record.values.get(START))
-        for channel, value in _updates_in(output):
-            if channel not in written and value is not None and isinstance(channel, str):
-                yield channel, Blob.of(value, self.serde)
+            self._undecided.setdefault(record.id, []).append((task_id, record.values.get(START)))
+            return {}
+        dropped: dict[str, Any] = {}
+        for update in _updates_in(None if task is None else task.output):
+            if isinstance(update, dict):
+                dropped |= {key: value for key, value in update.items() if isinstance(key, str) and key not in written}
+            else:
+                self._undecided.setdefault(record.id, []).append((task_id, update))
+        return dropped
+
+    def _log_undecided(self, config: RunnableConfig, record: Record, changed: Iterable[str]) -> None:
+        """A channel is untracked if it has changed without a write or a value that the checkpointer has seen."""
+        updates = self._undecided.pop(record.parent or "", [])
+        if not updates or record.parent is None:
+            return
+        parent = self._places[Place.of(config)][record.parent]
+        untracked = set(changed).difference(record.values, parent.values, (write.channel for write in parent.writes))
+        for task_id, update in updates if untracked else ():
+            given = self.loaded(update) if isinstance(update, Blob) else update
+            values = given if isinstance(given, dict) else getattr(given, "__dict__", {})
+            dropped = _stored_values({key: values[key] for key in untracked if key in values}, self.serde)
+            if dropped and (entry := self._entry_of(config, Record(parent.id), [parent.id])) is not None:
+                self._recorder.log(entry | {"task_id": task_id, "memories": [], "untracked": dropped})
 
     # -- pruning -----------------------------------------------------------------------------------------------
 
@@ -284,18 +306,18 @@ def _assign_keys(record: Record) -> None:
         write.value.key = f"{write.task} {write.position}"
 
 
-def _is_of(task_id: str, blob: Blob) -> bool:
-    return blob.key.startswith(task_id)
+def _stored_values(values: Mapping[str, Any], serde: SerializerProtocol) -> dict[str, Stored | None]:
+    blobs = {channel: Blob.of(value, serde) for channel, value in values.items()}
+    return {channel: None if blob.error else blob.stored() for channel, blob in blobs.items()}
 
 
-def _updates_in(output: Any) -> Iterator[tuple[Any, Any]]:
+def _updates_in(output: Any) -> Iterator[Any]:
+    """The dictionaries and objects with which a node's result updates the state of its graph."""
     if isinstance(output, Command):
-        if output.graph is None:
-            yield from _updates_in(output.update)
-    elif isinstance(output, dict):
-        yield from output.items()
+        if output.graph is None and output.update is not None:
+            yield output.update
     elif isinstance(output, list | tuple):
         for item in output:
-            yield from _updates_in(item) if isinstance(item, Command) else ()
-    elif isinstance(output, BaseModel) or is_dataclass(output):
-        yield from getattr(output, "__dict__", {}).items()
+            yield from _updates_in(item)
+    elif output is not None:
+        yield output
