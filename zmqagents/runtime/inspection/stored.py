@@ -27,6 +27,7 @@ from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.store.journal_records import Entry, JobHistory, read_history
 from zmqagents.runtime.durable.store.message import (
+    CANCELLED_LATE,
     CLEANUP_FAILED,
     MAX_ERROR_CHARS,
     NEVER_MS,
@@ -124,7 +125,7 @@ def _cancellation(job: DurableMessage, cancelled_ms: int | None, now_ms: int) ->
         failed = _entry("clean-up", "", started_ms, job.changed_ms, "failed")
         failed.detail = error.removeprefix(CLEANUP_FAILED)
         yield failed
-    elif cancelled_ms is not None:
+    elif cancelled_ms is not None and error != CANCELLED_LATE:
         yield _entry("clean-up", "", started_ms, job.changed_ms, "done")
 
 

@@ -426,11 +426,14 @@ def _is_same_class(name: str, other: str) -> bool:
 def ancestry_of(error: BaseException, aliases: Iterable[str] = ()) -> set[str]:
     """The qualified names of the exception's classes. For a RemoteCallError, also those of the original exception.
 
+    A group has those of its members too, as for ``except*``.
     Those of ``aliases`` are included that name one of these classes in another module.
     """
     names = {name for cls in type(error).__mro__ for name in qualified_names(cls)}
     names |= {name for name in vars(error).get(_ORIGIN, {}).get("classes", ()) if isinstance(name, str)}
     names |= vars(error).get(_WRAPPED, set())
+    for member in error.exceptions if isinstance(error, _GROUP) else ():
+        names |= ancestry_of(member)
     return names | {alias for alias in aliases if any(_is_same_class(name, alias) for name in names)}
 
 

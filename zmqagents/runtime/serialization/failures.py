@@ -16,6 +16,7 @@ from typing import Any
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry, RemoteTraceback
 from zmqagents.runtime.serialization.names import describe, is_class, loaded_by_key, may_have_moved, subclasses
+from zmqagents.runtime.serialization.tagged.compiler import reading_own
 from zmqagents.runtime.serialization.values import VALUE_SERIALIZERS
 
 MAX_DEPTH = 4  # of causes, and of groups within groups
@@ -53,13 +54,14 @@ def members_of(error: BaseException) -> list[BaseException]:
 def dump_failure(error: BaseException, depth: int = MAX_DEPTH) -> dict[str, Any]:
     """The exception as JSON data."""
     frame = ExceptionRegistry().encode(0, ErrorCode.RAISED, error)
-    classes = {_lineage(cls) for one in _with_members(error) for cls in type(one).__mro__[:-1]}
+    bases = {cls for one in _with_members(error) for cls in type(one).__mro__}
+    classes = {_lineage(cls) for cls in bases if issubclass(cls, BaseException)}  # it may have mixins
     stored: dict[str, Any] = {
         "name": frame.exception,
         "text": frame.text,
         "detail": frame.payload.decode(),
         "classes": sorted(classes),
-        "values": [_dump_values(one) for one in _with_members(error)],
+        "values": [_dump_values(one, depth) for one in _with_members(error)],
     }
     cause = error.__cause__
     if depth and cause is not None and is_failure(cause) and not isinstance(cause, RemoteTraceback):
@@ -77,6 +79,8 @@ def load_failure(stored: Mapping[str, Any]) -> BaseException:
     trace = detail.pop("traceback", "")  # it would become a note, which frameworks may show to the model
     frame = Error(0, ErrorCode.RAISED, name, stored["text"], json.dumps(detail).encode())
     error = ExceptionRegistry(classes.values()).decode(frame, "an earlier attempt")
+    if (cls := classes.get(stored["name"])) is not None and not isinstance(error, cls):
+        error = _unchecked(cls, stored["text"], detail) or error
     for one, values in zip(_with_members(error), stored["values"], strict=False):
         _load_values(one, values)
     # It may be a frozen dataclass.
@@ -84,6 +88,16 @@ def load_failure(stored: Mapping[str, Any]) -> BaseException:
     if "cause" in stored:
         BaseException.__setattr__(error, "__cause__", load_failure(stored["cause"]))
     return error
+
+
+def _unchecked(cls: type[BaseException], text: str, detail: Mapping[str, Any]) -> BaseException | None:
+    """For a class that the registry refuses because it can't be printed without all attributes, such as HTTPError."""
+    with suppress(Exception):
+        error = cls.__new__(cls)
+        BaseException.__setattr__(error, _ARGS, tuple(detail.get("args", [text])))
+        vars(error).update(detail.get("attributes", {}))
+        return error
+    return None
 
 
 def _with_members(error: BaseException, depth: int = MAX_DEPTH) -> Iterator[BaseException]:
@@ -113,8 +127,11 @@ def _find(lineage: str) -> type[BaseException] | None:
     return candidates[0] if candidates and not issubclass(candidates[0], (*_NOT_FAILURES, StopAsyncIteration)) else None
 
 
-def _dump_values(error: BaseException) -> dict[str, Any]:
-    """The arguments and attributes that JSON would lose or change: as tagged JSON, or else their plain fields."""
+def _dump_values(error: BaseException, depth: int) -> dict[str, Any]:
+    """The arguments and attributes that JSON would lose or change.
+
+    Each is tagged JSON in a string, a list with one exception, or else a dictionary of its plain fields.
+    """
     values = {name: value for name, value in vars(error).items() if not name.startswith("__")}
     if not members_of(error) and not all(type(value) in _SCALARS for value in error.args):
         values[_ARGS] = error.args
@@ -122,13 +139,16 @@ def _dump_values(error: BaseException) -> dict[str, Any]:
     for name, value in values.items():
         if type(value) in _SCALARS:
             continue
+        if isinstance(value, BaseException) and is_failure(value) and depth:  # such as the reason of a URLError
+            dumped[name] = [dump_failure(value, depth - 1)]
+            continue
         with suppress(Exception):  # an application's object may raise anything
             payload = bytes(_TAGGED.write([value]))
             if len(payload) <= MAX_VALUE_BYTES:
                 _TAGGED.read(payload)
                 dumped[name] = payload.decode()
-        if name not in dumped and name != _ARGS and hasattr(value, "__dict__"):
-            fields = vars(value).items()
+        if name not in dumped and name != _ARGS:
+            fields = getattr(value, "__dict__", {}).items()
             dumped[name] = {key: item for key, item in fields if type(item) in _SCALARS and not key.startswith("_")}
     return dumped
 
@@ -136,8 +156,15 @@ def _dump_values(error: BaseException) -> dict[str, Any]:
 def _load_values(error: BaseException, values: Mapping[str, Any]) -> None:
     for name, dumped in values.items():
         with suppress(Exception):  # its class is gone; the value then stays as JSON has it, if at all
-            value = _TAGGED.read(dumped.encode())[0] if isinstance(dumped, str) else StoredAttribute(dumped)
+            value = _load_value(dumped)
             if name == _ARGS:
                 BaseException.__setattr__(error, name, value)
-            elif isinstance(dumped, str) or name not in vars(error):
+            elif not isinstance(value, StoredAttribute) or name not in vars(error):
                 vars(error)[name] = value
+
+
+def _load_value(dumped: Any) -> Any:
+    if isinstance(dumped, str):
+        with reading_own():
+            return _TAGGED.read(dumped.encode())[0]
+    return load_failure(dumped[0]) if isinstance(dumped, list) else StoredAttribute(dumped)

@@ -34,7 +34,7 @@ from zmqagents.runtime.durable.execution.parts import PartBuffer, PartBuffers
 from zmqagents.runtime.durable.execution.steps import StepRunner
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, outage_in, unavailable_in
 from zmqagents.runtime.durable.store.journal_records import rechecked
-from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, decode_body, encode
+from zmqagents.runtime.durable.store.message import CANCELLED_LATE, Body, DurableMessage, Kind, decode_body, encode
 from zmqagents.runtime.durable.store.storage import Codec, MessageStore, Swap, replacement
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.identities import agent_id
@@ -83,7 +83,7 @@ class AttemptServices:
     notify_home: Callable[[DurableMessage], None]
     """Makes the message's home read its record again."""
     warned: set[tuple[str, str, str]] = field(default_factory=set)
-    """The agent types and message types whose replays repeat something, and what."""
+    """The agent types and message types of the handlers that were warned of, with the subject."""
 
 
 class _StoredDelivery(Delivery, eq=False, kw_only=True):
@@ -250,16 +250,33 @@ class Attempt:
 
     def warn_if_repeated(self, what: str) -> None:
         """The handler does this outside a step. Log that, once per handler, if an earlier attempt has done it too."""
-        job, steps = self._message, self.steps
-        handler = agent_type_of(job.agent), job.type_name, what
-        if steps is None or not steps.is_replay or handler in self._services.warned:
-            return
-        if self.runs_this_code() and steps.is_repeating:
-            self._services.warned.add(handler)
-            logger.warning(
-                "the handler of %r for %.100r makes %s outside a step, so each replay repeats it: put it into a step",
-                *handler,
+        steps = self.steps
+        if steps is not None and steps.is_replay and self.runs_this_code() and steps.is_repeating:
+            self.warn_once(what, f"makes {what} outside a step, so each replay repeats it: put it into a step")
+
+    def warn_once(self, subject: str, text: str) -> None:
+        """See ``Suspendable``."""
+        agent_type, type_name = agent_type_of(self.agent), self._message.type_name
+        if (agent_type, type_name, subject) not in self._services.warned:
+            self._services.warned.add((agent_type, type_name, subject))
+            logger.warning("the handler of %r for %.100r %s", agent_type, type_name, text)
+
+    def _warn_if_diverged(self, steps: StepRunner) -> None:
+        """The handler has returned. A conversation's turn, which has no clean-up, skips steps by design."""
+        job = self._message
+        was_retried = job.error is not None or job.planned_ms > 0
+        if self.cleans_up and not was_retried and (step := steps.control.order.unreached_step()) is not None:
+            self.warn_once(
+                "branch",
+                f"has finished job {job.id!r} without step {step.name!r}, which an earlier attempt had run. Unless a"
+                " deploy has removed it, code outside steps has decided differently: read the agent's state, the time"
+                " and whatever else can vary in a step",
             )
+
+    def will_continue(self) -> bool:
+        """Whether the caller is being cancelled only so that a later attempt continues its job."""
+        is_pausing = self._interruption in (Interruption.SUSPEND, Interruption.HAND_OVER, Interruption.STOP)
+        return is_pausing and self.runs_this_code()
 
     def step_runner(self) -> StepRunner | None:
         """That of this attempt, if the caller belongs to it."""
@@ -354,6 +371,8 @@ class Attempt:
         is_cancelled = steps is not None and steps.control.phase is not Phase.RUNNING
         if steps is not None and (self._has_raised or is_cancelled) and not self.is_interrupted():
             await steps.control.drain()
+        elif steps is not None and not self.is_interrupted():
+            self._warn_if_diverged(steps)
         self._has_handler_ended = True
         if self._timer is not None:
             self._timer.cancel()
@@ -483,6 +502,9 @@ class Attempt:
         message, now_ms = self._message, self._now_ms()
         status, error = outcome.status, outcome.error
         has_ended_cleanup = error is None or (isinstance(error, asyncio.CancelledError) and not self._is_cut_short())
+        if error is None and self.steps is not None and self.steps.control.phase is Phase.CANCELLING:
+            logger.warning("%s: %s", message.label, CANCELLED_LATE)
+            return replace(message.cancelled(now_ms), error=CANCELLED_LATE), False
         if message.cleanup is not None and has_ended_cleanup:
             return message.cancelled(now_ms), False
         if error is None and message.kind is not Kind.JOB:

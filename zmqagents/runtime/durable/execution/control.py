@@ -17,7 +17,7 @@ from typing import Any, NoReturn, Protocol
 
 from zmqagents._tasks import create_task
 from zmqagents.runtime.durable.execution.journal import Journal
-from zmqagents.runtime.durable.execution.replay import PAUSE_S, SETTLE_TICKS, Identities, Order
+from zmqagents.runtime.durable.execution.replay import MAX_PAUSE_S, PAUSE_S, SETTLE_TICKS, Identities, Order, TimedWait
 from zmqagents.runtime.durable.execution.waits import Waits
 from zmqagents.runtime.durable.store.journal_records import MAX_CLOSING_S, Entry, Path
 from zmqagents.runtime.durable.store.message import MAX_LISTED_WAITS, Wait
@@ -50,6 +50,9 @@ class Suspendable(Protocol):
 
     def report_idle(self) -> None:
         """The job's header now says that it only waits."""
+
+    def warn_once(self, subject: str, text: str) -> None:
+        """Log what the handler does, unless the same handler was reported for this subject before."""
 
     def span(self, step: str) -> AbstractContextManager[object]:
         """Surrounds a step that runs."""
@@ -275,9 +278,21 @@ class Control:
             self._attempt.hand_over()
         elif self.phase is Phase.RUNNING:
             self.suspended_on = self.waits.open
-            if self._children or not self._attempt.suspend():
+            if self._children or self._has_short_timeout() or not self._attempt.suspend():
                 pause_s = IDLE_AFTER_S - SUSPEND_AFTER_S
                 self._timer = asyncio.get_running_loop().call_later(pause_s, self._record_idleness)
+
+    def _has_short_timeout(self) -> bool:
+        """A timeout of asyncio stops while the job is suspended, and starts anew in the replay."""
+        timed_waits = map(TimedWait.of, {self._handler_task, *self.asking.values()})
+        timeouts_s = [one.timeout_s for one in timed_waits if one is not None]
+        if timeouts_s:
+            self._attempt.warn_once(
+                "timeout",
+                "waits under a timeout of asyncio, which can't expire while the job is suspended. One of up to"
+                f" {MAX_PAUSE_S:g} s prevents the suspension, and a longer one has no effect: use timeout_s instead",
+            )
+        return any(timeout_s <= MAX_PAUSE_S for timeout_s in timeouts_s)
 
     def _record_idleness(self) -> None:
         if not self._journal.waits:

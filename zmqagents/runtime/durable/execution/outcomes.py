@@ -94,9 +94,10 @@ class OutcomeCodec:
         try:
             return self._codec.decode_own(output.result, output.module), None, output.parts
         except SerializationError as error:
+            where = "" if output.module == "builtins" else f" (it was in {output.module})"
             raise SerializationError(
                 f"the stored result of step {entry.name!r} can't be read: {error}. Import its class before the step"
-                f" (it was in {output.module}), or rename the step to run it again"
+                f"{where}, or rename the step if it may run again"
             ) from error
 
     def encode_note(self, note: Any, free_bytes: int) -> bytes:

@@ -13,6 +13,9 @@ loop. A batch is the outcomes that shared a write. Entries record what a replay 
     How long the attempt had run when it asked for the entry, or cancelled it. Code outside steps takes its time again.
 ``overtakes``
     Changed code asked for this entry and not for earlier ones. It has waited for them once, and need not again.
+``outlasts_timeout``
+    The handler's ``asyncio.wait``, or its ``wait_for`` around a shield, has timed out while this step ran on. That
+    leaves no entry, so a replay withholds the outcome until it has timed out again.
 
 Entries that were overtaken retain their order among themselves: a deploy that adds a step in front of a race must not
 change its winner.
@@ -23,6 +26,7 @@ libraries; and detecting that the tasks are idle, which needs the loop's private
 **Identity.** A step is identified by its name, and the count of equal names within the enclosing step. Arguments can't
 serve alone, since prompts contain timestamps; nor can the position among other names, since deploys reorder code. But
 the count of a name that concurrent tasks share depends on their timing outside steps, so there the arguments decide.
+So do they in a loop whose items come in another order, as those of a set do in another process.
 """
 
 from __future__ import annotations
@@ -41,8 +45,8 @@ from enum import Enum
 from functools import partial
 from itertools import islice
 from pathlib import PurePath
-from types import NoneType
-from typing import Any
+from types import CoroutineType, NoneType
+from typing import Any, NamedTuple
 from uuid import UUID
 from weakref import WeakKeyDictionary
 
@@ -60,6 +64,31 @@ logger = logging.getLogger("zmqagents")
 SETTLE_TICKS = 16  # each level of gather, wait or wait_for passes an outcome on in two or three
 PAUSE_S = 1.0  # the least that a replay waits for the handler to ask for the next entry, or to cancel it
 MAX_PAUSE_S = 10.0  # the most that it waits to be asked; each further pause of an attempt is half as long
+TIMEOUT_POLL_S = 0.02
+
+_TIMED_WAITS = (asyncio.wait.__code__, asyncio.wait_for.__code__)
+
+
+class TimedWait(NamedTuple):
+    """A call of ``asyncio.wait`` or ``asyncio.wait_for`` that has a timeout."""
+
+    call: CoroutineType[Any, Any, Any]
+    timeout_s: float
+
+    @classmethod
+    def of(cls, task: asyncio.Task[Any] | None) -> TimedWait | None:
+        """The one that the task is in, if any."""
+        call: object = None if task is None else task.get_coro()
+        while isinstance(call, CoroutineType) and call.cr_frame is not None:
+            if call.cr_code in _TIMED_WAITS and (timeout_s := call.cr_frame.f_locals.get("timeout")) is not None:
+                return cls(call, timeout_s)
+            call = call.cr_await
+        return None
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the call has returned or raised."""
+        return self.call.cr_frame is None
 
 
 @dataclass(slots=True, eq=False)
@@ -73,6 +102,7 @@ class _Slot:
     turn: asyncio.Future[None] | None = None
     """Set once the handler has asked for it."""
     is_barrier: bool = False
+    withheld_for: TimedWait | None = None
 
     @property
     def is_over(self) -> bool:
@@ -118,6 +148,15 @@ class Order:
         """Whether stored outcomes are yet to be delivered."""
         return self._cursor < self._stored_count
 
+    def unreached_step(self) -> Entry | None:
+        """A step that has succeeded in an earlier attempt, and that this one has not asked for."""
+        unasked = (slot.entry for slot in self._unasked.values())
+        return next((entry for entry in unasked if entry.kind == "step" and entry.outcome == "done"), None)
+
+    def timed_wait(self) -> TimedWait | None:
+        """What the owner is in while another task begins a step."""
+        return None if self.is_sequential else TimedWait.of(self._owner)
+
     def is_before(self, entry: Entry | None) -> bool:
         """Whether a stored outcome is yet to be delivered; with ``entry``, one that precedes it."""
         return self.is_replaying and (entry is None or self._slots[self._cursor].entry.index < entry.index)
@@ -143,6 +182,8 @@ class Order:
             self._cursor = self._overtaken_from.pop()
         is_next = slot.position == self._cursor and not self._ticks
         slot.turn = self._loop.create_future()
+        if entry.outlasts_timeout:
+            slot.withheld_for = self.timed_wait()
         if is_next and self.is_sequential and entry.is_sequential and entry.outcome != "abandoned":
             self._deliver([slot])
             return
@@ -244,6 +285,10 @@ class Order:
                 # A timeout in the handler may have cancelled it, and takes as long again.
                 self._pause_for(self._time_to_reach_s(head.entry) + PAUSE_S)
                 return
+            elif any(slot.withheld_for is not None and not slot.withheld_for.has_ended for slot in batch):
+                self._end_pause()
+                self._pause = self._loop.call_later(TIMEOUT_POLL_S, self._settle)
+                return
             else:
                 if all(slot.is_written for slot in batch):
                     self._deliver(batch)
@@ -344,12 +389,16 @@ class _Name:
     is_shared: bool = False
     has_waited: bool = False
     has_warned: bool = False
+    is_reordered: bool = False
+    """Whether a loop's item was found under another count. That proves that its arguments identify it."""
     guessed: set[bytes] = field(default_factory=set)
     """The digests of the entries that went to steps with other arguments."""
     unreserved: list[Entry] = field(default_factory=list)
     """Its steps that have begun since ``reserve_running``."""
     by_digest: dict[bytes, list[int]] | None = None
     """The counts of its stored entries, in descending order."""
+    recurring: set[bytes] = field(default_factory=set)
+    """The digests that several of them have."""
 
 
 class Identities:
@@ -393,9 +442,12 @@ class Identities:
         if function is not None and (use.is_shared or not is_sequential):
             entry.digest = digest_of(function)
             use.unreserved.append(entry)
+        elif isinstance(function, partial) and (function.args or function.keywords):
+            entry.digest = digest_of(function)
         count = use.next_count
-        if stored and entry.digest and (use.is_shared or not is_same_task):  # a loop in one task is just counted
-            count = await self._match(use, stored, entry.digest, name)
+        if stored and entry.digest:
+            is_loop = not use.is_shared and (is_same_task or is_sequential)
+            count = await self._match(use, stored, entry.digest, name, is_loop=is_loop)
         use.claimed.add(count)
         while use.next_count in use.claimed:
             use.claimed.remove(use.next_count)
@@ -426,15 +478,20 @@ class Identities:
         use.number = self._uses
         return task is previous
 
-    async def _match(self, use: _Name, stored: dict[int, Entry], digest: bytes, name: str) -> int:
+    async def _match(self, use: _Name, stored: dict[int, Entry], digest: bytes, name: str, *, is_loop: bool) -> int:
         """The count of the stored step that has these arguments, or else the next one."""
         while True:
             is_swapped = digest in use.guessed  # too late: another task has taken this one's entry
             following = stored.get(use.next_count)
             if not is_swapped and (following is None or following.digest in (b"", digest)):
                 return use.next_count
-            if (count := _equal_count(use, stored, digest)) is not None:
+            count = _equal_count(use, stored, digest)
+            # Arguments that recur in a loop may be a list which its steps change, and which a replay leaves as it was.
+            if count is not None and not (is_loop and digest in use.recurring):
+                use.is_reordered = is_loop
                 return count
+            if use.is_reordered and not is_swapped and digest not in use.recurring:  # a new item
+                return max([*stored, *use.claimed]) + 1
             if not use.is_shared or use.has_waited:
                 break
             await asyncio.sleep(CLAIM_S)
@@ -442,12 +499,13 @@ class Identities:
         if (use.is_shared or is_swapped) and not use.has_warned:
             use.has_warned = True
             logger.warning(
-                "%s: concurrent tasks use the step name %r with arguments that differ from the stored ones, so their"
-                " results are matched by order and may be swapped. Put the item into the name",
+                "%s: %s the step name %r with arguments that differ from the stored ones, so their results are matched"
+                " by order and may be swapped. Put the item into the name",
                 self._journal.job.label,
+                "the items of a loop use" if is_loop else "concurrent tasks use",
                 name,
             )
-        if following is not None:
+        if following is not None and not (is_loop and following.digest in use.recurring):
             use.guessed.add(following.digest)
         return use.next_count
 
@@ -463,6 +521,7 @@ def _equal_count(use: _Name, stored: dict[int, Entry], digest: bytes) -> int | N
         use.by_digest = {}
         for count in sorted(stored, reverse=True):
             use.by_digest.setdefault(stored[count].digest, []).append(count)
+        use.recurring = {one for one, counts in use.by_digest.items() if len(counts) > 1}
     counts = use.by_digest.get(digest, [])
     while counts and (counts[-1] < use.next_count or counts[-1] in use.claimed):
         counts.pop()

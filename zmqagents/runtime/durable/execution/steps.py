@@ -101,6 +101,8 @@ class StepRunner:
         self, scope: _Scope, entry: Entry, function: Callable[[], Any], policy: StepPolicy, retrying: Entry | None
     ) -> Any:
         control = self.control
+        order = self._inside(scope)[0]
+        timed_wait = order.timed_wait()
         while True:
             if retrying is not None:
                 await self._pause(scope, retrying)
@@ -112,10 +114,11 @@ class StepRunner:
             control.check_running()  # the function may have suppressed a cancellation, so its work may be partial
             if inner.is_discarded:
                 break
-            if not entry.digest and not self._inside(scope)[0].is_sequential:  # another task has joined meanwhile
+            if not entry.digest and not order.is_sequential:  # another task has joined meanwhile
                 entry.digest = digest_of(function)
             pause_ms = None if error is None else policy.pause_ms(error, entry.tries)
             if error is None or pause_ms is None:
+                entry.outlasts_timeout = timed_wait is not None and timed_wait.has_ended
                 await self._end(scope, entry, result, error, inner.parts)
                 break
             retrying = await self._count_try(entry, error, pause_ms, retrying)

@@ -258,6 +258,8 @@ class Job:
             False if the job has succeeded or failed already.
         """
         validation.check("children", children, bool, "True or False")
+        if (attempt := current_attempt.get()) is not None and attempt.will_continue():
+            raise asyncio.CancelledError  # as a step does: the caller takes a suspension for its own cancellation
         if not children:
             return await self._ask(CANCEL_JOB)
         await self._children()  # raises before anything is cancelled if no host can list them

@@ -69,7 +69,7 @@ class Entry(Struct, omit_defaults=True, gc=False):
     released: int = 0
     """If its outcome no longer stands, so that it runs again: the length of the journal when that was decided."""
     digest: bytes = b""
-    """The digest of a step's arguments, if other tasks were at work."""
+    """The digest of a step's arguments; without any, of its closure if other tasks were at work."""
     is_shared: bool = False
     """Whether another task that was alive at the time had used its name."""
     is_ordered: bool = True
@@ -78,6 +78,7 @@ class Entry(Struct, omit_defaults=True, gc=False):
     batch: int | None = None
     elapsed_ms: int = 0
     overtakes: bool = False
+    outlasts_timeout: bool = False
 
     @property
     def is_wait(self) -> bool:

@@ -64,6 +64,7 @@ MAX_PARENT_RECHECK_MS = 3_600_000
 MAX_OUTCOME_CHARS = 120
 MAX_ERROR_CHARS = 500  # in the header, which every scan reads; the body has the whole exception
 CLEANUP_FAILED = "its clean-up failed: "  # the start of such a job's error
+CANCELLED_LATE = "it was cancelled after its last step had finished, so nothing was cleaned up"
 DAY_MS = 86_400_000
 DEAD_LETTER_RETENTION_MS = 30 * DAY_MS
 NEVER_MS = 253_370_764_800_000  # the year 9999, which a datetime can hold

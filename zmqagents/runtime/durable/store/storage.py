@@ -24,6 +24,7 @@ from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
 from zmqagents.runtime.serialization.names import is_current, is_message_class, loaded_class, may_have_moved, subclasses
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.serialization.state import decode_state, encode_state
+from zmqagents.runtime.serialization.tagged.compiler import reading_own
 from zmqagents.runtime.serialization.values import VALUE_NAMES
 from zmqagents.state.clock import host_now_us
 from zmqagents.state.group_commit import GroupCommit
@@ -332,11 +333,12 @@ class Codec:
         if payload[0] == STATE_VALUE:
             return decode_state(payload[2])["value"]
         if payload[0] == ITEM_VALUE:
-            return self.decode(("list", *payload[1:]))[0]
+            return self.decode_own(("list", *payload[1:]), module)[0]
         if (cls := loaded_class(payload[0], [module]) or self._moved_class(payload[0], module)) is not None:
             with suppress(SerializationError):  # another class has its name by now
                 self._payloads.add_class(cls)
-        return self.decode(payload, response=True)
+        with reading_own():
+            return self.decode(payload, response=True)
 
     def _moved_class(self, name: str, module: str) -> type[Any] | None:
         """The class that a deploy has moved to a module in which the registry doesn't look."""

@@ -11,7 +11,9 @@ import enum
 import inspect
 import pathlib
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
 from functools import cache, lru_cache, partial
 from types import NoneType
 from typing import Annotated, Any, ForwardRef, cast, get_args, get_origin
@@ -40,7 +42,10 @@ from zmqagents.runtime.serialization.names import (
     is_class,
     is_structured,
     latest,
+    loaded_by_key,
+    may_have_moved,
     short_key,
+    subclasses,
 )
 from zmqagents.runtime.serialization.pydantic_models import restore_unset, unset_tree
 from zmqagents.runtime.serialization.shape import Shape, TypeTable, UnfitError
@@ -103,6 +108,7 @@ _STANDARD: dict[str, type[Any]] = {class_key(cls): cls for cls in (*NATIVE, floa
 # By key, so that a class that is defined again replaces its old version.
 _known: dict[str, type[Any]] = {}
 _instances: dict[tuple[type[Any], bool], Instance] = {}
+_is_reading_own: ContextVar[bool] = ContextVar("zmqagents_reading_own", default=False)
 
 
 def instance_of(cls: type[Any], *, in_model: bool = False) -> Instance:
@@ -143,7 +149,30 @@ def shape_of(annotation: Any, *, in_model: bool) -> Shape:
 
 def known_class(key: str) -> type[Any]:
     """The class with this key among those that this process's messages refer to. Raises UnfitError."""
+    if _is_reading_own.get() and key not in _STANDARD and key not in _known and (cls := _loaded(key)) is not None:
+        _known[class_key(cls)] = cls
+        return cls
     return _STANDARD.get(key) or latest(_known.get(key) or _known_elsewhere(key))
+
+
+@contextmanager
+def reading_own() -> Iterator[None]:
+    """The block reads what a handler has stored for itself, which may have any loaded class. A peer's data may not."""
+    token = _is_reading_own.set(True)
+    try:
+        yield
+    finally:
+        _is_reading_own.reset(token)
+
+
+def _loaded(key: str) -> type[Any] | None:
+    """The loaded class with this key, also if a deploy has moved it. Raises UnfitError if it could be several."""
+    if is_class(found := loaded_by_key(key)):
+        return found
+    module = key.partition(":")[0]
+    name = short_key(key).partition("[")[0].rpartition(".")[2]
+    namesakes = (cls for cls in subclasses(object) if cls.__name__.partition("[")[0] == name)
+    return choose((cls for cls in namesakes if may_have_moved(cls, module)), key)
 
 
 # The keys come from peers, hence the limit. Failures are not cached, as the class may be loaded later.

@@ -44,6 +44,38 @@ def is_idle(runtime):
 # -- cancelling
 
 
+async def test_suspension_does_not_cancel_the_child_that_a_clean_up_would(host):
+    async def child(_):
+        return await wait_for_signal("go")
+
+    async def parent(agent):
+        job = await agent.runtime.submit(script(child), HELPER, job_id="child")
+        try:
+            return await wait_for_job(job)
+        except asyncio.CancelledError:
+            await job.cancel()
+            raise
+
+    job = await host.submit(script(parent), ACTOR)
+    await reach(job, "waiting")
+    await reach(host.job(HELPER, "child"), "waiting")
+    await job.cancel()
+    await reach(host.job(HELPER, "child"), "cancelled")
+
+
+async def test_job_that_is_cancelled_after_its_last_step_says_so(host):
+    async def ship(_):
+        await step("ship", paid, "ship")
+        if calls["ship"] == 2:  # the step's call, and the first attempt
+            await wait_for_signal("go")
+
+    job = await host.submit(script(ship), ACTOR)
+    await reach(job, "waiting")
+    await job.cancel()
+    await eventually(lambda: calls["ship"] == 3 and is_idle(host))
+    assert (await job.status()).last_error == message.CANCELLED_LATE
+
+
 def booking(unfinished):
     async def book(_):
         seat = await step("reserve", paid, "reserve")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import enum
+import io
 import sys
 import types
 from collections import namedtuple
@@ -11,6 +13,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
 from decimal import Decimal
 from typing import NamedTuple
+from urllib.error import HTTPError, URLError
 
 import pytest
 
@@ -19,6 +22,7 @@ from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, call
 from tests.unit.runtime.durable.workers import gates
 from zmqagents import JobError, Retry, durable_sleep, sleep_until, step, wait_for_signal
 from zmqagents.runtime.durable.execution import replay, steps
+from zmqagents.runtime.serialization.tagged import compiler
 
 AGAIN = Retry(attempts=3, backoff_s=0.001)
 
@@ -89,6 +93,34 @@ async def test_replayed_exception_has_its_class_attributes_and_cause(host):
 
     first, replayed = await after_a_wait(host, pay)
     assert first == replayed
+
+
+@pytest.mark.parametrize(
+    "error", [HTTPError("http://shop", 503, "Busy", {}, io.BytesIO()), URLError(TimeoutError("slow"))], ids=repr
+)
+async def test_replayed_exception_of_urllib_takes_the_same_branch(host, error):
+    def fetch():
+        raise error
+
+    async def get(_):
+        try:
+            await step("get", fetch)
+        except URLError as raised:
+            return type(raised), str(raised), repr(raised.reason)
+
+    first, replayed = await after_a_wait(host, get)
+    assert first == replayed
+
+
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="no task groups")
+async def test_retry_covers_an_exception_in_a_task_group(host):
+    async def grouped(_):
+        async with asyncio.TaskGroup() as group:
+            task = group.create_task(step("a", flaky, "a"))
+        return task.result()
+
+    job = await host.submit(script(grouped), ACTOR, retry=Retry(2, ConnectionError, 0.001))
+    assert await job.result() == repr("a 2")
 
 
 async def test_exception_class_inside_the_handler_is_caught_in_a_replay(host):
@@ -369,6 +401,87 @@ async def test_replay_that_repeats_a_call_or_a_submit_is_logged_once(host, caplo
     assert [caplog.text.count(f"makes {what}") for what in ("a call outside", "a submit without")] == [1, 1]
 
 
+@pytest.mark.parametrize("has_shield", [False, True])
+@pytest.mark.parametrize("is_late", [False, True])
+async def test_timeout_of_asyncio_that_leaves_the_step_running_expires_again(host, has_shield, is_late):
+    async def quote():
+        await gates["quote"].wait()
+
+    async def impatient(_):
+        task = asyncio.create_task(step("quote", quote))
+        timeout_s = 0.05 if is_late else 60
+        if has_shield:
+            await caught(asyncio.wait_for(asyncio.shield(task), timeout_s))
+        else:
+            await asyncio.wait([task], timeout=timeout_s)
+        is_done = task.done()
+        gates["quote"].set()
+        await task
+        return is_done
+
+    if not is_late:
+        gates["quote"].set()
+    assert await after_a_wait(host, impatient) == (not is_late, not is_late)
+
+
+async def test_short_timeout_of_asyncio_around_a_wait_expires(host, caplog):
+    async def impatient(_):
+        return await caught(asyncio.wait_for(wait_for_signal("never"), 0.3))
+
+    assert "TimeoutError" in await (await host.submit(script(impatient), ACTOR)).result()
+    assert "use timeout_s instead" in caplog.text
+
+
+async def test_loop_over_items_in_another_order_gets_the_result_of_each(host, caplog):
+    async def prices(_):
+        items = ["tea", "pot", "cup"] if calls["prices"] == 1 else ["cup", "tray", "tea", "pot"]
+        found = {item: await step("price", paid, item) for item in items}
+        await wait_for_signal("go")
+        return sorted(found.items())
+
+    job = await host.submit(script(prices), ACTOR)
+    await reach(job, "waiting")
+    await job.signal("go")
+    assert await job.result() == repr([(item, f"{item} 1") for item in ("cup", "pot", "tea", "tray")])
+    assert not caplog.messages
+
+
+async def test_loop_whose_new_item_has_taken_the_result_of_another_is_reported(host, caplog):
+    async def mails(_):
+        for name in ["ann"] if calls["twice"] == 1 else ["legal", "ann"]:
+            await step("mail", paid, name)
+
+    await after_a_wait(host, mails)
+    assert "the items of a loop use the step name 'mail'" in caplog.text
+
+
+async def test_loop_whose_steps_change_their_argument_is_counted(host, caplog):
+    def rotate(players):
+        players.append(players.pop(0))
+        calls["turn"] += 1
+        return calls["turn"]
+
+    async def turns(_):
+        players = ["ann", "bob"]
+        return [await step("turn", rotate, players) for _ in range(5)]
+
+    assert await after_a_wait(host, turns) == ([1, 2, 3, 4, 5], [1, 2, 3, 4, 5])
+    assert not caplog.messages
+
+
+async def test_replay_that_succeeds_without_a_step_that_has_run_is_reported(host, caplog):
+    async def buy(_):
+        if calls["buy"] == 1:  # as if it read the stock from the agent's state
+            await step("charge", paid, "charge")
+            await wait_for_signal("go")
+
+    job = await host.submit(script(buy), ACTOR)
+    await reach(job, "waiting")
+    await job.signal("go")
+    await job.result()
+    assert "without step 'charge', which an earlier attempt had run" in caplog.text
+
+
 # -- values
 
 
@@ -392,6 +505,30 @@ async def test_named_tuple_comes_back_as_it_was(host, value):
         return repr(await step("value", paid, "value", value))
 
     assert (*await after_a_wait(host, varying), calls["value"]) == (repr(value), repr(value), 1)
+
+
+class Grade(enum.Enum):
+    FINE = 1
+
+
+@pytest.mark.parametrize("value", [[Quote(1)], {"a": (Quote(1), Grade.FINE)}, Priced(Quote(2))], ids=repr)
+async def test_class_that_only_a_container_names_is_found_in_another_process(host, monkeypatch, value):
+    def decline():
+        raise DeclinedError(value, response=None)
+
+    def forget_classes():
+        if calls["twice"] > 1:
+            monkeypatch.setattr(compiler, "_known", {})
+            compiler._known_elsewhere.cache_clear()
+
+    async def nested(_):
+        forget_classes()
+        with pytest.raises(DeclinedError) as raised:
+            await step("decline", decline)
+        forget_classes()
+        return raised.value.amount, await step("value", paid, "value", value)
+
+    assert await after_a_wait(host, nested) == ((value, value), (value, value))
 
 
 async def test_results_and_exceptions_survive_a_renamed_module(host, start_host, monkeypatch):
