@@ -132,7 +132,8 @@ class StepRunner:
             await self._flush()
         if scope is self._root:
             self.control.check_may_begin(asyncio.current_task())
-        await self.control.admit(is_between_steps=scope is self._root and self._has_finished_step)
+        is_outermost = scope is self._root and not step_prefix.get()()  # else a graph's node is waiting for it
+        await self.control.admit(is_between_steps=is_outermost and self._has_finished_step)
         self._check_capacity(entry)
         self.control.begin_effect()
 
