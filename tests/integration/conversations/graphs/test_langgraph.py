@@ -37,6 +37,7 @@ from zmqagents.langgraph import LangGraphAdapter, internals
 from zmqagents.langgraph.saver import TurnSaver
 
 pytestmark = pytest.mark.integration
+needs_config = pytest.mark.skipif(sys.version_info < (3, 11), reason="LangGraph passes no config to async code")
 
 
 async def test_saver_passes_the_conformance_suite_of_langgraph():
@@ -392,6 +393,7 @@ async def test_text_for_a_graph_whose_input_has_no_messages_is_refused(hosted):
         await (await hosted(graph)).send("Hello")
 
 
+@needs_config
 @pytest.mark.parametrize(("method", "is_streamed"), [("send", False), ("submit", True)])
 async def test_model_streams_only_for_a_reader(hosted, ran, method, is_streamed):
     class Watched(FakeListChatModel):
@@ -431,6 +433,7 @@ async def test_output_type_names_the_member_of_a_union(hosted):
     assert (await chat.send("Find it")).output_type == "Invoice"
 
 
+@needs_config
 @pytest.mark.parametrize("mode", ["batched", "per_call"])
 async def test_edit_that_the_review_does_not_allow_is_refused(hosted, mode):
     review = HumanInTheLoopMiddleware({"refund": {"allowed_decisions": ["approve", "reject"]}}, interrupt_mode=mode)

@@ -184,6 +184,34 @@ async def test_sync_subgraph_starts_no_node_after_its_turn_is_cancelled(hosted, 
 # -- deploys -----------------------------------------------------------------------------------------------------
 
 
+async def test_stopping_worker_finishes_a_node_with_its_subgraph_and_steps_and_hands_over(cluster, store, here):
+    ran, may_go_on = [], asyncio.Event()
+
+    def graph_on(name):
+        def noting(node):
+            return lambda state: ran.append(f"{node} on {name}")
+
+        async def slow(state):
+            ran.append("slow")
+            await may_go_on.wait()
+            await step("pay", ran.append, f"pay on {name}")
+
+        return chain(a=noting("a"), inner=chain(slow=slow, b=noting("b")), c=noting("c"))
+
+    old, new = await cluster.host(state=store, drain_timeout_s=3_600), await cluster.host(state=store)
+    await host(old, graph_on("old"), name="graph")
+    await here.wait_for_agents("graph")
+    turn = await Conversation(here, "graph", "ann").submit(data={"notes": []})
+    await eventually(lambda: "slow" in ran)
+    await host(new, graph_on("new"), name="graph")
+    await old.wait_for_agents("graph", 2)
+    stopping = asyncio.ensure_future(old.stop())
+    await eventually(lambda: any(peer.draining for peer in here.peers()))
+    may_go_on.set()
+    await within(asyncio.gather(turn.result(), stopping))
+    assert ran == ["a on old", "slow", "pay on old", "b on old", "c on new"]
+
+
 @pytest.mark.parametrize("is_nested", [False, True])
 async def test_retry_at_a_node_that_a_deploy_has_renamed_fails(hosted, there, cluster, store, note, is_nested):
     def graph_with(name):
