@@ -11,6 +11,7 @@ BASE_PACKAGES=(python3 python3-venv)
 TEST_PACKAGES=(chromium iproute2 libzmq5 mono-mcs nats-server nftables openssl pgbouncer postgresql redis-server shellcheck)
 command -v npm >/dev/null 2>&1 || TEST_PACKAGES+=(nodejs npm) # for AG-UI's client; Debian's may conflict with another
 TEST_PACKAGES+=(binutils-mingw-w64-x86-64 wine wine64) # for tests/windows
+TEST_PACKAGES+=(nginx) # its default site would listen on every interface: see disable_nginx
 
 have() { command -v "$1" >/dev/null 2>&1; }
 
@@ -39,6 +40,13 @@ apt_install() (
   apt-get install --yes --no-install-recommends "$@"
 )
 
+# disable_nginx: for an nginx that was installed just now, so that nothing listens, now or after a reboot.
+disable_nginx() {
+  rm -f -- /etc/nginx/sites-enabled/default
+  update-rc.d nginx disable || return
+  [[ ! -s /run/nginx.pid ]] || nginx -s stop # the machine's own policy has let it start
+}
+
 # install_packages NAME...: installs the missing ones; doesn't call apt if all are installed.
 install_packages() {
   local name missing=()
@@ -47,7 +55,10 @@ install_packages() {
   say "installing ${missing[*]} with apt-get"
   export DEBIAN_FRONTEND=noninteractive
   run_quietly apt-get update || return
-  run_quietly apt_install "${missing[@]}"
+  local had_nginx=false
+  [[ ! -e /etc/nginx ]] || had_nginx=true
+  run_quietly apt_install "${missing[@]}" || return
+  if [[ " ${missing[*]} " == *" nginx "* ]] && ! $had_nginx; then run_quietly disable_nginx; fi
 }
 
 # provide_dotnet: puts the .NET SDK on the PATH, which Debian doesn't have. Where it is missing, micromamba installs it

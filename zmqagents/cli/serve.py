@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import socket
 import sys
 from dataclasses import dataclass
@@ -41,6 +42,9 @@ class ServeOptions:
     bind: Annotated[str, typer.Option(metavar="HOST:PORT", help="Where to listen; port 0 selects a free one.")] = (
         DEFAULT_BIND
     )
+    root_path: Annotated[
+        str, typer.Option(metavar="PREFIX", help="The path prefix that a proxy strips, such as /bots.")
+    ] = ""
     authenticate: Annotated[
         str | None, typer.Option(metavar="MODULE:FUNCTION", help="Takes a request, and returns a user id or None.")
     ] = None
@@ -58,6 +62,15 @@ class ServeOptions:
     ] = None
     max_body: Annotated[int, typer.Option(metavar="MIB", min=1, max=1024, help="Largest request body.")] = 4
     max_requests: Annotated[int, typer.Option(metavar="N", min=1, help="Open requests and streams.")] = 10_000
+    max_requests_per_user: Annotated[
+        int | None, typer.Option(metavar="N", min=1, help="Open requests and streams of one user.")
+    ] = None
+    max_turns_per_user: Annotated[
+        int | None, typer.Option(metavar="N", min=1, help="Unfinished turns and jobs of one user.")
+    ] = None
+    max_stored_per_user: Annotated[
+        int | None, typer.Option(metavar="MIB", min=1, help="What one user may have in the store.")
+    ] = None
     timeout: Annotated[float, typer.Option(metavar="S", min=0.001, help="Seconds to wait for a response.")] = 300.0
     attempts: Annotated[
         int, typer.Option(metavar="N", min=1, max=1_000, help="How often a job or turn may raise before it fails.")
@@ -88,6 +101,9 @@ async def _serve(options: ServeOptions, target: Target, *, verbose: bool) -> Non
         )
     if not options.agent and not options.conversation:
         raise ConfigError("nothing to serve: write --agent TYPE or --conversation NAME")
+    root_path = options.root_path.rstrip("/")
+    if not re.fullmatch(r"(/[\w.~-]+)*", root_path, re.ASCII):
+        raise ConfigError(f"--root-path {masked(options.root_path)}: write a path without a host, such as /bots")
     with importing_extra("http"):
         from zmqagents.http import create_app
         from zmqagents.http.server import serve
@@ -105,6 +121,9 @@ async def _serve(options: ServeOptions, target: Target, *, verbose: bool) -> Non
         allowed_origins=options.allowed_origin or (),
         max_body_bytes=options.max_body << 20,
         max_requests=options.max_requests,
+        max_requests_per_user=options.max_requests_per_user,
+        max_turns_per_user=options.max_turns_per_user,
+        max_bytes_per_user=None if options.max_stored_per_user is None else options.max_stored_per_user << 20,
         timeout_s=options.timeout,
         allow_delete_me=options.allow_delete_me,
         retry=Retry(options.attempts) if options.attempts > 1 else None,
@@ -114,7 +133,7 @@ async def _serve(options: ServeOptions, target: Target, *, verbose: bool) -> Non
         async with runtime:
             typer.echo(f"http://{f'[{host}]' if ':' in host else host}:{listener.getsockname()[1]}")
             print_note(f"serving cluster {runtime.config.cluster!r}; see /openapi.json; Ctrl-C stops the server")
-            await serve(app, listener, stop_requested, access_log=verbose)
+            await serve(app, listener, stop_requested, root_path=root_path, access_log=verbose)
 
 
 def _authenticate(options: ServeOptions) -> Any:

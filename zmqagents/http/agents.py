@@ -23,6 +23,7 @@ from zmqagents.http.bodies import invalid_field, json_response, plain_payload, r
 from zmqagents.http.catalog import MessageCatalog
 from zmqagents.http.jobs import UNFINISHED, JobDocument, State, document_of, job_events, summary_of
 from zmqagents.http.problems import ProblemError, call_problem, job_problem
+from zmqagents.http.quotas import UserQuotas
 from zmqagents.http.routing import app_path, route
 from zmqagents.http.settings import AppSettings
 from zmqagents.runtime.durable.jobs.handle import Job
@@ -43,10 +44,13 @@ _RESPOND_ASYNC = re.compile(r"(^|,)\s*respond-async\s*($|[,;])", re.IGNORECASE)
 class AgentRoutes:
     """Serves the listed agent types."""
 
-    def __init__(self, runtime: ZmqAgentRuntime, settings: AppSettings, catalog: MessageCatalog) -> None:
+    def __init__(
+        self, runtime: ZmqAgentRuntime, settings: AppSettings, catalog: MessageCatalog, quotas: UserQuotas
+    ) -> None:
         self._runtime = runtime
         self._settings = settings
         self._catalog = catalog
+        self._quotas = quotas
         self._payloads = PayloadRegistry()
 
     def routes(self) -> list[Route]:
@@ -88,8 +92,9 @@ class AgentRoutes:
             return self._response(response, {})
         retry = self._settings.retry
         retention_s = self._settings.retention_s
-        with _validated_by_host(name):
-            job = await self._runtime.submit(message, agent, job_id=key, retry=retry, retention_s=retention_s)
+        async with self._quotas.admitting(agent, key, len(message.payload)):
+            with _validated_by_host(name):
+                job = await self._runtime.submit(message, agent, job_id=key, retry=retry, retention_s=retention_s)
         location = app_path(request, "agents", agent.type, request.path_params["key"], "jobs", job.id)
         if not is_async:
             return await self._result(job, location)

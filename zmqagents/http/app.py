@@ -42,6 +42,9 @@ def create_app(
     allowed_origins: Collection[str] = (),
     max_body_bytes: int = 4 << 20,
     max_requests: int = 10_000,
+    max_requests_per_user: int | None = None,
+    max_turns_per_user: int | None = None,
+    max_bytes_per_user: int | None = None,
     timeout_s: float = 300.0,
     retry: Retry | None = None,
     retention_s: float = 86_400.0,
@@ -60,7 +63,10 @@ def create_app(
             a subdomain, or for any name.
         allowed_origins: The origins of other sites' pages that may send requests (CORS).
         max_body_bytes: The largest request body.
-        max_requests: How many requests and streams may be open at once; further ones get a 503.
+        max_requests: How many requests and streams may be open at once. Beyond it, only users who have few get in.
+        max_requests_per_user: How many of them one user may have.
+        max_turns_per_user: How many unfinished turns and jobs one user may have.
+        max_bytes_per_user: How much one user may have in the store: conversations, states and retained jobs.
         timeout_s: How long a request waits for an agent's response.
         retry: Which exceptions of jobs and turns are retried; by default none.
         retention_s: How long finished jobs are retained, and with them idempotency keys.
@@ -77,6 +83,9 @@ def create_app(
         allowed_origins=allowed_origins,
         max_body_bytes=max_body_bytes,
         max_requests=max_requests,
+        max_requests_per_user=max_requests_per_user,
+        max_turns_per_user=max_turns_per_user,
+        max_bytes_per_user=max_bytes_per_user,
         timeout_s=timeout_s,
         retry=retry,
         retention_s=retention_s,
@@ -96,7 +105,7 @@ def create_app(
     routes = [
         route(HEALTH_PATH, GET=health),
         openapi_route(settings, catalog),
-        *AgentRoutes(runtime, settings, catalog).routes(),
+        *AgentRoutes(runtime, settings, catalog, service.quotas).routes(),
         *ConversationRoutes(service).routes(),
         *UserRoutes(service).routes(),
         *AgUiRoutes(service).routes(),

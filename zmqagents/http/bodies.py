@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import codecs
 import dataclasses
+import gzip
+import io
 import json
 import re
+import zlib
 from collections.abc import Mapping
 from typing import Any, TypeVar
 
@@ -22,21 +26,62 @@ T = TypeVar("T")
 
 MAX_DEPTH = 64  # validators and serializers recurse, with several frames per level
 MAX_DETAIL_CHARS = 500  # a reason may quote the input
+BYTE_COST_S = 8e-9
 
+_COSTS_S = {b",": 0.15e-6, b".": 0.5e-6, b":": 1e-6, b"[": 1.5e-6, b"{": 1.5e-6}
+"""Of a value, a float, a key and a container: the longest stall of a process that is both server and worker, divided
+by their number in the turn's data."""
+_GZIP_MAGIC = b"\x1f\x8b"
 _NAMED_FIELD = re.compile(r"Object (?:contains unknown|missing required) field `(.*)`")
 _BRACES_TO_BRACKETS = bytes.maketrans(b"{}", b"[]")
 _NOT_BRACKETS = bytes(set(range(256)) - set(b"[]{}"))
 
 
-def is_too_deep(body: bytes) -> bool:
-    """Whether arrays and objects are nested beyond MAX_DEPTH. It needs no parser, which might overflow the stack."""
-    if body.count(b"[") + body.count(b"{") <= MAX_DEPTH:
-        return False
+def measure(body: bytes) -> float:
+    """Estimate for how many seconds at a stretch this JSON blocks an event loop. Raises ProblemError if it is too deep.
+
+    It needs no parser, which might overflow the stack.
+    """
+    too_deep = ProblemError("invalid-json", f"the body must be JSON in UTF-8, at most {MAX_DEPTH} levels deep")
+    if b"\0" in body:  # UTF-16 would hide its depth, and the A2A SDK reads it
+        raise too_deep
     outside_strings = b"".join(body.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"')[::2])
     brackets = outside_strings.translate(_BRACES_TO_BRACKETS, _NOT_BRACKETS)
     for _ in range(MAX_DEPTH):
         brackets = brackets.replace(b"[]", b"")  # the innermost level
-    return b"[]" in brackets or brackets.count(b"[") > MAX_DEPTH
+    if b"[]" in brackets or brackets.count(b"[") > MAX_DEPTH:
+        raise too_deep
+    values_s = sum(outside_strings.count(sign) * cost_s for sign, cost_s in _COSTS_S.items())
+    return max(values_s, len(body) * BYTE_COST_S)
+
+
+def decoded(body: bytes, encoding: str, max_bytes: int) -> bytes:
+    """The body without its Content-Encoding and byte order mark. Raises ProblemError."""
+    encoding = encoding.strip().lower()
+    if encoding in ("gzip", "x-gzip") and body.startswith(_GZIP_MAGIC):
+        body = _gunzipped(body, max_bytes)
+    elif encoding not in ("", "identity") and not _is_json(body):  # some clients put their charset into this header
+        raise ProblemError("unsupported-media-type", "send the body with the Content-Encoding gzip, or with none")
+    return body.removeprefix(codecs.BOM_UTF8)
+
+
+def _gunzipped(body: bytes, max_bytes: int) -> bytes:
+    try:
+        with gzip.GzipFile(fileobj=io.BytesIO(body)) as file:
+            content = file.read(max_bytes + 1)
+    except (OSError, EOFError, zlib.error):
+        raise ProblemError("invalid-json", "the body is not valid gzip") from None
+    if len(content) > max_bytes:
+        raise ProblemError("too-large", f"the decompressed body is over the limit of {max_bytes:,} bytes")
+    return content
+
+
+def _is_json(body: bytes) -> bool:
+    try:
+        msgspec.json.decode(body, type=msgspec.Raw)
+    except (msgspec.DecodeError, RecursionError):
+        return False
+    return True
 
 
 async def read_json(request: Request) -> Any:
@@ -91,11 +136,15 @@ def _with_all_fields(value: Any) -> Any:
     if isinstance(value, Struct):
         pairs = zip(value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True)
         return {name: _with_all_fields(item) for name, item in pairs if item is not msgspec.UNSET}
-    if isinstance(value, (list, tuple)):
+    if isinstance(value, (list, tuple)) and value and _has_fields(value[0]):  # not a long list of plain data
         return list(map(_with_all_fields, value))
     if dataclasses.is_dataclass(value):
         return {field.name: _with_all_fields(getattr(value, field.name)) for field in dataclasses.fields(value)}
     return value
+
+
+def _has_fields(value: Any) -> bool:
+    return isinstance(value, Struct) or dataclasses.is_dataclass(value)
 
 
 def json_response(content: Any, status: int = 200, headers: Mapping[str, str] | None = None) -> Response:

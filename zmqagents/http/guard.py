@@ -6,6 +6,7 @@ import asyncio
 import inspect
 import re
 from collections.abc import Callable
+from urllib.parse import unquote_to_bytes
 
 from starlette.concurrency import run_in_threadpool
 from starlette.exceptions import HTTPException
@@ -15,15 +16,19 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zmqagents.endpoints import ip_or_none
 from zmqagents.http.access import USER
-from zmqagents.http.bodies import MAX_DEPTH, is_too_deep
+from zmqagents.http.bodies import BYTE_COST_S, decoded, measure
 from zmqagents.http.problems import ProblemError, problem_of
 from zmqagents.http.routing import own_path
 from zmqagents.http.settings import AppSettings
+from zmqagents.http.shares import UserShares
 from zmqagents.runtime.context import User, acting_as
 
 Refuse = Callable[[Request, ProblemError], Response]
 
 BODY_TIMEOUT_S = 60.0
+INLINE_BYTES = 64 << 10  # a larger body is measured in a thread, between whose steps the event loop runs
+HOLD_S = 0.1  # see UserShares.start; several times what the server spends on a turn
+CALL_HOLD_S = 0.005  # likewise for a call
 HEALTH_PATH = "/healthz"
 CARD_PATH = "/.well-known/agent-card.json"
 
@@ -31,6 +36,8 @@ _HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([\w.-]+))(?::\d{1,5})?", re.ASCII)
 _JSON = re.compile(r"application/([\w.-]+\+)?json\s*(;.*)?", re.IGNORECASE)
 _PUBLIC = re.compile(f"{HEALTH_PATH}|(/a2a/[^/]+)?{re.escape(CARD_PATH)}")
 """Probes have no credentials, and an agent card says which ones a client needs."""
+_CALL = re.compile("/agents/[^/]+/[^/]+/calls/")
+_TOKEN_FIELD = b"access_token="
 _READING = ("GET", "HEAD")
 _HEADERS = [(b"x-content-type-options", b"nosniff"), (b"cache-control", b"no-store")]
 
@@ -45,12 +52,16 @@ class RequestGuard:
         self._hosts = {"localhost", *(host.lower() for host in settings.allowed_hosts)}
         self._domains = tuple(host[1:] for host in self._hosts if host.startswith("*"))
         self._open_requests = 0
+        """Also those whose user is not known yet."""
+        self._shares = UserShares(settings)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve a request, or refuse it."""
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
+        _drop_trailing_slash(scope)
+        _move_token_to_header(scope)
         has_started = False
 
         async def send_with_headers(message: Message) -> None:
@@ -63,9 +74,7 @@ class RequestGuard:
 
         self._open_requests += 1
         try:
-            user, receive_body = await self._admit(Request(scope, receive))
-            with acting_as(user):  # so every call, job and signal of a route is its user's
-                await self._app(scope, receive_body, send_with_headers)
+            await self._serve(Request(scope, receive), send_with_headers)
         except ClientDisconnect:
             pass
         except Exception as error:
@@ -75,27 +84,39 @@ class RequestGuard:
         finally:
             self._open_requests -= 1
 
-    async def _admit(self, request: Request) -> tuple[User | None, Receive]:
-        """Returns the user, and what replays the body. Raises ProblemError."""
+    async def _serve(self, request: Request, send: Send) -> None:
+        """Raises ProblemError."""
         self._check_host(request)
         self._check_origin(request)
         if request.method in _READING and _PUBLIC.fullmatch(own_path(request)):
-            return None, request.receive
-        if self._open_requests > self._settings.max_requests:
+            await self._app(request.scope, request.receive, send)
+            return
+        if self._open_requests > self._shares.capacity:
             raise ProblemError("unavailable", "the server has too many open requests")
         user = await self._user_of(request)
         request.scope[USER] = None if user is None else user.id
-        try:
-            has_body = "content-length" in request.headers or request.method not in _READING
-            body = await asyncio.wait_for(self._read_body(request), BODY_TIMEOUT_S) if has_body else b""
-        except asyncio.TimeoutError:
-            raise ProblemError("request-timeout", f"the body took more than {BODY_TIMEOUT_S:g} s") from None
+        with self._shares.opened(request.scope[USER]), acting_as(user):  # every call, job and signal is that user's
+            await self._serve_in_turn(request, send)
+
+    async def _serve_in_turn(self, request: Request, send: Send) -> None:
+        user_id = request.scope[USER]
+        body, cost_s = await self._read_body(request)
+        hold_s = CALL_HOLD_S if _CALL.match(own_path(request)) else HOLD_S
+        release = await self._shares.start(user_id, cost_s=cost_s, hold_s=hold_s)
         pending: list[Message] = [{"type": "http.request", "body": body}]
 
         async def receive() -> Message:
             return pending.pop() if pending else await request.receive()
 
-        return user, receive
+        async def send_and_charge(message: Message) -> None:
+            release()
+            self._shares.charge(user_id, len(message.get("body", b"")) * BYTE_COST_S)
+            await send(message)
+
+        try:
+            await self._app(request.scope, receive, send_and_charge)
+        finally:
+            release()
 
     def _check_host(self, request: Request) -> None:
         """A page that has rebound its name to this server sends that name. An address can't be rebound."""
@@ -139,7 +160,29 @@ class RequestGuard:
             raise TypeError(f"authenticate returned a {kind}: return a zmqagents.User, the user's id, or None")
         return User(user) if isinstance(user, str) else user
 
-    async def _read_body(self, request: Request) -> bytes:
+    async def _read_body(self, request: Request) -> tuple[bytes, float]:
+        """The plain body, and what ``measure`` returns."""
+        try:
+            has_body = "content-length" in request.headers or request.method not in _READING
+            body = await asyncio.wait_for(self._receive_body(request), BODY_TIMEOUT_S) if has_body else b""
+        except asyncio.TimeoutError:
+            raise ProblemError("request-timeout", f"the body took more than {BODY_TIMEOUT_S:g} s") from None
+        if not body:
+            return body, 0.0
+        if not _JSON.fullmatch(request.headers.get("content-type", "")):
+            raise ProblemError("unsupported-media-type", "send the body as application/json")
+        encoding = request.headers.get("content-encoding", "")
+
+        def prepare() -> tuple[bytes, float]:
+            plain = decoded(body, encoding, self._settings.max_body_bytes)
+            return plain, measure(plain)
+
+        if len(body) <= INLINE_BYTES and not encoding:
+            return prepare()
+        async with self._shares.preparing(request.scope[USER]):
+            return await asyncio.to_thread(prepare)
+
+    async def _receive_body(self, request: Request) -> bytes:
         limit = self._settings.max_body_bytes
         declared = request.headers.get("content-length", "")
         too_large = ProblemError("too-large", f"the body is over the limit of {limit:,} bytes")
@@ -150,9 +193,26 @@ class RequestGuard:
             received += chunk
             if len(received) > limit:
                 raise too_large
-        body = bytes(received)
-        if body and not _JSON.fullmatch(request.headers.get("content-type", "")):
-            raise ProblemError("unsupported-media-type", "send the body as application/json")
-        if b"\0" in body or is_too_deep(body):  # UTF-16 would hide its depth, and the A2A SDK reads it
-            raise ProblemError("invalid-json", f"the body must be JSON in UTF-8, at most {MAX_DEPTH} levels deep")
-        return body
+        return bytes(received)
+
+
+def _drop_trailing_slash(scope: Scope) -> None:
+    """A redirect would cost a POST its body in some clients. An escaped slash is part of an id."""
+    is_literal = (scope.get("raw_path") or b"/").partition(b"?")[0].endswith(b"/")
+    if is_literal and own_path(Request(scope)) != "/":
+        scope["path"] = scope["path"].removesuffix("/")
+
+
+def _move_token_to_header(scope: Scope) -> None:
+    """A browser's EventSource can't set headers, so it has its token in the URL (RFC 6750, section 2.3).
+
+    The scope is changed in place, and on every route, because the server writes its access log from it.
+    """
+    fields = scope.get("query_string", b"").split(b"&")
+    tokens = [field.removeprefix(_TOKEN_FIELD) for field in fields if field.startswith(_TOKEN_FIELD)]
+    if not tokens:
+        return
+    scope["query_string"] = b"&".join(field for field in fields if not field.startswith(_TOKEN_FIELD))
+    request = Request(scope)
+    if request.method == "GET" and scope["path"].endswith("/events") and "authorization" not in request.headers:
+        scope["headers"] = [*scope["headers"], (b"authorization", b"Bearer " + unquote_to_bytes(tokens[0]))]

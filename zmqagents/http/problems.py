@@ -44,6 +44,7 @@ STATUSES = {
     "unknown-host": 421,
     "invalid-request": 422,
     "queue-full": 429,
+    "over-quota": 429,
     "failed": 500,
     "not-implemented": 501,
     "interrupted": 502,
@@ -96,12 +97,13 @@ _logged_ids: deque[str] = deque(maxlen=1_000)
 class ProblemError(Exception):
     """An error that is safe to show to the client. ``members`` extend the document."""
 
-    def __init__(self, code: str, detail: str, **members: Any) -> None:
+    def __init__(self, code: str, detail: str, *, retry_after_s: int = RETRY_AFTER_S, **members: Any) -> None:
         super().__init__(detail)
         self.code = code
         self.status = STATUSES[code]
         self.detail = printable(detail)
         self.members = members
+        self._retry_after_s = retry_after_s
 
     def document(self) -> dict[str, Any]:
         """Its ``type`` is the default, ``about:blank``, so the title is that of the status."""
@@ -112,7 +114,8 @@ class ProblemError(Exception):
         """Those that the status calls for."""
         if self.status == HTTPStatus.UNAUTHORIZED:
             return {"www-authenticate": "Bearer"}
-        return {"retry-after": str(RETRY_AFTER_S)} if self.code in ("queue-full", "unavailable") else {}
+        is_temporary = self.status in (HTTPStatus.TOO_MANY_REQUESTS, HTTPStatus.SERVICE_UNAVAILABLE)
+        return {"retry-after": str(self._retry_after_s)} if is_temporary else {}
 
     def response(self) -> Response:
         """The document with its status and headers."""
@@ -123,7 +126,7 @@ def problem_of(error: BaseException) -> ProblemError:
     """What to report for an exception that has ended a request. The server's own failures are logged."""
     if isinstance(error, ProblemError):
         return error
-    if type(error) is errors.StateError and any(text in str(error) for text in _WITHOUT_JOBS):
+    if lacks_jobs(error):
         logger.error("%s", error)
         return ProblemError("not-implemented", "this needs a state store, and hosts of zmqagents 0.3.0 or later")
     for classes, code, detail in _MEANINGS:
@@ -133,6 +136,11 @@ def problem_of(error: BaseException) -> ProblemError:
             executed = getattr(error, "executed", None)
             return ProblemError(code, detail, **({} if executed is None else {"executed": executed}))
     return _logged_failure("a request", error)
+
+
+def lacks_jobs(error: BaseException) -> bool:
+    """Whether the error says that the agent's hosts can't run jobs at all."""
+    return type(error) is errors.StateError and any(text in str(error) for text in _WITHOUT_JOBS)
 
 
 def call_problem(error: BaseException) -> ProblemError:

@@ -4,14 +4,20 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any
 
 import uvicorn
 from sse_starlette.sse import AppStatus
 from starlette.types import ASGIApp
 
+from zmqagents.http.jobs import SEND_TIMEOUT_S
+
 SHUTDOWN_S = 20  # for calls in flight; below the 30 s after which Kubernetes kills a pod
+IDLE_S = 15.0  # to send a request's headers, or the rest of a body that was refused
+SWEEP_S = 1.0
 
 
 class _StoppableServer(uvicorn.Server):
@@ -22,13 +28,48 @@ class _StoppableServer(uvicorn.Server):
         yield
 
 
-async def serve(app: ASGIApp, listener: socket.socket, stop_requested: asyncio.Event, *, access_log: bool) -> None:
+@dataclass
+class _Progress:
+    """When a connection last had a request in progress, and when its client last read."""
+
+    served_s: float
+    read_s: float
+    cycle: object = None
+    unsent_bytes: int = 0
+
+
+async def _close_stalled(connections: Collection[Any]) -> None:
+    """Uvicorn's only timeout starts after a response, and any byte stops it. And closing waits until all is read."""
+    loop = asyncio.get_running_loop()
+    known: dict[Any, _Progress] = {}
+    while True:
+        await asyncio.sleep(SWEEP_S)
+        now_s = loop.time()
+        known = {one: known.get(one) or _Progress(now_s, now_s) for one in connections}
+        for connection, progress in known.items():
+            cycle = connection.cycle
+            unsent_bytes = connection.transport.get_write_buffer_size()
+            is_serving = cycle is not None and not cycle.response_complete
+            if is_serving or unsent_bytes or cycle is not progress.cycle:
+                progress.served_s = now_s
+            if not unsent_bytes or unsent_bytes < progress.unsent_bytes:
+                progress.read_s = now_s
+            progress.cycle = cycle
+            progress.unsent_bytes = unsent_bytes
+            if now_s - progress.served_s > IDLE_S or now_s - progress.read_s > SEND_TIMEOUT_S:
+                connection.transport.abort()
+
+
+async def serve(
+    app: ASGIApp, listener: socket.socket, stop_requested: asyncio.Event, *, root_path: str = "", access_log: bool
+) -> None:
     """Serve until the event is set. Then streams end, so that clients resume elsewhere, and calls may finish."""
     config = uvicorn.Config(
         app,
         log_level="info" if access_log else "warning",
         access_log=access_log,
         timeout_graceful_shutdown=SHUTDOWN_S,
+        root_path=root_path,
         lifespan="off",
         ws="none",
         server_header=False,
@@ -36,6 +77,10 @@ async def serve(app: ASGIApp, listener: socket.socket, stop_requested: asyncio.E
     server = _StoppableServer(config)
     serving = asyncio.create_task(server.serve([listener]))
     serving.add_done_callback(lambda _: stop_requested.set())
-    await stop_requested.wait()
+    closing = asyncio.create_task(_close_stalled(server.server_state.connections))
+    try:
+        await stop_requested.wait()
+    finally:
+        closing.cancel()
     server.should_exit = AppStatus.should_exit = True
     await serving

@@ -37,6 +37,9 @@ class AppSettings:
     allowed_origins: Collection[str]
     max_body_bytes: int
     max_requests: int
+    max_requests_per_user: int | None
+    max_turns_per_user: int | None
+    max_bytes_per_user: int | None
     timeout_s: float
     retry: Retry | None
     retention_s: float
@@ -59,7 +62,8 @@ class AppSettings:
         self._check_deletion()
         if self.retry is not None and not isinstance(self.retry, Retry):
             raise ConfigError(f"retry={self.retry!r:.80}: write Retry(attempts=3), or leave it out")
-        for name in ("max_body_bytes", "max_requests"):
+        per_user = ("max_requests_per_user", "max_turns_per_user", "max_bytes_per_user")
+        for name in ("max_body_bytes", "max_requests", *(one for one in per_user if getattr(self, one) is not None)):
             check_number(name, getattr(self, name), 1, math.inf, "write a whole number above 0", whole=True)
         for name in ("timeout_s", "retention_s"):
             check_number(name, getattr(self, name), 0.001, 1e10, "write a number of seconds above 0")

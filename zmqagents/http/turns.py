@@ -36,6 +36,7 @@ from zmqagents.http.access import USER, check_id, user_key
 from zmqagents.http.bodies import encode_json, invalid_field, plain_payload
 from zmqagents.http.jobs import UNFINISHED
 from zmqagents.http.problems import ProblemError
+from zmqagents.http.quotas import UserQuotas
 from zmqagents.http.settings import AppSettings
 from zmqagents.runtime.durable.jobs.handle import Job
 from zmqagents.runtime.inspection.stored import StateSummary
@@ -61,6 +62,7 @@ class ConversationService:
     def __init__(self, runtime: ZmqAgentRuntime, settings: AppSettings) -> None:
         self.runtime = runtime
         self.settings = settings
+        self.quotas = UserQuotas(runtime, settings)
 
     def name_of(self, request: Request) -> str:
         """The name in the request's path. Raises ProblemError unless it is listed."""
@@ -91,16 +93,18 @@ class ConversationService:
         unfinished = [job.id for job in await self.jobs_of(chat)]
         if len(unfinished) >= MAX_UNFINISHED_TURNS and turn_id not in unfinished:
             raise ProblemError("queue-full", f"the conversation has {MAX_UNFINISHED_TURNS} unfinished turns")
-        turn = await chat.submit(
-            given.text,
-            files=given.files,
-            data=given.data,
-            answers=given.answers,
-            turn_id=turn_id,
-            retry=self.settings.retry,
-            retention_s=self.settings.retention_s,
-            **options,
-        )
+        size_bytes = 0 if self.settings.max_bytes_per_user is None else len(encode_json([given, options]))
+        async with self.quotas.admitting(await chat.agent_id(), turn_id, size_bytes):
+            turn = await chat.submit(
+                given.text,
+                files=given.files,
+                data=given.data,
+                answers=given.answers,
+                turn_id=turn_id,
+                retry=self.settings.retry,
+                retention_s=self.settings.retention_s,
+                **options,
+            )
         return await turn.job()
 
 

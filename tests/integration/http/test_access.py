@@ -160,7 +160,8 @@ async def test_streams_send_keep_alives_and_count_as_open_requests(serve, gate, 
         while not (await anext(lines)).startswith(": ping"):
             pass
         refused = await client.get(turn)
-        assert (*problem(refused), refused.headers["retry-after"]) == (503, "unavailable", "1")
+        assert (*problem(refused), refused.headers["retry-after"]) == (429, "over-quota", "1")
+        assert (await client.get("/conversations/support/c", headers=BOB)).status_code == 200
         assert (await client.get("/healthz")).status_code == 200
     while (await client.get(turn)).status_code != 200:  # noqa: ASYNC110
         await asyncio.sleep(0.01)

@@ -91,7 +91,8 @@ async def test_failure_reveals_only_the_class_of_its_exception(client, cluster, 
     status = await client.get("/agents/faulty/k/jobs/j")
     [done] = await all_events(client, "/agents/faulty/k/jobs/j/events")
     assert problem(call) == (500, "failed")
-    assert call.json() == as_job.json() == status.json()["error"] == done.data["error"]
+    assert as_job.json() == status.json()["error"] == done.data["error"]
+    assert call.text.replace(call.json()["error_id"], as_job.json()["error_id"]) == as_job.text
     assert call.json()["exception"] == "FileNotFoundError"
     assert not any(text in call.text + status.text for text in (SECRET, "node-1", cluster.name, "Traceback"))
     assert SECRET in caplog.text

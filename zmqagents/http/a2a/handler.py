@@ -60,7 +60,7 @@ def a2a_error(problem: ProblemError) -> a2a_errors.A2AError:
         return special[problem.code](problem.detail)
     if problem.status in (409, 422):
         return a2a_errors.InvalidParamsError(problem.detail)
-    is_clients_fault = problem.status < 500 and problem.code != "queue-full"
+    is_clients_fault = problem.status < 500 and problem.status != 429
     return (a2a_errors.InvalidRequestError if is_clients_fault else a2a_errors.InternalError)(problem.detail)
 
 

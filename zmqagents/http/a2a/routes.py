@@ -57,7 +57,6 @@ class A2ARoutes:
         contexts = _ContextBuilder()
         transports = [
             *create_jsonrpc_routes(handler, BASE, contexts),
-            *create_jsonrpc_routes(handler, BASE + "/", contexts),
             *create_rest_routes(handler, contexts, path_prefix=BASE),
         ]
         card_paths = [BASE + CARD_PATH, *([CARD_PATH] if len(self._service.settings.conversations) == 1 else ())]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+import re
 from collections.abc import Callable, Hashable
 from typing import Any, NoReturn, TypeVar
 
@@ -17,6 +18,9 @@ from zmqagents.runtime.identities import agent_id
 from zmqagents.runtime.serialization.names import describe
 
 logger = logging.getLogger("zmqagents")
+
+_USER_PREFIX = re.compile(r"[^/]+/[0-9a-f]{32}\.")
+"""A type, and what ``zmqagents.http.user_key`` puts before a key."""
 
 AgentClassT = TypeVar("AgentClassT", bound=type[Agent])
 HandlerT = TypeVar("HandlerT", bound=Callable[..., Any])
@@ -96,10 +100,10 @@ class TypeLimits:
         return self.concurrency != Concurrency()
 
     def group_of(self, key: AgentKey) -> Hashable:
-        """Who shares capacity with whom: the agent's tenant according to ``fair_by``, or else the agent itself."""
+        """Who shares capacity with whom: the agent's tenant according to ``fair_by``, or else ``default_group``."""
         fair_by = self.concurrency.fair_by
         if fair_by is None:
-            return key
+            return default_group(key)
         try:
             tenant = fair_by(agent_id(key))
             hash(tenant)
@@ -117,6 +121,12 @@ class TypeLimits:
             if handler.router(message, context):
                 return _is_marked(handler)
         return False
+
+
+def default_group(key: AgentKey) -> Hashable:
+    """The agents of one HTTP user share capacity. Any other agent is a group of its own."""
+    of_user = _USER_PREFIX.match(key)
+    return key if of_user is None else of_user[0]
 
 
 def _is_marked(handler: object) -> bool:

@@ -22,7 +22,7 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import LEAVING, LINEAGE, Record
 from zmqagents.runtime.context import HeldTurn, Lineage, RunningHandler, running_handler
-from zmqagents.runtime.limits.concurrency import TypeLimits
+from zmqagents.runtime.limits.concurrency import TypeLimits, default_group
 from zmqagents.runtime.limits.pool import UNKNOWN, Pool, Turn, fail
 from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec
 from zmqagents.runtime.tasks import STOPPED
@@ -119,9 +119,9 @@ class Turns:
                 del self.awaited_jobs[edge]
 
     def group_of(self, key: AgentKey) -> Hashable:
-        """The agent's tenant (``fair_by``), or else the agent itself."""
+        """The agent's tenant (``fair_by``), or else ``default_group``."""
         limits = self.limits.get(agent_type_of(key))
-        return key if limits is None else limits.group_of(key)
+        return default_group(key) if limits is None else limits.group_of(key)
 
     def hosts_changed(self) -> None:
         """Divide cluster-wide limits anew, and redirect queued messages if this process is stopping."""

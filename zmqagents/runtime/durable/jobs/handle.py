@@ -195,6 +195,7 @@ class Job:
         """The status when ``runtime.jobs`` listed the job; None for other handles."""
         self.cursor = None if listed is None else f"{listed.created_us}-{listed.id}"
         """Pass it to ``runtime.jobs`` as ``after`` to continue that listing."""
+        self._listed_bytes = 0 if listed is None else listed.size_bytes
 
     def __repr__(self) -> str:
         return f"Job({self._key!r}, {self.id!r})"

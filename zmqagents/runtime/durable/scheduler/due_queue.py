@@ -6,8 +6,8 @@
                                                                               ▲ refill    │ spill
                                                                               └─ backlog ◀┘
 
-Capacity goes to groups in turn, and within a group to its agents in turn. A group is a tenant (``fair_by``), or else
-one agent. Half of the capacity is reserved for groups that have nothing in flight.
+Capacity goes to groups in turn, and within a group to its agents in turn. A group is a tenant (``fair_by``), an HTTP
+user, or one agent. Half of the capacity is reserved for groups that have nothing in flight.
 
 An agent's jobs start in the order of their *rank*: due time, then time of submission. They reach its queue from the
 type's queue and from its backlog, and move between the two while those are read. So a job enters the agent's queue
