@@ -6,7 +6,7 @@ from autogen_core import AgentId
 from tests.integration.clusters import eventually, within
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from zmqagents import InvalidAnswerError, ReplaceRefusedError, Retry, UnsupportedError
-from zmqagents.conversations import Conversation, CustomEvent, File, TextDelta, ToolCall, TurnResponse, Usage, host
+from zmqagents.conversations import Conversation, CustomEvent, File, TextDelta, ToolCall, TurnResponse, Usage, ask, host
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -77,3 +77,27 @@ async def test_old_worker_refuses_new_features_and_its_conversation_continues_af
         await ann.send("b", replaces="m2", force=True)
     await ann.send("b", turn_id="m3")
     assert (await ann.send("c", replaces="m3")).text == "['a', 'ask']"
+
+
+async def test_graph_stores_no_form_that_an_old_worker_could_not_continue(releases):
+    from langgraph.graph import START, MessagesState, StateGraph
+
+    _, new = releases
+
+    async def confirm(state):
+        if state["messages"][-1].text == "ask":
+            await ask("May I?", kind="approval")
+
+    await host(new, StateGraph(MessagesState).add_node(confirm).add_edge(START, "confirm").compile(), name="old")
+    states = []
+    for number in range(16):  # some are placed on the new worker
+        chat = Conversation(new, "old", str(number))
+        await chat.send(files=[File("image/png", bytes(5_000))])
+        await chat.send("ask")
+        states.append(await new.agent_save_state(AgentId("old", str(number))))
+    graphs = [state for state in states if "checkpoints" in state["agent"]]
+    assert graphs
+    for state in graphs:
+        assert state["agent"].keys() == {"checkpoints"}
+        steps = state["conversation"]["waiting"]["paused"]["steps"]
+        assert [list(record) for record in steps.values()] == [["writes", "subgraphs"]]

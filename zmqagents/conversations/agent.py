@@ -43,6 +43,7 @@ from zmqagents.conversations.messages import (
     Usage,
     dump,
 )
+from zmqagents.conversations.notes import TurnNotes
 from zmqagents.conversations.objects import copied
 from zmqagents.conversations.order import TurnOrder
 from zmqagents.conversations.source import AgentSource
@@ -355,6 +356,8 @@ class ConversationAgent(HostedAgent):
     ) -> TurnContext:
         origin = "" if start.given.answers is None else start.waiting["key"]
         resumed, notes = start.resumed()
+        if notes is None and journal is None and not self._all_hosts_are_current():  # one may answer a call's `ask`
+            notes = TurnNotes(is_legacy=True)
         tool_errors = ToolErrors()
         return TurnContext(
             Turn(self._name, self.id.key, turn_id, origin, copied(start.context)),
