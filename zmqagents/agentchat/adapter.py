@@ -51,6 +51,7 @@ class AgentChatAdapter(Adapter[Participant]):
     """Its state has the members ``agent``, ``inner`` and ``begun``, as earlier releases stored them."""
 
     is_exclusive = True
+    media_types = ("text/*", "image/*")
 
     def __init__(self, agent: Participant | Seat, *, is_shared: bool = False) -> None:
         self.seat = agent if isinstance(agent, Seat) else Seat(agent, is_shared=is_shared)

@@ -12,6 +12,8 @@ from zmqagents.conversations.messages import TurnResponse
 
 AgentT = TypeVar("AgentT")
 
+ANY_MEDIA_TYPE = ("*/*",)
+
 
 @dataclass(frozen=True)
 class TurnResult:
@@ -52,6 +54,8 @@ class Adapter(ABC, Generic[AgentT]):
     """Whether ``run`` applies the ``arguments`` in ``turn.input.decisions``. If not, the host refuses them."""
     takes_options: ClassVar[bool] = True
     """Whether ``run`` applies ``turn.options``. If not, ``host`` refuses ``options``."""
+    media_types: ClassVar[tuple[str, ...]] = ANY_MEDIA_TYPE
+    """Those of the files that ``run`` takes, such as ``image/*``. An A2A card lists them."""
 
     def __init__(self, agent: AgentT) -> None:
         self.agent = agent

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import sys
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timezone
@@ -86,6 +86,7 @@ class Hosting:
     reported: set[str] = field(default_factory=set)
     """The unrecorded calls that were logged."""
     stopped: StoppedTurns = field(default_factory=StoppedTurns)
+    media_types: Sequence[str] | None = None
 
 
 class Outcome(NamedTuple):
@@ -187,6 +188,7 @@ class ConversationAgent(HostedAgent):
             turns = transcript.latest(count, state)
         editable = admission.editable_requests(transcript, can_edit_arguments=adapter.can_edit_arguments)
         view = ConversationView(turns, transcript.requests, adapter.can_keep, editable)
+        view.media_types = list(self.hosting.media_types or adapter.media_types)
         if message.replaces:
             try:
                 await self._check_replaceable(message.replaces, force=message.force)

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import inspect
 import logging
+import re
 import sys
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, fields, replace
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
 from importlib import import_module
 from typing import Any, TypeVar, cast
 
@@ -58,8 +59,11 @@ class HostOptions:
     max_history: int = DEFAULT_MAX_HISTORY
     stream: bool = True
     options: OptionsOf | None = None
+    media_types: Sequence[str] | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
+        if self.media_types is not None and not _are_media_types(self.media_types):
+            raise ConfigError(f"media_types={self.media_types!r:.80}: write a list, such as ['text/plain', 'image/*']")
         if type(self.max_history) is not int or self.max_history < 1:
             raise ConfigError(f"max_history={self.max_history!r}: write a number of turns, 1 or more")
         if self.migrate is not None and not callable(self.migrate):
@@ -68,6 +72,12 @@ class HostOptions:
             raise ConfigError(f"stream={self.stream!r:.80}: write True or False")
         if self.options is not None and not callable(self.options):
             raise ConfigError(f"options={self.options!r:.80}: write a function that takes the turn and returns them")
+
+
+def _are_media_types(values: object) -> bool:
+    if not isinstance(values, list | tuple) or not values:
+        return False
+    return all(isinstance(one, str) and re.fullmatch(r"[a-z*]+/[a-z0-9.+*-]+", one) for one in values)
 
 
 async def host(
@@ -85,6 +95,7 @@ async def host(
     version: int | None = None,
     migrate: Migrate | None = None,
     max_history: int = DEFAULT_MAX_HISTORY,
+    media_types: Sequence[str] | None = None,
     stream: bool = True,
     options: OptionsOf | None = None,
 ) -> None:
@@ -104,6 +115,7 @@ async def host(
         version: The version of the agent's state, as in ``@persistent``.
         migrate: Takes the agent's state from an earlier version, and that version; returns the present shape.
         max_history: How many finished turns ``Conversation.history`` retains. It doesn't limit the model's context.
+        media_types: Those of the files that the agent's model takes, for its A2A card; by default the adapter's.
         stream: If False, ``stream`` and ``submit`` don't make the model stream, as ``send`` never does.
         options: A sync or async function that takes the ``TurnContext``, and returns further arguments for the
             framework's run, such as ``deps``. It is called in each attempt.
@@ -116,7 +128,7 @@ async def host(
     limits = Concurrency(
         per_process=per_process, per_cluster=per_cluster, max_queued=max_queued, per_minute=per_minute, fair_by=fair_by
     )
-    checked = HostOptions(limits, expire_s, version, migrate, max_history, stream, options)
+    checked = HostOptions(limits, expire_s, version, migrate, max_history, stream, options, media_types=media_types)
     source = source_of(agent, adapter)
     name = source.first.name if name is None else name
     if not name or not isinstance(name, str):
@@ -193,7 +205,7 @@ async def register(
     protect_loggers(*_FRAMEWORK_LOGGERS)
     takes_turns = source.is_shared and source.first.is_exclusive
     cls = limited(base, replace(options.limits, per_process=1) if takes_turns else options.limits)
-    cls.hosting = Hosting(options.stream, options.options)
+    cls.hosting = Hosting(options.stream, options.options, media_types=options.media_types)
     migrate = None if options.migrate is None else _migration(source.first, base.state_key, options.migrate)
     persistent(expire_s=options.expire_s, version=options.version, migrate=migrate)(cls)
     await cls.register(runtime, type_name or agent_type(name), lambda: cls(source, name, options.max_history))

@@ -303,6 +303,8 @@ class ConversationView:
     """The ids of the open requests that take edited arguments."""
     refusal: str = ""
     """Why the turn can't be replaced."""
+    media_types: list[str] = field(default_factory=list)
+    """Those of the files that the agent takes; empty from a worker of release 0.3.0."""
 
 
 @dataclass

@@ -1,17 +1,26 @@
 """A2A, through the SDK's client."""
 
 import contextlib
+import json
 
 import pytest
 from a2a.client import ClientConfig, ClientFactory
 from a2a.types import a2a_pb2 as pb
 from a2a.utils import errors
+from google.protobuf import json_format
 from google.protobuf.json_format import MessageToDict, ParseDict
 
+from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
+from tests.integration.http import shop
 from tests.integration.http.a2a_clients import STATE, TaskTracker, connect, message
-from tests.integration.http.servers import BOB
+from tests.integration.http.servers import BOB, all_events
 from tests.integration.http.shop import SECRET
+from tests.integration.http.test_leaks import assistant
+from zmqagents import ConfigError
+from zmqagents.conversations import host
 from zmqagents.http import turns
+
+VERSION = {"a2a-version": "1.0"}
 
 
 @pytest.fixture(params=["JSONRPC", "HTTP+JSON"])
@@ -149,3 +158,59 @@ async def test_full_queue_is_a_429_in_the_form_of_each_transport(client, monkeyp
         response = await client.post(f"/a2a/support{path}", json=body, headers=version)
         assert (response.status_code, response.headers["retry-after"]) == (429, "1")
         assert (response.json()["error"]["code"], response.json().get("id")) == (code, body.get("id"))
+
+
+async def post(client, *parts, name="support", **fields):
+    message = {"messageId": "m1", "role": "ROLE_USER", "parts": parts, **fields}
+    return await client.post(f"/a2a/{name}/message:send", json={"message": message}, headers=VERSION)
+
+
+async def test_resent_first_message_is_the_same_task_on_every_server(serve):
+    first, second = await serve(), await serve()
+    task = (await post(first, {"text": "Hello"}, {"data": {"a": 1, "b": 2}}, metadata={"try": 1})).json()["task"]
+    again = (await post(second, {"text": "Hello"}, {"data": {"b": 2, "a": 1}}, metadata={"try": 2})).json()["task"]
+    assert (again["id"], again["artifacts"]) == (task["id"], task["artifacts"])
+    assert len((await first.get(f"/conversations/support/{task['contextId']}")).json()["history"]) == 2
+    assert (await post(first, {"text": "Other"})).json()["task"]["contextId"] != task["contextId"]
+    first.headers.update(BOB)
+    assert (await first.get(f"/a2a/support/tasks/{task['id']}", headers=VERSION)).status_code == 404
+
+
+async def test_metadata_is_the_context_of_the_turn(client):
+    metadata = {"locale": "de", "user": "bob", "page": 2}
+    await post(client, {"text": "report"}, contextId="c", metadata=metadata)
+    assert (await all_events(client, "/conversations/support/c/turns/m1/events"))[0].data["data"] == metadata
+
+
+async def test_data_bypasses_protobuf_in_both_directions(client, monkeypatch):
+    converted = []
+    convert = json_format._Parser.ConvertMessage
+    monkeypatch.setattr(json_format._Parser, "ConvertMessage", lambda *given: converted.append(1) or convert(*given))
+    lookalike = {"raw": "e30=", "filename": "zmqagents.parts"}
+    data = {"numbers": [2**60 + 1] * 1_000, "lookalike": lookalike}
+    parts = [{"text": f"attachments {json.dumps(lookalike)}"}, {"raw": "_-8", "media_type": "a/b"}, {"data": data}]
+    task = (await post(client, *parts, metadata=data)).json()["task"]
+    echoed = [{"raw": "/+8=", "mediaType": "a/b"}, {"data": data, "mediaType": "application/json"}]
+    assert task["artifacts"][0]["parts"] == [{"text": "Here."}, *echoed]
+    assert task["history"][0]["parts"] == [parts[0], *echoed]
+    assert len(converted) < 10
+    assert (await post(client, {"text": "Hello"}, extensions=["a"] * 20_000)).status_code == 413
+
+
+@pytest.mark.parametrize("part", [{}, 1, {"text": 1}, {"text": "a", "data": 1}, {"raw": "a"}, {"url": "file:///a"}])
+async def test_invalid_part_is_refused(client, part):
+    assert (await post(client, part)).status_code == 400
+
+
+async def test_card_lists_the_media_types_that_the_agent_takes(serve, worker):
+    await host(worker, assistant, name="chat")
+    await host(worker, PlainAgent(shop.respond, "reader"), adapter=KeepingAdapter, media_types=["application/pdf"])
+    client = await serve(worker, conversations=["chat", "reader", "support"])
+    for name, media_types in {"chat": ["text/*", "image/*"], "reader": ["application/pdf"], "support": ["*/*"]}.items():
+        card = (await client.get(f"/a2a/{name}/.well-known/agent-card.json")).json()
+        assert card["defaultInputModes"] == ["text/plain", "application/json", *media_types]
+    pdf = {"raw": "/w==", "mediaType": "application/pdf"}
+    assert (await post(client, pdf, name="reader")).status_code == 200
+    assert "CONTENT_TYPE_NOT_SUPPORTED" in (await post(client, pdf, name="chat")).text
+    with pytest.raises(ConfigError, match="write a list"):
+        await host(worker, assistant, media_types="image/*")

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import uuid
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, contextmanager, suppress
 from typing import Any, NoReturn, TypeAlias
 
+import msgspec
 from a2a.server.context import ServerCallContext
 from a2a.server.request_handlers.request_handler import RequestHandler, validate_request_params
 from a2a.types import a2a_pb2 as pb
@@ -27,12 +29,15 @@ from starlette.requests import Request
 from zmqagents.conversations import Conversation, TextDelta, TurnInput, TurnResponse
 from zmqagents.conversations.messages import dump
 from zmqagents.conversations.turn import digest_of
-from zmqagents.http.a2a.parts import answers_of, input_of_message, response_parts
+from zmqagents.errors import JobConflictError, JobNotFoundError, UnsupportedError
+from zmqagents.http.a2a.content import CONTENT
+from zmqagents.http.a2a.parts import answers_of, check_media_types, input_of_parts, response_parts
+from zmqagents.http.a2a.profiles import Profiles
 from zmqagents.http.a2a.tasks import TaskId, TaskView, UnrecordedTurn, read_task, read_tasks, read_turn
 from zmqagents.http.access import MAX_ID_CHARS, USER, check_id, user_key
 from zmqagents.http.jobs import UNFINISHED, follow
 from zmqagents.http.problems import ProblemError, problem_of
-from zmqagents.http.turns import ConversationService, TextDigest, part_of
+from zmqagents.http.turns import ConversationService, TextDigest, input_of, part_of
 from zmqagents.runtime.durable.jobs.handle import Job, JobPart
 
 Event: TypeAlias = pb.Task | pb.TaskStatusUpdateEvent | pb.TaskArtifactUpdateEvent
@@ -82,8 +87,9 @@ def _sanitized(context: ServerCallContext) -> Iterator[Request]:
 class ConversationHandler(RequestHandler):
     """Serves all listed names; the request's path has the name. Client and server may leave at any time."""
 
-    def __init__(self, service: ConversationService) -> None:
+    def __init__(self, service: ConversationService, profiles: Profiles) -> None:
         self._service = service
+        self._profiles = profiles
 
     @validate_request_params
     async def on_message_send(self, params: pb.SendMessageRequest, context: ServerCallContext) -> pb.Task | pb.Message:
@@ -206,17 +212,38 @@ class ConversationHandler(RequestHandler):
         validate_history_length(params.configuration)
         if params.configuration.HasField("task_push_notification_config"):
             raise a2a_errors.PushNotificationNotSupportedError
-        given = input_of_message(message)
+        if CONTENT not in request.scope:  # the SDK's parser is more lenient
+            raise a2a_errors.InvalidParamsError("the body is not valid JSON")
+        parts, metadata = request.scope.pop(CONTENT)
+        if not isinstance(metadata, dict | None):
+            raise a2a_errors.InvalidParamsError("the metadata of a message must be an object")
+        given = input_of_parts(parts)
+        if given.files:
+            check_media_types(given.files, (await self._profiles.of(self._service.name_of(request))).media_types)
         message_id = check_id("messageId", message.message_id)
         if message.task_id:
             chat, view = await self._read(request, message.task_id)
             if message.context_id not in ("", view.id.context):
                 raise a2a_errors.InvalidParamsError("contextId is not that of the task")
             return chat, await self._answer(chat, view, message_id, given)
-        task_id = TaskId(message.context_id or str(uuid.uuid4()), message_id)
+        task_id = TaskId(message.context_id or _first_context(message_id, parts), message_id)
         chat = self._service.open(request, task_id.context, "contextId")
-        job = await self._service.submit(chat, message_id, given)
+        job = await self._start(chat, message_id, given, metadata)
         return chat, TaskView(task_id, current=UnrecordedTurn.submitted(job, given))
+
+    async def _start(self, chat: Conversation, turn_id: str, given: TurnInput, metadata: dict[str, Any] | None) -> Job:
+        """Metadata is the turn's context. It never gets a message refused, since clients add it unasked."""
+        try:
+            with suppress(UnsupportedError):  # a worker of release 0.3.0 takes no context
+                if metadata:
+                    return await self._service.submit(chat, turn_id, given, context=metadata)
+            return await self._service.submit(chat, turn_id, given)
+        except JobConflictError:
+            with suppress(JobNotFoundError):  # a retry may differ in its metadata, such as a trace id
+                job = await chat.turn(turn_id).job()
+                if await input_of(job) == given:
+                    return job
+            raise
 
     async def _answer(self, chat: Conversation, view: TaskView, message_id: str, given: TurnInput) -> TaskView:
         """The turn's id stands for the task and the content too, so that exactly a repeated request finds it."""
@@ -278,6 +305,12 @@ class ConversationHandler(RequestHandler):
     async def on_get_extended_agent_card(self, params: Any, context: ServerCallContext) -> NoReturn:  # noqa: ARG002
         """There is none."""
         raise a2a_errors.UnsupportedOperationError("the agent has no extended card")
+
+
+def _first_context(message_id: str, parts: list[Any]) -> str:
+    """The same for a resent message, on every server. A client that reuses an id for other content gets a new one."""
+    digest = hashlib.blake2b(msgspec.json.encode([message_id, parts], order="sorted"), digest_size=16).digest()
+    return str(uuid.UUID(bytes=digest, version=4))
 
 
 class ArtifactStream:

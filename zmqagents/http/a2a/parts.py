@@ -2,39 +2,69 @@
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Sequence
+from fnmatch import fnmatchcase
 from typing import Any
 
-from a2a.types.a2a_pb2 import Message, Part
-from a2a.utils.errors import InvalidParamsError
-from google.protobuf.json_format import MessageToDict, ParseDict
+from a2a.types.a2a_pb2 import Part
+from a2a.utils.errors import ContentTypeNotSupportedError, InvalidParamsError
 
 from zmqagents.conversations import File, HistoryEntry, InputRequest, TurnInput, TurnResponse
 from zmqagents.conversations.messages import dump
+from zmqagents.http.a2a.content import packed
 from zmqagents.http.turns import prompt_of
 
+_KINDS = ("text", "raw", "url")
 _APPROVALS = dict.fromkeys(("yes", "y", "true", "approve", "approved"), True) | dict.fromkeys(
     ("no", "n", "false", "deny", "denied", "reject", "rejected"), False
 )
 
 
-def input_of_message(message: Message) -> TurnInput:
-    """Several texts are joined, and several data parts become a list."""
+def input_of_parts(parts: Sequence[Any]) -> TurnInput:
+    """From parts as JSON data. Several texts are joined, and several data parts become a list."""
     texts = []
     files = []
     data = []
-    for part in message.parts:
-        kind = part.WhichOneof("content")
-        if kind == "text":
-            texts.append(part.text)
-        elif kind == "data":
-            data.append(MessageToDict(part.data))
-        elif kind is None:
+    for part in parts:
+        if not isinstance(part, dict) or ("data" in part) + sum(part.get(one) is not None for one in _KINDS) != 1:
             raise InvalidParamsError("a part needs one of text, raw, url and data")
+        if "data" in part:
+            data.append(part["data"])
+        elif (text := _string(part, "text")) is not None:
+            texts.append(text)
         else:
-            content, url = (part.raw, None) if kind == "raw" else (None, part.url)
-            files.append(File(part.media_type or "application/octet-stream", content, url, part.filename or None))
+            files.append(_file_of(part))
     return TurnInput("\n".join(texts), tuple(files), data[0] if len(data) == 1 else data or None)
+
+
+def _string(part: dict[str, Any], name: str) -> str | None:
+    value = part.get(name)
+    if not isinstance(value, str | None):
+        raise InvalidParamsError(f"the {name} of a part must be a string")
+    return value
+
+
+def _file_of(part: dict[str, Any]) -> File:
+    """Protobuf's JSON allows both spellings of a field, and both alphabets of Base64, with or without padding."""
+    media_type = _string(part, "mediaType") or _string(part, "media_type") or "application/octet-stream"
+    raw = _string(part, "raw")
+    try:
+        content = None if raw is None else base64.urlsafe_b64decode(raw + "==")
+    except ValueError:
+        raise InvalidParamsError("the raw of a part must be Base64") from None
+    return File(media_type, content, _string(part, "url"), _string(part, "filename") or None)
+
+
+def check_media_types(files: Sequence[File], media_types: Sequence[str]) -> None:
+    """Raises ContentTypeNotSupportedError for binary content of another type. Any agent can read a text or a URL."""
+    for file in files:
+        media_type = file.media_type.partition(";")[0].strip().lower()
+        if file.content is not None and not any(fnmatchcase(media_type, one) for one in media_types):
+            try:
+                file.content.decode()
+            except UnicodeDecodeError:
+                raise ContentTypeNotSupportedError(f"the agent takes only {', '.join(media_types)}") from None
 
 
 def answers_of(given: TurnInput, requests: Sequence[InputRequest]) -> TurnInput:
@@ -71,14 +101,21 @@ def request_parts(requests: Sequence[InputRequest]) -> list[Part]:
 
 
 def _parts(text: str, files: Sequence[File], data: Any) -> list[Part]:
-    attached = [Part(raw=one.content, url=one.url, media_type=one.media_type, filename=one.name) for one in files]
+    others = [*map(_file_part, files), *(() if data is None else [_data_part(data)])]
     return [
         *([Part(text=text.encode(errors="replace").decode())] if text else ()),
-        *attached,
-        *(() if data is None else [_data(data)]),
+        *([packed(others)] if others else ()),
     ]
 
 
+def _file_part(file: File) -> dict[str, Any]:
+    part = {"raw": file.content, "url": file.url, "mediaType": file.media_type, "filename": file.name or None}
+    return {name: value for name, value in part.items() if value is not None}
+
+
+def _data_part(value: Any) -> dict[str, Any]:
+    return {"data": value, "mediaType": "application/json"}
+
+
 def _data(value: Any) -> Part:
-    part: Part = ParseDict({"data": value}, Part(media_type="application/json"))
-    return part
+    return packed([_data_part(value)])

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import re
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 
 from a2a.server.context import ServerCallContext
 from a2a.server.request_handlers.response_helpers import build_error_response
@@ -18,9 +16,11 @@ from starlette.responses import Response
 from starlette.routing import BaseRoute, Route
 
 from zmqagents._version import __version__
-from zmqagents.conversations import Conversation
+from zmqagents.conversations.adapter import ANY_MEDIA_TYPE
 from zmqagents.conversations.turn import digest_of
+from zmqagents.http.a2a.content import unpacked, unpacked_events, without_content
 from zmqagents.http.a2a.handler import PROBLEM, REQUEST, ConversationHandler, a2a_error
+from zmqagents.http.a2a.profiles import MAX_AGE_S, Profiles
 from zmqagents.http.bodies import json_response
 from zmqagents.http.guard import CARD_PATH
 from zmqagents.http.jobs import PING_S, SEND_TIMEOUT_S
@@ -31,11 +31,10 @@ from zmqagents.http.turns import ConversationService
 Endpoint = Callable[[Request], Awaitable[Response]]
 
 BASE = "/a2a/{name}"
-CARD_MAX_AGE_S = 60
-DESCRIBE_TIMEOUT_S = 2.0
 
 _PATH = re.compile(r"/a2a/[^/]+(/.+)?/?")
-_MEDIA_TYPES = ["text/plain", "application/json", "*/*"]
+_PLAIN_MODES = ("text/plain", "application/json")
+"""Text parts and data parts, which every agent takes."""
 
 
 class _ContextBuilder(ServerCallContextBuilder):
@@ -48,12 +47,11 @@ class A2ARoutes:
 
     def __init__(self, service: ConversationService) -> None:
         self._service = service
-        self._descriptions: dict[str, tuple[str, float]] = {}
-        """By name, with the time until which it is current."""
+        self._profiles = Profiles(service.runtime)
 
     def routes(self) -> list[BaseRoute]:
         """With a single name, its card is at the root too, where clients look for it."""
-        handler = ConversationHandler(self._service)
+        handler = ConversationHandler(self._service, self._profiles)
         contexts = _ContextBuilder()
         transports = [
             *create_jsonrpc_routes(handler, BASE, contexts),
@@ -72,13 +70,17 @@ class A2ARoutes:
     def _adapted(self, endpoint: Endpoint) -> Endpoint:
         async def serve(request: Request) -> Response:
             self._service.name_of(request)
+            request = await without_content(request, is_json_rpc=_is_json_rpc(request))
             response = await endpoint(request)
             if isinstance(response, EventSourceResponse):
+                response.body_iterator = unpacked_events(response.body_iterator)
                 response.ping_interval = PING_S
                 response.send_timeout = SEND_TIMEOUT_S
                 return response
             if (problem := request.scope.get(PROBLEM)) is not None:
                 return refusal(request, problem, (await request.json()).get("id") if _is_json_rpc(request) else None)
+            response.body = unpacked(bytes(response.body).decode()).encode()
+            response.headers["content-length"] = str(len(response.body))
             if A2A_JSON_MEDIA_TYPE not in request.headers.get("accept", ""):  # release 1.0.0 lacks that media type
                 response.headers["content-type"] = "application/json"
             return response
@@ -88,7 +90,7 @@ class A2ARoutes:
     async def _card(self, request: Request) -> Response:
         settings = self._service.settings
         name = self._service.name_of(request) if "name" in request.path_params else next(iter(settings.conversations))
-        description = await self._description_of(name)
+        description, media_types = await self._profiles.of(name)
         url = f"{request.url.scheme}://{request.url.netloc}{app_path(request, 'a2a', name)}"
         card = {
             "name": name,
@@ -99,31 +101,17 @@ class A2ARoutes:
                 for binding in ("JSONRPC", "HTTP+JSON")
             ],
             "capabilities": {"streaming": True, "pushNotifications": False},
-            "defaultInputModes": _MEDIA_TYPES,
-            "defaultOutputModes": _MEDIA_TYPES,
+            "defaultInputModes": list(dict.fromkeys([*_PLAIN_MODES, *media_types])),
+            "defaultOutputModes": [*_PLAIN_MODES, *ANY_MEDIA_TYPE],
             "skills": [{"id": name, "name": name, "description": description, "tags": ["conversation"]}],
         }
         if settings.authenticate is not None:
             card["securitySchemes"] = {"bearer": {"httpAuthSecurityScheme": {"scheme": "Bearer"}}}
             card["securityRequirements"] = [{"schemes": {"bearer": {}}}]
-        headers = {"etag": f'"{digest_of(card)}"', "cache-control": f"max-age={CARD_MAX_AGE_S}"}
+        headers = {"etag": f'"{digest_of(card)}"', "cache-control": f"max-age={MAX_AGE_S}"}
         if request.headers.get("if-none-match") == headers["etag"]:
             return Response(status_code=304, headers=headers)
         return json_response(card, headers=headers)
-
-    async def _description_of(self, name: str) -> str:
-        """Cached, since anybody may ask for a card. It is served without a host, too."""
-        runtime = self._service.runtime
-        now_s = asyncio.get_running_loop().time()
-        description, current_until_s = self._descriptions.get(name, (f"The agent {name}", now_s))
-        if current_until_s <= now_s:
-            self._descriptions[name] = description, now_s + DESCRIBE_TIMEOUT_S
-            with suppress(Exception):
-                agent = await Conversation(runtime, name, "default").agent_id()
-                await runtime.wait_for_agents(agent.type, timeout_s=0)
-                description = (await asyncio.wait_for(runtime.agent_metadata(agent), DESCRIBE_TIMEOUT_S))["description"]
-                self._descriptions[name] = description, now_s + CARD_MAX_AGE_S
-        return description
 
 
 def _is_json_rpc(request: Request) -> bool:

@@ -1,0 +1,51 @@
+"""What the hosts say about each served agent, for its card."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import NamedTuple
+
+from zmqagents.conversations import Conversation
+from zmqagents.conversations.adapter import ANY_MEDIA_TYPE
+from zmqagents.conversations.handles import query
+from zmqagents.conversations.messages import ConversationQuery
+from zmqagents.runtime.runtime import ZmqAgentRuntime
+
+MAX_AGE_S = 60
+DESCRIBE_TIMEOUT_S = 2.0
+
+
+class Profile(NamedTuple):
+    """Of one agent."""
+
+    description: str
+    media_types: tuple[str, ...] = ANY_MEDIA_TYPE
+    """Those that it takes."""
+
+
+class Profiles:
+    """Cached, since anybody may ask for a card."""
+
+    def __init__(self, runtime: ZmqAgentRuntime) -> None:
+        self._runtime = runtime
+        self._known: dict[str, tuple[Profile, float]] = {}
+        """By name, with the time until which it is current."""
+
+    async def of(self, name: str) -> Profile:
+        """While the agent has no host, this is its last profile, or a generic one."""
+        now_s = asyncio.get_running_loop().time()
+        profile, current_until_s = self._known.get(name, (Profile(f"The agent {name}"), now_s))
+        if current_until_s <= now_s:
+            self._known[name] = profile, now_s + DESCRIBE_TIMEOUT_S
+            with suppress(Exception):
+                profile = await asyncio.wait_for(self._ask(name), DESCRIBE_TIMEOUT_S)
+                self._known[name] = profile, now_s + MAX_AGE_S
+        return profile
+
+    async def _ask(self, name: str) -> Profile:
+        agent = await Conversation(self._runtime, name, "default").agent_id()
+        await self._runtime.wait_for_agents(agent.type, timeout_s=0)
+        description = (await self._runtime.agent_metadata(agent))["description"]
+        view = await query(self._runtime, agent, ConversationQuery())
+        return Profile(description, tuple(view.media_types) or ANY_MEDIA_TYPE)
