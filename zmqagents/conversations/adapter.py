@@ -52,6 +52,8 @@ class Adapter(ABC, Generic[AgentT]):
     """Whether the adapter implements ``stopped``. If not, the host refuses ``keep=True``."""
     can_edit_arguments: ClassVar[bool] = False
     """Whether ``run`` applies the ``arguments`` in ``turn.input.decisions``. If not, the host refuses them."""
+    takes_frontend_tools: ClassVar[bool] = False
+    """Whether ``run`` offers ``turn.frontend_tools`` to the model. If not, ``host`` refuses ``frontend_tools``."""
     takes_options: ClassVar[bool] = True
     """Whether ``run`` applies ``turn.options``. If not, ``host`` refuses ``options``."""
     media_types: ClassVar[tuple[str, ...]] = ANY_MEDIA_TYPE

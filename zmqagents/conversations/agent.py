@@ -28,6 +28,7 @@ from zmqagents.conversations.differences import difference
 from zmqagents.conversations.history import StateFiles
 from zmqagents.conversations.journal import TurnJournal
 from zmqagents.conversations.messages import (
+    FRONTEND_TOOLS,
     ConversationDismissal,
     ConversationPart,
     ConversationQuery,
@@ -36,12 +37,14 @@ from zmqagents.conversations.messages import (
     ConversationTurn,
     ConversationView,
     ExtendedConversationTurn,
+    FrontendTool,
     TextDelta,
     TurnInput,
     TurnPart,
     TurnResponse,
     Usage,
     dump,
+    load,
 )
 from zmqagents.conversations.notes import TurnNotes
 from zmqagents.conversations.objects import copied
@@ -83,6 +86,7 @@ class Hosting:
 
     stream: bool = True
     options: OptionsOf | None = None
+    frontend_tools: bool = False
     reported: set[str] = field(default_factory=set)
     """The unrecorded calls that were logged."""
     stopped: StoppedTurns = field(default_factory=StoppedTurns)
@@ -386,6 +390,8 @@ class ConversationAgent(HostedAgent):
         return await adapter.run(turn), None
 
     async def _set_options(self, turn: TurnContext) -> None:
+        if self.hosting.frontend_tools:
+            turn.frontend_tools = [load(FrontendTool, one) for one in turn.identity.context.get(FRONTEND_TOOLS, ())]
         if self.hosting.options is None:
             return
         returned = self.hosting.options(turn)

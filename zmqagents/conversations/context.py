@@ -26,6 +26,7 @@ from zmqagents.conversations.ledger import Ledger
 from zmqagents.conversations.messages import (
     CustomEvent,
     Decision,
+    FrontendTool,
     InputRequest,
     TextDelta,
     ToolResult,
@@ -103,6 +104,8 @@ class TurnContext:
         """If False, nobody reads the parts as they come: don't make the model stream."""
         self.options = options or {}
         """What the host's ``options`` function has returned for this turn."""
+        self.frontend_tools: list[FrontendTool] = []
+        """The caller's, if the host allows them. A call of one is a question whose text is ``FRONTEND_CALL``."""
         self.notes = notes or TurnNotes()
         self.tool_errors = tool_errors or ToolErrors()
         """What HTTP clients must not see. ``emit`` adds the result of each failed tool."""

@@ -60,6 +60,7 @@ class HostOptions:
     stream: bool = True
     options: OptionsOf | None = None
     media_types: Sequence[str] | None = field(default=None, kw_only=True)
+    frontend_tools: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.media_types is not None and not _are_media_types(self.media_types):
@@ -68,8 +69,9 @@ class HostOptions:
             raise ConfigError(f"max_history={self.max_history!r}: write a number of turns, 1 or more")
         if self.migrate is not None and not callable(self.migrate):
             raise ConfigError(f"migrate={self.migrate!r:.80}: write a function that takes a state and its version")
-        if not isinstance(self.stream, bool):
-            raise ConfigError(f"stream={self.stream!r:.80}: write True or False")
+        for name in ("stream", "frontend_tools"):
+            if not isinstance(getattr(self, name), bool):
+                raise ConfigError(f"{name}={getattr(self, name)!r:.80}: write True or False")
         if self.options is not None and not callable(self.options):
             raise ConfigError(f"options={self.options!r:.80}: write a function that takes the turn and returns them")
 
@@ -98,6 +100,7 @@ async def host(
     media_types: Sequence[str] | None = None,
     stream: bool = True,
     options: OptionsOf | None = None,
+    frontend_tools: bool = False,
 ) -> None:
     """Serve an agent of any framework to ``Conversation``. Several processes can host the same name.
 
@@ -119,6 +122,8 @@ async def host(
         stream: If False, ``stream`` and ``submit`` don't make the model stream, as ``send`` never does.
         options: A sync or async function that takes the ``TurnContext``, and returns further arguments for the
             framework's run, such as ``deps``. It is called in each attempt.
+        frontend_tools: Offer the model the tools that a chat page declares by AG-UI. Their descriptions and results are
+            the client's word. One with the name of an agent's tool is left out.
 
     Raises:
         TypeError: No adapter takes the agent, or a part of it can't be isolated, persisted and rolled back.
@@ -128,7 +133,17 @@ async def host(
     limits = Concurrency(
         per_process=per_process, per_cluster=per_cluster, max_queued=max_queued, per_minute=per_minute, fair_by=fair_by
     )
-    checked = HostOptions(limits, expire_s, version, migrate, max_history, stream, options, media_types=media_types)
+    checked = HostOptions(
+        limits,
+        expire_s,
+        version,
+        migrate,
+        max_history,
+        stream,
+        options,
+        media_types=media_types,
+        frontend_tools=frontend_tools,
+    )
     source = source_of(agent, adapter)
     name = source.first.name if name is None else name
     if not name or not isinstance(name, str):
@@ -140,6 +155,8 @@ async def host(
         raise TypeError(f"{name!r} can't be hosted: {'; '.join(unsupported)}")
     if options is not None and not source.first.takes_options:
         raise ConfigError(f"options=: a run of {name!r} takes no further arguments; read current_turn() in its tools")
+    if frontend_tools and not source.first.takes_frontend_tools:
+        raise ConfigError(f"frontend_tools=: {name!r} can't be given tools for one turn; agents of Pydantic AI can")
     # An application's subclass of a built-in adapter serves that framework's RemoteAgent too.
     special = [_REGISTRATIONS[cls.__module__] for cls in type(source.first).__mro__ if cls.__module__ in _REGISTRATIONS]
     await (_imported(special[0]) if special else register)(runtime, source, name, checked)
@@ -205,7 +222,9 @@ async def register(
     protect_loggers(*_FRAMEWORK_LOGGERS)
     takes_turns = source.is_shared and source.first.is_exclusive
     cls = limited(base, replace(options.limits, per_process=1) if takes_turns else options.limits)
-    cls.hosting = Hosting(options.stream, options.options, media_types=options.media_types)
+    cls.hosting = Hosting(
+        options.stream, options.options, media_types=options.media_types, frontend_tools=options.frontend_tools
+    )
     migrate = None if options.migrate is None else _migration(source.first, base.state_key, options.migrate)
     persistent(expire_s=options.expire_s, version=options.version, migrate=migrate)(cls)
     await cls.register(runtime, type_name or agent_type(name), lambda: cls(source, name, options.max_history))

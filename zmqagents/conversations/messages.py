@@ -64,6 +64,22 @@ class InputRequest:
     """The tool's arguments, or other JSON data that describes the request."""
 
 
+FRONTEND_TOOLS = "frontend_tools"
+"""The member of a message's ``context`` that lists them."""
+FRONTEND_CALL = '{"frontend": true}'
+"""The text of the question that asks for the result of one."""
+
+
+@dataclass(frozen=True)
+class FrontendTool:
+    """A tool that the caller runs itself."""
+
+    name: str
+    description: str = ""
+    parameters: dict[str, Any] | None = None
+    """The JSON Schema of its arguments."""
+
+
 @dataclass(frozen=True)
 class Decision:
     """What accompanies the True or False that answers an approval."""

@@ -16,7 +16,7 @@ from starlette.routing import BaseRoute, Route
 from zmqagents._extras import importing_extra, install_hint
 from zmqagents._logging import protect_loggers
 from zmqagents.errors import RuntimeNotStartedError
-from zmqagents.http.ag_ui import AgUiRoutes
+from zmqagents.http.ag_ui.routes import AgUiRoutes
 from zmqagents.http.agents import TYPE_HEADER, AgentRoutes
 from zmqagents.http.bodies import json_response
 from zmqagents.http.catalog import MessageCatalog

@@ -12,6 +12,7 @@ from msgspec import UNSET, Struct, UnsetType
 from sse_starlette import EventSourceResponse
 from starlette.requests import Request
 from starlette.responses import Response
+from starlette.types import Message, Receive, Scope, Send
 
 from zmqagents._logging import get_logger
 from zmqagents.errors import RuntimeNotStartedError
@@ -23,6 +24,7 @@ logger = get_logger("zmqagents.http")
 
 PING_S = 3  # below the read timeouts of common clients, the shortest of which is 5 s
 SEND_TIMEOUT_S = 60.0  # a reader who takes nothing for so long is disconnected, and may resume
+STOP_GRACE_S = 15.0  # below the time that `zmqagents serve` gives its requests
 LAST_EVENT_ID = "done"
 EVENT_ID_PATTERN = f"^([0-9]{{1,18}}|{LAST_EVENT_ID})?$"
 UNFINISHED = ("queued", "running", "waiting")
@@ -132,10 +134,11 @@ async def job_events(
     return event_stream(events())
 
 
-def event_stream(events: AsyncGenerator[bytes, None]) -> Response:
+def event_stream(events: AsyncGenerator[bytes, None], cut_off: bytes = b"") -> Response:
     """A response with keep-alives. It pulls one event at a time, so a slow reader holds no more than a batch of parts.
 
-    If ``events`` raises, the stream ends without its last event, and the client reconnects.
+    If ``events`` raises, the stream ends without its last event, and the client reconnects. For a client that doesn't,
+    pass ``cut_off``: then the stream outlasts a stop of the server by ``STOP_GRACE_S``, and ends with that event.
     """
 
     async def guarded() -> AsyncIterator[bytes]:
@@ -143,10 +146,28 @@ def event_stream(events: AsyncGenerator[bytes, None]) -> Response:
             async with aclosing(events):
                 async for one in events:
                     yield one
+            response.cut_off = b""
         except (RuntimeNotStartedError, LookupError, ProblemError):  # the server is stopping, or the job was deleted
             pass
         except Exception:
             logger.exception("an event stream has failed")
 
-    # AG-UI's client can't read the default separator, CRLF.
-    return EventSourceResponse(guarded(), ping=PING_S, sep="\n", send_timeout=SEND_TIMEOUT_S)
+    response = _EventStream(guarded(), cut_off)
+    return response
+
+
+class _EventStream(EventSourceResponse):
+    """Sends ``cut_off`` last. The events' own generator can't, since a stop cancels it."""
+
+    def __init__(self, events: AsyncIterator[bytes], cut_off: bytes) -> None:
+        grace_s = STOP_GRACE_S if cut_off else 0
+        # AG-UI's client can't read the default separator, CRLF.
+        super().__init__(events, ping=PING_S, sep="\n", send_timeout=SEND_TIMEOUT_S, shutdown_grace_period=grace_s)
+        self.cut_off = cut_off
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        async def send_with_end(message: Message) -> None:
+            is_last = message["type"] == "http.response.body" and not message.get("more_body")
+            await send({**message, "body": self.cut_off} if is_last and self.cut_off else message)
+
+        await super().__call__(scope, receive, send_with_end)

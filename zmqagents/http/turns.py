@@ -90,9 +90,7 @@ class ConversationService:
         if given.answers is None and not (given.text or given.files or given.data is not None):
             raise invalid_field("", "the message is empty")
         _check_urls(given.files)
-        unfinished = [job.id for job in await self.jobs_of(chat)]
-        if len(unfinished) >= MAX_UNFINISHED_TURNS and turn_id not in unfinished:
-            raise ProblemError("queue-full", f"the conversation has {MAX_UNFINISHED_TURNS} unfinished turns")
+        await self._check_queue(chat, turn_id)
         size_bytes = 0 if self.settings.max_bytes_per_user is None else len(encode_json([given, options]))
         async with self.quotas.admitting(await chat.agent_id(), turn_id, size_bytes):
             turn = await chat.submit(
@@ -106,6 +104,17 @@ class ConversationService:
                 **options,
             )
         return await turn.job()
+
+    async def retry(self, chat: Conversation, job: Job) -> None:
+        """Queue a failed or cancelled turn again, within the same bounds."""
+        await self._check_queue(chat, job.id)
+        async with self.quotas.admitting(job.agent, job.id, 0):
+            await job.retry()
+
+    async def _check_queue(self, chat: Conversation, turn_id: str) -> None:
+        unfinished = [job.id for job in await self.jobs_of(chat)]
+        if len(unfinished) >= MAX_UNFINISHED_TURNS and turn_id not in unfinished:
+            raise ProblemError("queue-full", f"the conversation has {MAX_UNFINISHED_TURNS} unfinished turns")
 
 
 class TextDigest:

@@ -35,6 +35,7 @@ from zmqagents.conversations import (
 from zmqagents.conversations.messages import to_json
 from zmqagents.pydantic_ai.approvals import requests_of, results_of
 from zmqagents.pydantic_ai.compat import has_output_validators
+from zmqagents.pydantic_ai.frontend import FrontendTools
 from zmqagents.pydantic_ai.steps import StepRecorder, recording_delegates
 from zmqagents.pydantic_ai.values import Packed, pack, unpack
 
@@ -47,6 +48,7 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
 
     can_keep = True
     can_edit_arguments = True
+    takes_frontend_tools = True
 
     _recorder: StepRecorder | None = None
     """Of the turn that runs, or was cancelled."""
@@ -74,6 +76,8 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
             output_type = options["output_type"] = [output_type, DeferredToolRequests]
         recorder = self._recorder = StepRecorder(turn, output_type, may_run=turn is not self._replayed)
         options["capabilities"] = [*(options.get("capabilities") or ()), *recorder.capabilities()]
+        if turn.frontend_tools:
+            options["capabilities"].append(FrontendTools(turn.frontend_tools))
         if turn.input.answers is None:
             options["user_prompt"] = _prompt_of(turn.input)
         else:

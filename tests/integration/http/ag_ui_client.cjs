@@ -5,17 +5,18 @@ const report = (what, fields) => console.log(JSON.stringify({what, ...fields}));
 console.error = console.warn = () => {};
 process.on("unhandledRejection", () => {});  // the client cancels the reader of a connection that has broken
 
-async function run(agent, {url, messages, add, resume}) {
+async function run(agent, {url, messages, add, until, resume, tools, context, forwardedProps}) {
   agent.url = url;
   if (messages) agent.setMessages(messages);
+  if (until) agent.setMessages(agent.messages.slice(0, agent.messages.findIndex(({id}) => id === until) + 1));
   if (add) agent.addMessage({role: "user", ...add});
-  let outcome;
-  await agent.runAgent({resume}, {
+  let outcome, pending;
+  await agent.runAgent({resume, tools, context, forwardedProps}, {
     onMessagesChanged: ({messages}) => report("changed", {messages}),
-    onRunFinishedEvent: ({outcome: kind}) => { outcome = kind; },
+    onRunFinishedEvent: ({outcome: kind, event}) => { outcome = kind; pending = event.outcome?.pendingToolCallIds; },
     onRunErrorEvent: ({event}) => { outcome = event.code; },
   }).catch(error => { outcome = `threw ${error.message}`; });
-  report("run", {value: {outcome, messages: agent.messages, interrupts: agent.pendingInterrupts}});
+  report("run", {value: {outcome, pending, messages: agent.messages, interrupts: agent.pendingInterrupts}});
 }
 
 (async () => {

@@ -26,7 +26,7 @@ async def ag_ui_client():
     pipes = dict.fromkeys(("stdin", "stdout", "stderr"), subprocess.PIPE)
     script = Path(__file__).with_name("ag_ui_client.cjs")
     process = await asyncio.create_subprocess_exec(
-        node, script, env={**os.environ, "NODE_PATH": str(packages)}, **pipes
+        node, script, env={**os.environ, "NODE_PATH": str(packages)}, limit=4 << 20, **pipes
     )
     program = Program("@ag-ui/client", process)
     try:
@@ -37,6 +37,17 @@ async def ag_ui_client():
 
 def texts(report):
     return [message.get("content") for message in report["messages"]]
+
+
+def cards(report):
+    """Each tool call's name and arguments, and the result if that follows it directly."""
+    messages = report["messages"]
+    found = []
+    for message, following in zip(messages, [*messages[1:], {}], strict=True):
+        for call in message.get("toolCalls", ()):
+            result = following["content"] if following.get("toolCallId") == call["id"] else None
+            found.append((call["function"]["name"], call["function"]["arguments"], result))
+    return found
 
 
 async def shown(page, *expected):

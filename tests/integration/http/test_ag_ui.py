@@ -1,17 +1,41 @@
 """AG-UI, through its own client."""
 
+import base64
+import json
+from collections import Counter
 from functools import partial
 
 import pytest
+from pydantic_ai import Agent
+from pydantic_ai.messages import ToolReturnPart, UserPromptPart
+from pydantic_ai.models.function import DeltaToolCall, FunctionModel
+from sse_starlette.sse import AppStatus
 
-from tests.integration.http.ag_ui_clients import ag_ui_client, texts
-from tests.integration.http.servers import all_events, problem, take_turn
+from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
+from tests.integration.http.ag_ui_clients import ag_ui_client, cards, shown, texts
+from tests.integration.http.servers import BOB, all_events, problem, take_turn
+from zmqagents.conversations import ask, host
+from zmqagents.errors import ConfigError
+from zmqagents.http import jobs
 
 
 @pytest.fixture
-async def run(client):
-    async with ag_ui_client() as page:
-        yield partial(page.ask, "run", url=f"{client.base_url}/ag-ui/support", token="ann")
+async def client(serve):
+    return await serve(conversations=["support", "poet", "assistant"], max_body_bytes=1 << 20)
+
+
+@pytest.fixture
+async def page():
+    async with ag_ui_client() as started:
+        yield started
+
+
+@pytest.fixture
+def run(client, page):
+    def run(name="support", token="ann", **command):
+        return page.ask("run", url=f"{client.base_url}/ag-ui/{name}", token=token, **command)
+
+    return run
 
 
 async def test_history_comes_from_the_store_and_never_from_the_client(run, client):
@@ -24,42 +48,54 @@ async def test_history_comes_from_the_store_and_never_from_the_client(run, clien
     assert texts(await run(open="c", token="bob")) == []
 
 
-async def test_tools_are_shown_and_a_failed_turn_is_retracted(run):
+async def test_tools_stay_on_the_page_and_a_failed_turn_leaves_only_its_message(run):
     result = await run(open="c", add={"id": "m1", "content": "tool"})
     assert texts(result) == ["tool", "Let me check.", None, "the tool has failed", "Turn 1"]
     failed = await run(add={"id": "m2", "content": "crash"})
-    assert (failed["outcome"], texts(failed)) == ("failed", ["tool", "Turn 1"])
+    assert (failed["outcome"], texts(failed)) == ("failed", ["tool", None, "the tool has failed", "Turn 1", "crash"])
+    again = await run(add={"id": "m3", "content": "tool"})  # with the same id for its call
+    assert "crash" not in texts(again)
+    assert cards(again) == [("read", "{}", "the tool has failed")] * 2
 
 
 async def test_request_is_an_interrupt_that_survives_a_reload(run):
     asked = await run(open="c", add={"id": "m1", "content": "refund"})
     [interrupt] = asked["interrupts"]
     assert (asked["outcome"], interrupt["reason"], interrupt["message"]) == ("interrupt", "approval", "Refund order 7?")
-    assert (await run(open="c"))["interrupts"] == [interrupt]
+    assert (interrupt["toolCallId"], cards(asked)) == ("c1", [("refund", '{"order":7}', None)])
+    reloaded = await run(open="c")
+    [call] = reloaded["messages"][1]["toolCalls"]
+    assert reloaded["interrupts"] == [{**interrupt, "toolCallId": call["id"]}]
     resume = [{"interruptId": interrupt["id"], "status": "resolved", "payload": {"approved": True}}]
     for _ in range(2):  # the second is a retry
         result = await run(resume=resume)
         assert (result["outcome"], texts(result)[0], texts(result)[-1]) == ("success", "refund", "Refunded.")
+        assert cards(result) == [("refund", "{}", "Refunded.")]
     [question] = (await run(add={"id": "m2", "content": "ask"}))["interrupts"]
     dismissed = await run(resume=[{"interruptId": question["id"], "status": "cancelled"}])
     assert (dismissed["outcome"], dismissed["interrupts"]) == ("success", [])
 
 
-async def test_approval_with_edited_arguments_is_refused(client):
+async def test_approval_with_edits_that_would_be_lost_is_refused(client):
     body = {"threadId": "c", "runId": "r", "messages": [{"id": "m1", "role": "user", "content": "refund"}]}
     await all_events(client, "/ag-ui/support", "POST", json=body)
     [request] = (await client.get("/conversations/support/c")).json()["requests"]
     payload = {"approved": True, "editedArgs": {"order": 8}}
     resume = [{"interruptId": request["id"], "status": "resolved", "payload": payload}]
     refused = await client.post("/ag-ui/support", json={**body, "resume": resume})
-    assert (refused.status_code, refused.json()["field"]) == (422, "resume.payload.editedArgs")
+    assert problem(refused) == (409, "invalid-answer")
+    resume[0]["payload"] = {"approved": True, "order": 8}
+    refused = await client.post("/ag-ui/support", json={**body, "resume": resume})
+    assert (refused.status_code, refused.json()["field"]) == (422, "resume.payload.order")
     assert (await client.get("/conversations/support/c")).json()["requests"] == [request]
 
 
-async def test_custom_event_is_named_after_its_source(client):
-    body = {"threadId": "c", "runId": "r", "messages": [{"id": "m1", "role": "user", "content": "report"}]}
-    events = await all_events(client, "/ag-ui/support", "POST", json=body)
-    assert {"type": "CUSTOM", "name": "clerk", "value": {}} in [one.data for one in events]
+async def test_context_reaches_tools_and_custom_events_and_usage_reach_the_page(client):
+    given = {"context": [{"description": "locale", "value": "de"}], "forwardedProps": {"tab": 2}}
+    body = {"threadId": "c", "runId": "r", "messages": [{"id": "m1", "role": "user", "content": "report"}], **given}
+    events = [one.data for one in await all_events(client, "/ag-ui/support", "POST", json=body)]
+    assert {"type": "CUSTOM", "name": "clerk", "value": given} in events
+    assert events[-1]["usage"] == [{"inputTokens": 7, "outputTokens": 2, "totalTokens": 9}]
 
 
 async def test_files_reach_the_agent_and_invalid_runs_are_refused(client):
@@ -74,3 +110,171 @@ async def test_files_reach_the_agent_and_invalid_runs_are_refused(client):
     assert problem(await client.post("/ag-ui/support", json=body("Other"))) == (409, "id-reused")
     for invalid, field in [({}, "threadId"), (body(5), "messages[-1].content"), (body("Hi", ""), "messages[-1].id")]:
         assert (await client.post("/ag-ui/support", json=invalid)).json()["field"] == field
+
+
+@pytest.fixture
+async def poet(worker):
+    """Counts what it does. It fails while ``failures`` is positive, and responds with all that it remembers."""
+    counts = Counter()
+
+    async def pay():
+        counts["paid"] += 1
+
+    async def respond(turn):
+        if turn.input.text.startswith("pay") and await ask("Pay?", kind="approval"):
+            await turn.step("pay", pay)
+        if counts["failures"]:
+            counts["failures"] -= 1
+            raise ConnectionError("overloaded")
+        counts["poems"] += 1
+        sizes = [str(len(file.content)) for file in turn.input.files]
+        return " ".join([f"{counts['poems']}:", *(turn.state or ()), turn.input.text, *sizes])
+
+    await host(worker, PlainAgent(respond, "poet"), adapter=KeepingAdapter)
+    return counts
+
+
+def approval(result, payload=True):
+    return [{"interruptId": one["id"], "status": "resolved", "payload": payload} for one in result["interrupts"]]
+
+
+async def test_retry_runs_a_failed_message_or_approval_again_but_no_finished_tool(poet, run):
+    run = partial(run, "poet")
+    poet["failures"] = 2
+    assert (await run(open="c", add={"id": "m1", "content": "a"}))["outcome"] == "failed"
+    assert (await run())["outcome"] == "failed"
+    assert texts(await run()) == ["a", "1: a"]
+    asked = await run(add={"id": "m2", "content": "pay"})
+    poet["failures"] = 1
+    assert (await run(resume=approval(asked)))["outcome"] == "failed"
+    assert (texts(await run(resume=approval(asked)))[-1], poet["paid"]) == ("2: a pay", 1)
+
+
+async def test_regenerate_and_edit_replace_the_last_turn(poet, run):
+    run = partial(run, "poet")
+    await run(open="c", add={"id": "m1", "content": "a"})
+    first = await run(add={"id": "m2", "content": "b"})
+    assert texts(await run(until="m2")) == ["a", "1: a", "b", "2: a b"]
+    replacing = partial(run, forwardedProps={"replaces": "m2"})
+    for number in (3, 4):
+        assert texts(await replacing(until="m2")) == ["a", "1: a", "b", f"{number}: a b"]
+    poet["failures"] = 1
+    assert texts(await replacing(until="m2")) == ["a", "1: a", "b"]
+    assert texts(await run()) == ["a", "1: a", "b", "5: a b"]
+    start = first["messages"][:2]
+    assert texts(await replacing(messages=start, add={"id": "m2", "content": "c"}))[2:] == ["c", "6: a c"]
+    poet["failures"] = 1
+    assert (await replacing(messages=start, add={"id": "m3", "content": "d"}))["outcome"] == "failed"
+    edited = await run(messages=start, add={"id": "m3", "content": "e"}, forwardedProps={"replaces": "m3"})
+    assert texts(edited) == ["a", "1: a", "e", "7: a e"]
+    assert (await run(open="c"))["messages"] == edited["messages"]
+    assert "not-replaceable" in (await run(until="m1", forwardedProps={"replaces": "m1"}))["outcome"]
+
+
+async def test_regenerate_needs_force_after_a_tool_and_a_resent_request_runs_once(poet, run, client):
+    await run("poet", resume=approval(await run("poet", open="c", add={"id": "m1", "content": "pay"})))
+    body = {"threadId": "c", "runId": "r", "messages": [{"id": "m1", "role": "user", "content": "a"}]}
+    refused = await client.post("/ag-ui/poet", json={**body, "forwardedProps": {"replaces": "m1"}})
+    assert problem(refused) == (409, "not-replaceable")
+    forced = {**body, "forwardedProps": {"replaces": "m1", "force": True}}
+    for _ in range(2):
+        await all_events(client, "/ag-ui/poet", "POST", json=forced)
+    assert texts(await run("poet", open="c")) == ["a", "2: a"]
+
+
+async def test_thread_has_more_photos_than_fit_into_a_body(poet, run, client):
+    photo = bytes(range(256)) * 2_000
+    source = {"type": "data", "value": base64.b64encode(photo).decode(), "mimeType": "image/png"}
+    await run("poet", open="c")
+    for number in range(4):
+        content = [{"type": "text", "text": "a"}, {"type": "image", "source": source}]
+        command = {"add": {"id": f"m{number}", "content": content}}
+        assert (await run("poet", **command))["outcome"] == "success"
+    result = await run("poet", until="m3", forwardedProps={"replaces": "m3"})
+    assert texts(result)[-1] == f"5: a a a a {len(photo)}"
+    url = result["messages"][0]["content"][1]["source"]["value"]
+    served = await client.get(url)
+    assert (served.content, served.headers["content-type"]) == (photo, "image/png")
+    for refused in (await client.get(url, headers=BOB), await client.get(url + "1"), await client.get(url + "x")):
+        assert problem(refused) == (404, "not-found")
+
+
+@pytest.mark.parametrize(("grace_s", "outcome"), [(60, "success"), (0.01, "unavailable")])
+async def test_run_finishes_or_reports_an_error_when_the_server_stops(
+    client, page, gate, monkeypatch, grace_s, outcome
+):
+    monkeypatch.setattr(jobs, "STOP_GRACE_S", grace_s)
+    message = {"id": "m1", "content": f"wait {gate}"}
+    await page.tell("run", url=f"{client.base_url}/ag-ui/support", token="ann", open="c", add=message)
+    await shown(page, f"wait {gate}", "Thinking")
+    monkeypatch.setattr(AppStatus, "should_exit", True)
+    if outcome == "success":
+        await all_events(client, "/conversations/support/c/turns/m1/events")  # such a stream ends at once
+        gate.touch()
+    assert (await page.report("run"))["value"]["outcome"] == outcome
+
+
+async def follow_orders(messages, info):
+    """A model that calls the tool which the message names, and then lists its tools and repeats the results."""
+    last = messages[-1].parts[-1]
+    if isinstance(last, UserPromptPart) and last.content != "hello":
+        yield {0: DeltaToolCall(last.content, '{"order":7}', tool_call_id="call_0")}
+    else:
+        results = [part.content for one in messages for part in one.parts if isinstance(part, ToolReturnPart)]
+        yield json.dumps([[tool.name for tool in info.function_tools], results[-1:]])
+
+
+@pytest.fixture
+def assistant():
+    agent = Agent(FunctionModel(stream_function=follow_orders), name="assistant")
+
+    @agent.tool_plain(requires_approval=True)
+    def refund(order: int) -> str:
+        return f"Refunded {order}"
+
+    @agent.tool_plain(prepare=lambda *_: None)
+    def hidden() -> None:
+        pass
+
+    return agent
+
+
+TOOLS = [{"name": name, "description": "Runs in the page"} for name in ("refund", "hidden", "locate")]
+
+
+@pytest.mark.parametrize("is_reloaded", [False, True])
+async def test_frameworks_approval_is_one_card_with_its_result(worker, assistant, run, is_reloaded):
+    await host(worker, assistant)
+    run = partial(run, "assistant", tools=TOOLS)
+    await run(open="c")
+    edited = {"approved": True, "editedArgs": {"order": 8}}
+    for number, payload in enumerate([edited, {"approved": False, "reason": "No"}]):
+        asked = await run(add={"id": f"m{number}", "content": "refund"})
+        asked = await run(open="c") if is_reloaded else asked
+        assert asked["interrupts"][0]["toolCallId"] == asked["messages"][-1]["toolCalls"][0]["id"]
+        result = await run(resume=approval(asked, payload))
+        done = ("refund", '{"order":8}', "Refunded 8"), ("refund", '{"order":7}', "The call was rejected.")
+        assert cards(result) == [*done[number if is_reloaded else 0 : number + 1]]
+        assert json.loads(texts(result)[-1]) == [["refund"], [["Refunded 8", "No"][number]]]
+
+
+async def test_frontend_tool_runs_in_the_page_and_shadows_none_of_the_agents(worker, assistant, run):
+    await host(worker, assistant, frontend_tools=True)
+    run = partial(run, "assistant", tools=TOOLS)
+    called = await run(open="c", add={"id": "m1", "content": "locate"})
+    assert (called["outcome"], called["pending"]) == ("success", ["call_0"])
+    assert cards(called) == [("locate", '{"order":7}', None)]
+    [call_id] = (await run(open="c"))["pending"]
+    result = await run(add={"id": "r1", "role": "tool", "toolCallId": call_id, "content": "Berlin"})
+    assert cards(result) == [("locate", '{"order":7}', "Berlin")]
+    assert json.loads(texts(result)[-1]) == [["refund", "locate"], ["Berlin"]]
+    [call_id] = (await run(add={"id": "m2", "content": "locate"}))["pending"]
+    result = await run(add={"id": "r2", "role": "tool", "toolCallId": call_id, "content": "Paris"})
+    assert json.loads(texts(result)[-1])[1] == ["Paris"]
+    await run(add={"id": "m3", "content": "locate"})
+    assert (await run(add={"id": "m4", "content": "refund"}))["outcome"] == "interrupt"
+
+
+async def test_host_refuses_frontend_tools_that_the_framework_would_ignore(worker):
+    with pytest.raises(ConfigError, match="can't be given tools for one turn"):
+        await host(worker, PlainAgent(), adapter=KeepingAdapter, frontend_tools=True)
