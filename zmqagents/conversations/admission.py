@@ -80,6 +80,8 @@ class TurnStart:
     """The adapter's. If the turn replaces another, this and ``transcript`` are rolled back."""
     context: Mapping[str, Any]
     """That of the exchange's message."""
+    failed_notes: Mapping[str, Any] | None = None
+    """Those of a failed call with the same answers."""
 
     @property
     def waiting(self) -> Mapping[str, Any]:
@@ -87,7 +89,7 @@ class TurnStart:
         return self.transcript.waiting or {}
 
     def resumed(self) -> tuple[TurnInput, TurnNotes | None]:
-        """The input for the adapter, and the notes of the paused turn that it continues."""
+        """The input for the adapter, and the notes of the paused or failed turn that it continues."""
         given = self.given
         waiting = self.waiting
         if given.answers is None:
@@ -95,10 +97,12 @@ class TurnStart:
         answers = {waiting["ids"][public]: answer for public, answer in given.answers.items()}
         decisions = {waiting["ids"][public]: decision for public, decision in given.decisions.items()}
         if "paused" not in waiting:
-            return replace(given, answers=answers, decisions=decisions), None
+            notes = None if self.failed_notes is None else TurnNotes.of(self.failed_notes, {})
+            return replace(given, answers=answers, decisions=decisions), notes
         # A tool has called `ask`, so the paused turn's own input runs again.
         paused = load(TurnInput, waiting["paused"]["input"])
-        return replace(paused, decisions={**paused.decisions, **decisions}), TurnNotes.of(waiting["paused"], answers)
+        notes = TurnNotes.of(self.failed_notes or waiting["paused"], answers)
+        return replace(paused, decisions={**paused.decisions, **decisions}), notes
 
 
 def admitted_input(request: TurnRequest, transcript: Transcript, *, can_edit_arguments: bool) -> TurnInput:

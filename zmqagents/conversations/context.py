@@ -141,6 +141,19 @@ class TurnContext:
         """Whether a tool has finished in this turn, or in a paused one that it continues."""
         return self.notes.has_tools
 
+    @property
+    def log_id(self) -> str:
+        """Tells its log entries from those of a paused turn. It also fits those of a failed turn with its answers."""
+        origin = self.identity.origin
+        return digest_of([origin, sorted(self.notes.newest_answers)]) if origin else self.identity.id
+
+    def notes_after_failure(self) -> dict[str, Any] | None:
+        """For the host: what a turn needs to continue this one; None if this one has finished no tool."""
+        if not self._ledger.has_tools:
+            return None
+        self._recording.release_notes()
+        return self.notes.stored()
+
     # -- parts -------------------------------------------------------------------------------------------------
 
     async def emit(self, part: TurnPart) -> None:
@@ -151,9 +164,10 @@ class TurnContext:
             part = replace(part, source=source)
         elif isinstance(part, ToolResult) and part.is_error:
             self.tool_errors.add(part.result)
-        elif isinstance(part, ToolResult):
-            self._recording.add_tool()
-        if not self._is_repeat(part) and self._send is not None:
+        is_repeat = self._is_repeat(part)
+        if isinstance(part, ToolResult) and not part.is_error:
+            self._recording.add_tool(is_repeat=is_repeat)
+        if not is_repeat and self._send is not None:
             await self._send(part)
         return None
 
@@ -334,7 +348,8 @@ class TurnContext:
         """For the host: run the turn until it ends. Raises PausedError if it asks instead."""
 
         async def run_and_report() -> T:
-            self.notes.log += self._ledger.entries
+            # The notes of a call that has continued a failed job have that job's entries already.
+            self.notes.log += [entry for entry in self._ledger.entries if entry not in self.notes.log]
             self.notes.is_legacy |= self._ledger.is_legacy
             result = await work()
             for name in self._recording.repeated():

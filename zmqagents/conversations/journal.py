@@ -18,10 +18,12 @@ class TurnJournal:
     Args:
         revision: That of the conversation. It is part of each step's name: if a call has overtaken a retry, the stored
             steps were made for another history.
+        answered: The dumped input of a turn that answers. Its message may have only some of the answers.
     """
 
-    def __init__(self, revision: int) -> None:
+    def __init__(self, revision: int, answered: dict[str, Any] | None = None) -> None:
         self.revision = revision
+        self.answered = answered
 
     def stored_name(self, name: str) -> str:
         """The name of a turn's step in the journal."""

@@ -51,7 +51,8 @@ class Ledger:
         self._error_results: list[Path] = []
         """Those that no step has acted on."""
         self._has_begun = False
-        self._has_tools = False
+        self.has_tools = False
+        """Whether a tool has finished, other than in the paused turn that this one continues."""
         self._failures: list[tuple[BaseException, Path, Kind]] = []
         """Inner steps come first."""
 
@@ -112,13 +113,13 @@ class Ledger:
         if kind != "tool":
             self._note(step=list(path), kind=kind)
         else:
-            self._note_tool()
+            self.add_tool()
 
-    def _note_tool(self) -> None:
-        """A turn that has failed or was cancelled can be replaced without ``force`` only if it lacks this note."""
-        if not self._has_tools:
-            self._has_tools = True
-            self._note(has_tools=True)
+    def add_tool(self) -> None:
+        """A tool has finished. Replacing the turn then needs ``force``, and its answers can no longer change."""
+        if not self.has_tools:
+            self.has_tools = True
+            self._note(has_tools=True, answered=self._journal and self._journal.answered)
 
     def kind_of(self, path: Path) -> Kind:
         """That of a replayed step. One without a note may have had any effect."""
@@ -145,7 +146,6 @@ class Ledger:
         self._error_results = remaining(self._error_results)
         if kind == "tool":
             self._answers = remaining(self._answers)
-            self._note_tool()
 
     def add_failure(self, path: Path, kind: Kind, error: BaseException) -> None:
         """A step has raised."""
@@ -153,11 +153,12 @@ class Ledger:
 
     async def end_with(self, error: Exception) -> None:
         """The attempt fails. Prepare the next one."""
+        chain = list(_chain_of(error, lambda one: one.__cause__ or one.__context__))
+        failed = [path for raised, path, _ in self._failures if any(raised is one for one in chain)]
+        self.fatal.update(failed)
         if self._journal is None:
             return
         match_as(error, self._wrapped_by(error))
-        chain = list(_chain_of(error, lambda one: one.__cause__ or one.__context__))
-        failed = [path for raised, path, _ in self._failures if any(raised is one for one in chain)]
         for path in failed:
             self._note(fatal=list(path))
         released = list(self._error_results)

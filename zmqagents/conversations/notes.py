@@ -142,6 +142,11 @@ class TurnNotes:
         self.failures.pop(path, None)
         self._due.pop(path, None)
 
+    def forget(self, path: str) -> None:
+        """Make a step run again, however it has ended."""
+        self.steps.pop(path, None)
+        self.forget_failure(path)
+
     async def wait_if_cancelled(self, path: str) -> None:
         """Give the agent the time to cancel a step as it did before."""
         if path in self.cancelled:

@@ -143,13 +143,20 @@ class Recording:
             scope.sources[source] = next(one for one in numbered if one not in taken)
         return scope.sources[source]
 
-    def add_tool(self) -> None:
-        """A tool has finished, which may not be a step."""
+    def add_tool(self, *, is_repeat: bool) -> None:
+        """A tool has finished, which may not be a step. It is a repeat if a paused turn has reported it."""
         scope = self.scope()
         if scope.kind == "other":
             scope.add_content("tool")
             self._notes.has_tools = True
             self._ledger.settle(self._ledger.unsettled(), None, "tool")
+            if not is_repeat:
+                self._ledger.add_tool()
+
+    def release_notes(self) -> None:
+        """The turn has failed. Remove the outcomes that may have caused that, and that no tool has acted on."""
+        for names in self._ledger.unsettled() | self._ledger.fatal:
+            self._notes.forget(_text_of(names))
 
     def repeated(self) -> list[str]:
         """See ``StepNames.repeated``."""
@@ -203,6 +210,8 @@ class Recording:
         scope.add_content(kind)
         if kind == "tool":
             self._notes.has_tools = True
+            if not is_noted:
+                self._ledger.add_tool()
         self._ledger.settle(earlier, scope.names, kind)
         if is_noted or scope.is_declined:  # the journal has nothing to release
             return

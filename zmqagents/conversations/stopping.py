@@ -47,6 +47,11 @@ _REVISION = re.compile(r" @(\d+)$")
 _names: ContextVar[tuple[str, ...]] = ContextVar("zmqagents_replayed_steps", default=())
 
 
+def _outer_names() -> tuple[str, ...]:
+    """The runtime's ``step_prefix``, and then the names of the enclosing steps."""
+    return _names.get() or (step_prefix.get()(),)
+
+
 def cannot_keep(name: str) -> UnsupportedError:
     """The error for an adapter without ``stopped``."""
     return UnsupportedError(f"{name!r} can't keep a stopped turn: keep=True works for Pydantic AI and LangGraph")
@@ -107,11 +112,12 @@ class StoppedTurns:
         self._turns: OrderedDict[tuple[str, str, int], StoppedTurn] = OrderedDict()
 
     async def add(
-        self, adapter: Adapter[Any], turn: TurnContext, revision: int, journal: WatchedJournal | None
+        self, adapter: Adapter[Any], turn: TurnContext, revision: int, journal: TurnJournal | None
     ) -> None:
         """A turn has just been cancelled."""
+        has_run_step = isinstance(journal, WatchedJournal) and journal.has_run_step
         try:
-            stopped = await StoppedTurn.of(adapter, turn, may_lag=journal is None or not journal.has_run_step)
+            stopped = await StoppedTurn.of(adapter, turn, may_lag=not has_run_step)
         except Exception:  # it must not replace the cancellation; the job that commits tries again
             logger.exception("the state of the stopped turn %r can't be taken", turn.identity.id)
             return
@@ -133,7 +139,8 @@ class StoredSteps(TurnJournal):
         steps = {tuple(name for name, _ in step.path): step for step in ([] if stored is None else stored.steps)}
         # If a call has overtaken a retry, there are records for several revisions, and the latest attempt's count.
         revisions = [int(found[1]) for path in steps if (found := _REVISION.search(path[0]))]
-        super().__init__(max([*revisions, *(note.get("revision", 0) for note in self._notes)], default=0))
+        revision = max([*revisions, *(note.get("revision", 0) for note in self._notes)], default=0)
+        super().__init__(revision, next((note["answered"] for note in self._notes if note.get("answered")), None))
         self._steps = {path: step for path, step in steps.items() if path[0].endswith(f" @{self.revision}")}
         ended = {path for path, step in self._steps.items() if step.outcome != "abandoned"}
         self._unasked = {path for path in ended if not any(path[:depth] in ended for depth in range(1, len(path)))}
@@ -159,9 +166,8 @@ class StoredSteps(TurnJournal):
 
     async def step(self, name: str, function: Callable[[], Awaitable[Any]], **options: bool) -> Any:
         """See TurnJournal."""
-        prefix, *outer = _names.get() or (step_prefix.get()(),)
-        first, *inner = map(self.stored_name, (*outer, name))
-        path = (prefix + first, *inner)
+        prefix, *outer = _outer_names()
+        path = self._path_of(name)
         self._changed.set()
         step = self._steps.get(path)
         if self._stored is not None and step is not None and step.outcome != "abandoned":
@@ -171,14 +177,22 @@ class StoredSteps(TurnJournal):
         has_stored = any(other[: len(path)] == path for other in self._unasked)
         has_noted = self._paused.has_steps_in(prefix + "/".join((*outer, name, "")))
         if not options["is_tool"] and (has_stored or has_noted):
-            previous = _names.set((prefix, *outer, name))
-            try:
-                return await function()
-            finally:
-                _names.reset(previous)
+            return await self._enter(name, function)
         self._unasked = {other for other in self._unasked if other[: len(path)] != path}
         self._is_blocked = True
         return await asyncio.get_running_loop().create_future()
+
+    def _path_of(self, name: str) -> tuple[str, ...]:
+        prefix, *outer = _outer_names()
+        first, *inner = map(self.stored_name, (*outer, name))
+        return (prefix + first, *inner)
+
+    async def _enter(self, name: str, function: Callable[[], Awaitable[Any]]) -> Any:
+        previous = _names.set((*_outer_names(), name))
+        try:
+            return await function()
+        finally:
+            _names.reset(previous)
 
     def discard(self) -> None:
         """Nothing is stored anyway."""

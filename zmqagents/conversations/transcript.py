@@ -94,6 +94,11 @@ class Transcript:
         cancelled = [{**turn, "cancelled": True} for turn in self.exchange]
         return Transcript(self.revision + 1, self.turns[:-count] + cancelled)
 
+    def after_failed_answer(self, failed: dict[str, Any] | None = None) -> Transcript:
+        """After a turn has answered, finished tools, and not succeeded. ``failed`` is for ``answering``."""
+        waiting = {**(self.waiting or {}), "failed": failed}
+        return replace(self, turns=[*self.turns[:-1], {**self.turns[-1], "tools": True}], waiting=waiting)
+
     def without_requests(self, undo: dict[str, Any]) -> Transcript:
         """After the open requests were dismissed with ``keep=True``."""
         last = self.turns[-1]

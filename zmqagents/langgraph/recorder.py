@@ -261,7 +261,7 @@ class Recorder:
                 self.finished_tools.setdefault(entry["task"], {})[call.id] = call, result
             elif "task" in entry:
                 self.finished_tools.pop(entry["task"], None)
-                if entry["turn"] == self._turn.identity.id:  # else a turn that has called ask() has streamed them
+                if entry["turn"] == self._turn.log_id:  # else a turn that has called ask() has streamed them
                     parts = self._earlier_parts.setdefault((entry["outer"], entry["graph"]), [])
                     parts += map(_part_of, entry["parts"])
 
@@ -303,7 +303,7 @@ class Recorder:
         parts = [_stored_part(part) for part in _joined(task.parts)]
         task.parts = []
         where = {"task": task.name, "node": task.node, "outer": _name_of(task.outer), "graph": task.namespace}
-        return {**where, "turn": self._turn.identity.id, "calls": sorted(task.running_calls), "parts": parts}
+        return {**where, "turn": self._turn.log_id, "calls": sorted(task.running_calls), "parts": parts}
 
 
 class TaskGate(AsyncCallbackHandler):

@@ -133,14 +133,15 @@ class GraphRun:
                         yield {"configurable": configurable, "callbacks": handlers}
             except Exception as error:
                 origin = tracker.origin_of(error)
-                if self.turn.is_durable and origin is not None and not origin.running_calls:
+                may_continue = self.turn.is_durable or bool(self.turn.identity.origin)
+                if may_continue and origin is not None and not origin.running_calls:
                     await self._void_invalid_answers(error)
                 raise
 
     async def _void_invalid_answers(self, error: Exception) -> None:
         """Otherwise every retry would fail on the same answer."""
         entries = in_force(await self.turn.read_log() or (), self.turn.state or {})
-        if tasks := invalid_answers(entries, self.turn.identity.id, error):
+        if tasks := invalid_answers(entries, self.turn.log_id, error):
             self.turn.log({"void": [task["task_id"] for task in tasks]})
             node = tasks[-1]["node"]
             await self.turn.unrecorded(f"the node {node!r}", f"its model's answer has caused a {type(error).__name__}")

@@ -7,6 +7,7 @@ was cancelled or taken over can't add anything. Entries that are appended during
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left, bisect_right
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from typing import TypeAlias, TypeVar
 
@@ -162,6 +163,20 @@ class Journal:
         self._unwritten.append((entry, body))
         if len(entry.path) > 1:  # a further try of the enclosing step replays it
             self._bodies[entry.index] = body
+
+    def copy(self, entries: Sequence[tuple[Entry, bytes]]) -> None:
+        """Fill an empty journal with another job's finished steps and its notes, as if that job had been retried."""
+        copied = [
+            (entry, body)
+            for entry, body in entries
+            if entry.kind == "note" or (entry.kind == "step" and entry.outcome != "retrying")
+        ]
+        indexes = [entry.index for entry, _ in copied]  # entries refer to each other by these, which now have no gaps
+        for entry, body in copied:
+            seen = tuple(bisect_right(indexes, index) - 1 for index in entry.seen)
+            batch = None if entry.batch is None else bisect_left(indexes, entry.batch)
+            self.append(replace(entry, seen=seen, batch=batch, released=bisect_left(indexes, entry.released)), body)
+        self.release(unused_failures(self.within(())))
 
     def _index(self, entry: Entry, body: bytes) -> None:
         name, count = entry.path[-1]

@@ -117,6 +117,7 @@ class StoredJournal:
     """The steps and notes of a job, as another job or a call reads them."""
 
     def __init__(self, entries: list[tuple[Entry, bytes]], codec: OutcomeCodec) -> None:
+        self.entries = entries
         self._bodies = {entry.index: body for entry, body in entries}
         self._codec = codec
         self.steps = [entry for entry, _ in entries if entry.kind == "step" and entry.has_ended]

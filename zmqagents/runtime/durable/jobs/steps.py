@@ -14,7 +14,7 @@ from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
 from zmqagents.runtime import validation
 from zmqagents.runtime.durable.execution.attempt import current_attempt, current_steps
 from zmqagents.runtime.durable.execution.control import Phase
-from zmqagents.runtime.durable.execution.outcomes import NO_POLICY, StepPolicy
+from zmqagents.runtime.durable.execution.outcomes import NO_POLICY, StepPolicy, StoredJournal
 from zmqagents.runtime.durable.execution.steps import StepRunner
 from zmqagents.runtime.durable.jobs.client import Retry, policy_of
 from zmqagents.runtime.durable.store.message import NEVER_MS
@@ -224,6 +224,16 @@ async def stand_back(delay_s: float) -> None:
         raise RuntimeError("stand_back was called outside the handler of a job")
     attempt.stand_back(validation.as_milliseconds("delay_s", delay_s))
     await asyncio.get_running_loop().create_future()  # until the handler is cancelled
+
+
+async def start_from(other: StoredJournal) -> None:
+    """If the job's journal is empty, fill it with another job's steps and notes, and run from the top."""
+    steps = current_steps()
+    if steps is not None and not len(steps.journal):
+        steps.journal.copy(other.entries)
+        await steps.journal.flush()
+        steps.control.check_running()
+        await stand_back(0)
 
 
 async def unordered_step(name: str, function: Callable[[], Any]) -> Any:
