@@ -15,8 +15,8 @@ from pydantic import BaseModel, field_validator
 from pydantic_ai import Agent
 from pydantic_ai.models.test import TestModel as AutomaticModel
 
-from zmqagents.pydantic_ai.deps import DepsWatcher
-from zmqagents.pydantic_ai.values import pack, unpack
+from zmqagents.conversations.deps import DepsWatcher
+from zmqagents.conversations.values import pack, unpack
 
 
 class Colour(enum.Enum):

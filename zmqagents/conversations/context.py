@@ -127,6 +127,11 @@ class TurnContext:
         return self._journal is not None
 
     @property
+    def may_be_continued(self) -> bool:
+        """Whether a retry, or another turn with the same answers, would replay its steps after a failure."""
+        return self.is_durable or bool(self.identity.origin)
+
+    @property
     def is_catching_up(self) -> bool:
         """Whether it still replays a turn that has called ``ask``, and has streamed its text already."""
         return self._recording.is_catching_up
@@ -324,6 +329,12 @@ class TurnContext:
         """Store JSON data for ``read_log``, as a framework's own checkpoints. Call it in the turn's event loop."""
         self._ledger.add_entry(entry)
         self.notes.log.append(entry)
+
+    async def log_from_any_loop(self, entry: Any) -> None:
+        """As ``log``, also in the event loop of a synchronous tool's thread."""
+        if not self._is_on_loop():
+            return await _run_on(self._loop, lambda: self.log_from_any_loop(entry))
+        return self.log(entry)
 
     async def read_log(self) -> list[Any] | None:
         """Return what the paused turn and the earlier attempts have logged, in order.

@@ -111,9 +111,7 @@ class StoppedTurns:
     def __init__(self) -> None:
         self._turns: OrderedDict[tuple[str, str, int], StoppedTurn] = OrderedDict()
 
-    async def add(
-        self, adapter: Adapter[Any], turn: TurnContext, revision: int, journal: TurnJournal | None
-    ) -> None:
+    async def add(self, adapter: Adapter[Any], turn: TurnContext, revision: int, journal: TurnJournal | None) -> None:
         """A turn has just been cancelled."""
         has_run_step = isinstance(journal, WatchedJournal) and journal.has_run_step
         try:

@@ -20,6 +20,7 @@ from langgraph.pregel import Pregel
 from zmqagents.conversations import Adapter, File, TurnContext, TurnResponse, TurnResult
 from zmqagents.errors import InvalidAnswerError
 from zmqagents.langgraph import internals
+from zmqagents.langgraph.context import context_for
 from zmqagents.langgraph.requests import BREAKPOINT, requests_of, resumption_of
 from zmqagents.langgraph.run import GraphRun
 from zmqagents.langgraph.saver import Place, TurnSaver
@@ -154,11 +155,12 @@ class LangGraphAdapter(Adapter[Graph]):
         """Returns the output, and whether the graph was interrupted."""
         options = {**self.run_options(run.turn), **run.turn.options}
         own_config = options.pop("config", None)
+        context = options["context"] = context_for(graph, options.get("context"))
         modes = ["values", "updates"]
         if run.turn.is_streaming:
             modes.append("messages")  # it makes models stream
         values, is_interrupted = None, False
-        async with run.recording(graph) as config:
+        async with run.recording(graph, context) as config:
             stream = graph.astream(
                 given,
                 merge_configs(own_config, config),

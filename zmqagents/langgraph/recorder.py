@@ -24,6 +24,7 @@ from zmqagents._tasks import create_task
 from zmqagents.conversations import TextDelta, ToolCall, ToolResult, TurnContext
 from zmqagents.conversations.messages import ConversationPart, TurnPart
 from zmqagents.errors import MessageTooLargeError
+from zmqagents.langgraph.context import ContextLog
 from zmqagents.langgraph.tasks import Task, current_prefix, current_task
 from zmqagents.runtime.events.storage import step_prefix
 
@@ -59,6 +60,8 @@ class Recorder:
         self._reported: set[str] = set()
         self._is_log_full = False
         self._is_loop_blocked = False
+        self.context: ContextLog | None = None
+        """None if the run has no context."""
         self.finished_tools: dict[str, dict[str, tuple[ToolCall, ToolResult]]] = {}
         """The tool calls that have finished within unfinished tasks, by the task's name and then by their id."""
 
@@ -170,6 +173,8 @@ class Recorder:
             self.report(f"the graph that {caller.node!r} calls", why)
             return
         self._tasks[task.id] = task
+        if self.context is not None:
+            self.context.task_started(task)
         self._submit(partial(self._begin_step, task))
         self._replay_parts(None)
         if _running_loop() is None and not self._is_loop_blocked and not self._has_ended.done():
@@ -189,8 +194,11 @@ class Recorder:
     def commit(self, task_id: str, entry: dict[str, Any] | None) -> None:
         """A task has ended. ``entry`` has its writes, unless it must run again."""
         task = self._tasks.pop(task_id, None)
+        changes = {}
+        if task is not None and self.context is not None:
+            changes = self.context.task_ended(task, is_logged=entry is not None)
         if entry is not None:
-            self.log(entry if task is None else entry | self._description_of(task))
+            self.log(entry if task is None else entry | self._description_of(task) | changes)
         if task is not None:
             if entry is not None:
                 self.finished_tools.pop(task.name, None)
@@ -267,7 +275,7 @@ class Recorder:
 
     def report(self, what: str, why: str) -> None:
         """Say that something will be repeated if this attempt fails."""
-        if self._turn.is_durable and what not in self._reported:
+        if self._turn.may_be_continued and what not in self._reported:
             self._reported.add(what)
             self._submit(partial(_within, current_prefix() or "graph/", self._turn.unrecorded, what, why))
 

@@ -26,6 +26,7 @@ from langgraph.runtime import Runtime
 
 from zmqagents.conversations import ToolCall, ToolResult, TurnContext
 from zmqagents.langgraph import internals, legacy
+from zmqagents.langgraph.context import ContextLog
 from zmqagents.langgraph.entries import Entry, in_force, invalid_answers
 from zmqagents.langgraph.logging_saver import LoggingSaver
 from zmqagents.langgraph.parts import PartCollector, UsageCounter
@@ -106,7 +107,7 @@ class GraphRun:
         return "exit" if self.is_legacy else "async"
 
     @asynccontextmanager
-    async def recording(self, graph: Graph) -> AsyncIterator[RunnableConfig]:
+    async def recording(self, graph: Graph, context: Any) -> AsyncIterator[RunnableConfig]:
         """Surrounds the graph's run, and yields its config."""
         leave_tasks()
         tracker = None if self.is_legacy else TaskTracker(self._recorder)
@@ -126,6 +127,9 @@ class GraphRun:
                 with legacy.recording(graph, self.turn, self.saver):
                     yield {"configurable": configurable, "callbacks": handlers}
                 return
+            if context is not None:
+                self._recorder.context = ContextLog(context)
+                self._recorder.context.replay(in_force(self._log, self.turn.state or {}))
             try:
                 with _setting(step_prefix, current_prefix):
                     async with self._recorder.running():
@@ -133,8 +137,7 @@ class GraphRun:
                         yield {"configurable": configurable, "callbacks": handlers}
             except Exception as error:
                 origin = tracker.origin_of(error)
-                may_continue = self.turn.is_durable or bool(self.turn.identity.origin)
-                if may_continue and origin is not None and not origin.running_calls:
+                if self.turn.may_be_continued and origin is not None and not origin.running_calls:
                     await self._void_invalid_answers(error)
                 raise
 

@@ -33,11 +33,12 @@ from zmqagents.conversations import (
     TurnResult,
 )
 from zmqagents.conversations.messages import to_json
+from zmqagents.conversations.values import Packed, pack, unpack
 from zmqagents.pydantic_ai.approvals import requests_of, results_of
 from zmqagents.pydantic_ai.compat import has_output_validators
+from zmqagents.pydantic_ai.delegates import lost_calls
 from zmqagents.pydantic_ai.frontend import FrontendTools
 from zmqagents.pydantic_ai.steps import StepRecorder, recording_delegates
-from zmqagents.pydantic_ai.values import Packed, pack, unpack
 
 _URLS: dict[str, Any] = {"audio": AudioUrl, "image": ImageUrl, "video": VideoUrl}
 _OWN_ARGUMENTS = {"message_history", "infer_name"}
@@ -114,7 +115,8 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
             given = {name: value for name, value in self.run_options(turn).items() if name in ("deps", "model")}
             system = [] if messages else await self.agent.system_prompt_parts(prompt=prompt, **given)
             messages.append(ModelRequest([*system, UserPromptPart(prompt)]))
-        return _state_of(repair_messages(messages))
+        delegated = lost_calls(turn.notes.log, self._history(turn.state), messages)
+        return _state_of([*repair_messages(messages), *delegated])
 
     def _history(self, state: Any) -> list[ModelMessage]:
         if state is None:

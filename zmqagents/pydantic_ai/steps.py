@@ -14,27 +14,29 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache, wraps
 from typing import Any, TypeVar
 
 from pydantic_ai import Agent, ApprovalRequired, CallDeferred, DeferredToolRequests, ModelRetry, RunContext
+from pydantic_ai.agent import AbstractAgent
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
 from pydantic_ai.exceptions import SkipToolExecution, ToolRetryError, UnexpectedModelBehavior
 from pydantic_ai.messages import ModelMessage, ModelResponse, ToolCallPart, ToolReturn
 from pydantic_ai.models import Model, ModelRequestContext
 from pydantic_ai.tool_manager import ToolManager
+from pydantic_ai.toolsets import AbstractToolset
 
 from zmqagents.conversations import TextDelta, ToolCall, ToolResult, TurnContext, current_context
-from zmqagents.pydantic_ai import effects
+from zmqagents.conversations.deps import DepsWatcher
+from zmqagents.conversations.values import add_services, fields_of, pack, unpack
+from zmqagents.pydantic_ai import delegates, effects
 from zmqagents.pydantic_ai.approvals import ask_for
-from zmqagents.pydantic_ai.deps import DepsWatcher
 from zmqagents.pydantic_ai.models import ModelCalls, RecordedModel
 from zmqagents.pydantic_ai.outputs import can_defer, capabilities_of, handles_deferred_calls, may_reject_text
 from zmqagents.pydantic_ai.records import SIGNALS, Outcome, dump_outcome, load_outcome
-from zmqagents.pydantic_ai.values import fields_of, pack, unpack
 from zmqagents.pydantic_ai.waiting import WaitableCall
 
 T = TypeVar("T")
@@ -42,6 +44,8 @@ T = TypeVar("T")
 MAX_REPLAY_S = 2.0  # a call that was cancelled in an earlier attempt never ends in a replay
 
 _HAS_WRAPPER_HOOK = hasattr(AbstractCapability, "get_wrapper_model")
+
+add_services(AbstractAgent, AbstractCapability, AbstractToolset, Model)
 
 _hosted: ContextVar[TurnContext | None] = ContextVar("zmqagents_pydantic_ai_turn", default=None)
 _is_resubmitting: ContextVar[bool] = ContextVar("zmqagents_pydantic_ai_resubmitting", default=False)
@@ -128,9 +132,15 @@ class StepRecorder(AbstractCapability[Any]):
             await self._after_replays(decided)
             if not self.is_delegate:
                 await self.turn.emit(ToolCall(call.tool_call_id, call.tool_name, call.args_as_dict()))
-            outcome = self._conclude(await self._observe(ctx, lambda: handler(args)))
-            if not self.is_delegate and not isinstance(outcome.raised, ApprovalRequired | CallDeferred):
-                await self.turn.emit(_result_of(call, outcome))
+            with nullcontext() if self.is_delegate else delegates.within(call):
+                outcome = self._conclude(await self._observe(ctx, lambda: handler(args)))
+            if isinstance(outcome.raised, ApprovalRequired | CallDeferred):
+                return outcome
+            result = _result_of(call, outcome)
+            if not self.is_delegate:
+                await self.turn.emit(result)
+            elif not result.is_error:
+                await delegates.log_call(self.turn, call, result)
             return outcome
 
         name = f"tool {call.tool_name} {call.tool_call_id}{' of a delegate' if self.is_delegate else ''}"

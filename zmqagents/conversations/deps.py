@@ -1,4 +1,4 @@
-"""Finds what tools have changed in a run's ``deps`` and ``metadata``, and makes those changes again in a replay.
+"""Finds what tools have changed in a run's objects, such as ``deps``, and makes those changes again in a replay.
 
 Only data is watched: the public attributes or the items of the object itself, and below that what ``values`` can pack.
 A client or a connection is opaque, so its internal state doesn't count as a change.
@@ -18,7 +18,7 @@ from functools import cached_property
 from typing import Any
 
 from zmqagents.conversations.turn import digest_of
-from zmqagents.pydantic_ai.values import Packed, fields_of, is_record, pack, unpack
+from zmqagents.conversations.values import Packed, fields_of, is_record, pack, unpack
 
 logger = logging.getLogger("zmqagents")
 
@@ -53,7 +53,7 @@ class _Snapshot:
 
 
 class DepsWatcher:
-    """Watches the objects in ``roots``, which are named as the attributes of a ``RunContext``."""
+    """Watches the objects in ``roots``, which have the names under which a tool finds them."""
 
     def __init__(self, roots: dict[str, Any]) -> None:
         self._roots = roots

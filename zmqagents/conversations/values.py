@@ -16,18 +16,13 @@ from typing import Any
 from uuid import UUID
 
 from pydantic import BaseModel
-from pydantic_ai.agent import AbstractAgent
-from pydantic_ai.capabilities import AbstractCapability
-from pydantic_ai.models import Model
-from pydantic_ai.toolsets import AbstractToolset
 
 from zmqagents.runtime.serialization.names import is_class, loaded_by_key
 
 MAX_ITEMS = 10_000  # a larger value counts as opaque, so that packing never stalls the event loop
 MAX_DEPTH = 32  # this also ends cycles
 
-_SERVICES = (AbstractAgent, AbstractCapability, AbstractToolset, Model)
-"""Dataclasses that change as they are used."""
+_services: list[type] = []
 _SEQUENCES: dict[str, Any] = {cls.__name__: cls for cls in (tuple, set, frozenset)}
 _SCALARS: dict[type, Callable[[str], Any]] = {
     dt.datetime: dt.datetime.fromisoformat,
@@ -135,9 +130,14 @@ def _unpack_object(data: dict[str, Any]) -> Any:
     return value
 
 
+def add_services(*classes: type) -> None:
+    """Make a framework's dataclasses and models opaque that change as they are used, such as its agents."""
+    _services.extend(classes)
+
+
 def is_record(value: object) -> bool:
     """Whether it is an instance of a dataclass or a Pydantic model that holds data."""
-    if isinstance(value, _SERVICES):
+    if isinstance(value, tuple(_services)):
         return False
     return isinstance(value, BaseModel) or (dataclasses.is_dataclass(value) and not isinstance(value, type))
 

@@ -1,0 +1,66 @@
+"""Tells the model of a stopped turn what the delegates of its interrupted tools had done.
+
+A delegate's messages are lost with the tool that runs it, and a replay never enters an unfinished tool. So each tool
+call that a delegate finishes is also an entry in the turn's log.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+from pydantic_ai.messages import ModelMessage, ModelRequest, ModelResponse, ToolCallPart, ToolReturnPart
+
+from zmqagents.conversations import ToolResult, TurnContext
+
+MAX_RESULT_CHARS = 20_000  # the call's step has all of it
+
+_enclosing_id: ContextVar[str] = ContextVar("zmqagents_pydantic_ai_enclosing_call", default="")
+
+
+@contextmanager
+def within(call: ToolCallPart) -> Iterator[None]:
+    """Surrounds a tool of the hosted agent itself."""
+    previous = _enclosing_id.set(call.tool_call_id)
+    try:
+        yield
+    finally:
+        _enclosing_id.reset(previous)
+
+
+async def log_call(turn: TurnContext, call: ToolCallPart, result: ToolResult) -> None:
+    """A delegate's tool has finished. Call it within the tool's step, whose end persists the entry."""
+    try:
+        text = ToolReturnPart(call.tool_name, result.result).model_response_str()
+    except (TypeError, ValueError):  # it is no JSON data
+        text = repr(result.result)
+    if len(text) > MAX_RESULT_CHARS:
+        text = f"{text[:MAX_RESULT_CHARS]} [truncated]"
+    entry = {
+        "delegated": f"call_{uuid.uuid4().hex}",  # the delegate's own id may occur in the history already
+        "within": _enclosing_id.get(),
+        "name": call.tool_name,
+        "arguments": call.args_as_json_str(),
+        "result": text,
+    }
+    await turn.log_from_any_loop(entry)
+
+
+def lost_calls(log: list[Any], before: list[ModelMessage], after: list[ModelMessage]) -> list[ModelMessage]:
+    """The logged calls whose enclosing tools have not returned between these two histories."""
+    returned = _returns_in(after) - _returns_in(before)
+    messages: list[ModelMessage] = []
+    for entry in log:
+        if "delegated" in entry and entry["within"] not in returned:
+            messages.append(ModelResponse([ToolCallPart(entry["name"], entry["arguments"], entry["delegated"])]))
+            messages.append(ModelRequest([ToolReturnPart(entry["name"], entry["result"], entry["delegated"])]))
+    return messages
+
+
+def _returns_in(messages: list[ModelMessage]) -> Counter[str]:
+    parts = (part for message in messages for part in message.parts)
+    return Counter(one.tool_call_id for one in parts if isinstance(one, ToolReturnPart) and one.outcome == "success")
