@@ -1,6 +1,7 @@
 """The patterns in the manuals of LangChain's agents, of its multi-agent libraries, and of deepagents."""
 
 import sys
+from dataclasses import dataclass
 from typing import Annotated
 
 import pytest
@@ -225,6 +226,23 @@ def prompt_from_the_context(probe):
         return f"Respond in {request.runtime.context['locale']}."
 
     return agent(probe, REFUND, middleware=[localized])
+
+
+@dataclass
+class Budget:
+    left: int
+
+
+@patterns.add("Pay twice", is_killed=True, options={"options": lambda turn: {"context": {"left": 100}}})
+def budget_in_the_context(probe):
+    @tool
+    async def spend(amount: int, runtime: ToolRuntime[Budget]):
+        """Pays within the budget."""
+        await probe.tool("spend", amount=amount, left=runtime.context.left)
+        runtime.context.left -= amount
+        return f"{runtime.context.left} left"
+
+    return agent(probe, call("spend", amount=80), call("spend", amount=5), tools=[spend], context_schema=Budget)
 
 
 # -- several agents ----------------------------------------------------------------------------------------------

@@ -1,6 +1,7 @@
 """What a conversation guarantees, in every framework. The agents run in other processes; see script.py."""
 
 import asyncio
+import itertools
 import re
 import subprocess
 import sys
@@ -13,7 +14,7 @@ import pytest_asyncio
 from tests.integration.clusters import eventually, new_cluster, within
 from tests.integration.conversations.conformance.script import Log, call, plan
 from tests.integration.processes import programs
-from zmqagents import JobCancelledError, ReplaceRefusedError, Retry
+from zmqagents import InvalidAnswerError, JobCancelledError, ReplaceRefusedError, Retry
 from zmqagents.conversations import Conversation, InputRequiredError, TextDelta, ToolCall, ToolResult
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
@@ -233,6 +234,55 @@ async def test_approvals_survive_a_restart_of_everything_and_a_kill_after_the_to
     calls = [line for line in log.lines() if line.startswith(("model", "start", "refund"))]
     assert calls == ["model one 0", "start a", "model one 1", "refund 7", "model one 2", "model one 2"]
     assert await said(chat, plan("two")) == "Heard one two"
+
+
+async def answer_as(how, chat, answers):
+    return await (within(chat.send(answers=answers)) if how == "call" else response_to(chat.answer(answers)))
+
+
+async def test_answer_after_a_failed_answer_and_a_kill_repeats_no_tool_and_cannot_contradict_one(deployment):
+    async def fail(way):
+        chat = deployment.chat()
+        [request] = (await chat.send(plan("one", [call("refund", order=7)], [work("a")], fail=True))).requests
+        for how in way[:-1]:
+            with pytest.raises(Exception, match="the model is down"):
+                await answer_as(how, chat, {request.id: True})
+        return chat, request.id
+
+    async def finish(way, chat, request_id):
+        log = deployment.log(chat)
+        log.add("repaired")
+        with pytest.raises(InvalidAnswerError, match=r"give the same answers.*dismiss\(keep=True\)"):
+            await answer_as(way[-1], chat, {request_id: False})
+        with pytest.raises(ReplaceRefusedError, match="force=True"):
+            await chat.send(plan("two"), replaces=(await chat.history())[0].turn_id)
+        response = await answer_as(way[-1], chat, {request_id: True})
+        return response.text, [line for line in log.lines() if line.startswith(("refund", "start", "model one 1"))]
+
+    ways = list(itertools.product(["job", "call"], repeat=3))
+    failed = await within(asyncio.gather(*map(fail, ways)))
+    await deployment.restart_host()
+    outcomes = await within(asyncio.gather(*(finish(way, *one) for way, one in zip(ways, failed, strict=True))))
+
+    expected = "Heard one <a> <refunded 7>", ["refund 7", "model one 1", "start a"]
+    assert dict(zip(ways, outcomes, strict=True)) == dict.fromkeys(ways, expected)
+
+
+async def test_answer_continues_a_cancelled_one_and_a_rejection_without_tools_can_be_changed(deployment):
+    chat = deployment.chat()
+    log = deployment.log(chat)
+    [request] = (await chat.send(plan("one", [work("a")], [call("refund", order=7)], hold=2))).requests
+    for count, is_approved in enumerate([False, True], 1):
+        turn = await chat.answer({request.id: is_approved})
+        await eventually(lambda count=count: log.lines().count("model one 2") == count)
+        assert await turn.cancel()
+    log.add("go")
+
+    turn = await chat.answer({request.id: True})
+
+    assert (await within(turn.result())).text == "Heard one <a> <refunded 7>"
+    assert [line for line in log.lines() if line.startswith(("refund", "start"))] == ["start a", "refund 7"]
+    assert [part.result for part in await parts_of(turn) if isinstance(part, ToolResult)] == ["<refunded 7>"]
 
 
 async def test_dismissed_approval_leaves_no_trace_in_the_models_history(deployment):
