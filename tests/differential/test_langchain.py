@@ -233,7 +233,11 @@ class Budget:
     left: int
 
 
-@patterns.add("Pay twice", is_killed=True, options={"options": lambda turn: {"context": {"left": 100}}})
+@patterns.add(
+    Say("Pay twice", context={"left": 100}),
+    is_killed=True,
+    options={"options": lambda turn: {"context": dict(turn.identity.context)}},
+)
 def budget_in_the_context(probe):
     @tool
     async def spend(amount: int, runtime: ToolRuntime[Budget]):

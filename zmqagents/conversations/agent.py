@@ -20,7 +20,7 @@ from typing import Any, ClassVar, NamedTuple, TypeAlias, cast
 from autogen_core import AgentInstantiationContext, MessageContext, RoutedAgent, rpc
 from autogen_core.exceptions import CantHandleException
 
-from zmqagents.conversations import admission, history, stopping
+from zmqagents.conversations import admission, answering, history, stopping
 from zmqagents.conversations.adapter import Adapter, TurnResult
 from zmqagents.conversations.admission import TurnRequest, TurnStart
 from zmqagents.conversations.context import PausedError, TurnContext
@@ -288,7 +288,10 @@ class ConversationAgent(HostedAgent):
         """Whether replacing this turn rolls the conversation back. Raises ReplaceRefusedError."""
         turns = self._transcript.turns
         if any(turn["id"] == turn_id for turn in turns):
-            return admission.check_replaceable(self._transcript, turn_id, force=force)
+            rolls_back = admission.check_replaceable(self._transcript, turn_id, force=force)
+            if not force and await answering.failed_job(self.runtime, self.id, self._transcript.unanswered_ids):
+                raise admission.needs_force(turn_id)
+            return rolls_back
         # It may be a job that has failed or was cancelled, and so has changed nothing.
         job = self._cluster.job(self.id, turn_id)
         try:
@@ -316,9 +319,9 @@ class ConversationAgent(HostedAgent):
 
     async def _run_turn(self, request: TurnRequest, start: TurnStart, ctx: MessageContext) -> Outcome:
         """Run the adapter, and replace the snapshot if it succeeds or asks."""
-        adapter = await self._ready_adapter(start.state)
         revision = self._transcript.revision
-        journal = stopping.WatchedJournal(revision) if is_recording() else None
+        start, journal = await answering.continued(self.runtime, self.id, start, revision)
+        adapter = await self._ready_adapter(start.state)
         turn = self._context(request, request.id or ctx.message_id, start, journal)
         self.hosting.stopped.take(turn.identity, revision)  # that of an earlier attempt is outdated now
         is_paused = False
@@ -333,6 +336,8 @@ class ConversationAgent(HostedAgent):
             self._was_aborted = True
             if isinstance(error, asyncio.CancelledError) and turn.identity.id == self._stopping_id:
                 await self.hosting.stopped.add(adapter, turn, revision, journal)
+            if not is_job(ctx):
+                self._transcript = answering.after_failed_call(self._transcript, start, turn)
             cause = turn.token.cause_of(error) if isinstance(error, Exception) and is_job(ctx) else error
             if cause is error:
                 raise
@@ -482,11 +487,14 @@ class ConversationAgent(HostedAgent):
         transcript = self._transcript
         start = TurnStart(TurnInput(answers={}), transcript, self._state, (transcript.waiting or {}).get("context", {}))
         turn_id = transcript.turns[-1]["id"]
-        stopped = await self._replay(TurnRequest({}), turn_id, start, stopping.StoredSteps(None), ctx)
+        answered = await answering.stopped(self.runtime, self.id, start)
+        start, steps = answered or (start, stopping.StoredSteps(None))
+        stopped = await self._replay(TurnRequest({}), turn_id, start, steps, ctx)
         undo = self._undo(start, stopped.state, start.waiting["turns"])
         is_paused = "paused" in start.waiting
         may_share = is_paused and self._all_hosts_are_current()
-        self._replace_snapshot(stopped.state, transcript.without_requests(undo), may_share=may_share)
+        kept = transcript.without_requests(undo, has_tools=answered is not None)
+        self._replace_snapshot(stopped.state, kept, may_share=may_share)
 
     async def _keep_cancelled_turn(self, turn_id: str, ctx: MessageContext) -> bool:
         job = self._cluster.job(self.id, turn_id)
@@ -501,8 +509,10 @@ class ConversationAgent(HostedAgent):
         identity = Turn(self._name, self.id.key, turn_id)
         stopped = self.hosting.stopped.take(identity, self._transcript.revision)
         if stopped is None or stopped.may_lag:
-            steps = await stopping.StoredSteps.of(self._cluster, job)
-            if stopped is None or not steps.is_empty or "paused" in start.waiting:
+            # This turn may have been refused, or not have got as far as an earlier answer.
+            answered = await answering.stopped(self.runtime, self.id, start)
+            start, steps = answered or (start, await stopping.StoredSteps.of(self._cluster, job))
+            if stopped is None or answered or not steps.is_empty or "paused" in start.waiting:
                 stopped = await self._replay(request, turn_id, start, steps, ctx)
         result = TurnResult(stopped.state, TurnResponse(usage=stopped.usage))
         self._finish(request, start, identity, result, {"stopped": True, "tools": stopped.has_finished_tools})

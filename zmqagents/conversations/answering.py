@@ -17,9 +17,11 @@ from typing import Any
 from autogen_core import AgentId, AgentRuntime
 
 from zmqagents.conversations.admission import TurnStart
+from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.journal import TurnJournal
 from zmqagents.conversations.messages import ConversationTurn, ExtendedConversationTurn, TurnInput, dump, load
 from zmqagents.conversations.stopping import StoredSteps, WatchedJournal
+from zmqagents.conversations.transcript import Transcript
 from zmqagents.errors import InvalidAnswerError, JobNotFoundError, StateError, StateStoreError
 from zmqagents.runtime.durable.execution.outcomes import StoredJournal
 from zmqagents.runtime.durable.jobs import steps
@@ -76,6 +78,8 @@ async def failed_job(runtime: AgentRuntime, agent: AgentId, request_ids: Collect
 
 
 async def _failed_answers(runtime: AgentRuntime, agent: AgentId, start: TurnStart) -> list[FailedAnswer]:
+    if start.given.answers is None:
+        return []
     job = await failed_job(runtime, agent, start.waiting["ids"])
     failed = [] if job is None else [job]
     if (call := start.waiting.get("failed")) is not None:
@@ -93,7 +97,7 @@ def _after(failed: list[FailedAnswer], start: TurnStart) -> tuple[TurnStart, Fai
 async def continued(
     runtime: AgentRuntime, agent: AgentId, start: TurnStart, revision: int
 ) -> tuple[TurnStart, TurnJournal | None]:
-    """The start and the journal of a turn that answers. A job may run again from the top. Raises InvalidAnswerError."""
+    """The start and the journal of an admitted turn. A job may run again from the top. Raises InvalidAnswerError."""
     failed = await _failed_answers(runtime, agent, start)
     for other in (one for one in failed if not one.has_answers_of(start.given)):
         # A tool that calls `ask` finishes after a rejection too, and an approval contradicts nothing that it has done.
@@ -112,7 +116,15 @@ async def continued(
             raise InvalidAnswerError(
                 f"turn {job.turn_id!r} has got further with these answers: retry that, or answer with a new turn_id"
             )
-    return start, WatchedJournal(revision, dump(start.given))
+    return start, WatchedJournal(revision, None if start.given.answers is None else dump(start.given))
+
+
+def after_failed_call(transcript: Transcript, start: TurnStart, turn: TurnContext) -> Transcript:
+    """The transcript with what the next answer needs of this turn, which has failed or was cancelled."""
+    notes = None if start.given.answers is None else turn.notes_after_failure()
+    if notes is None:
+        return transcript
+    return transcript.after_failed_answer({"id": turn.identity.id, "given": dump(start.given), "notes": notes})
 
 
 async def stopped(runtime: AgentRuntime, agent: AgentId, start: TurnStart) -> tuple[TurnStart, StoredSteps] | None:

@@ -34,7 +34,8 @@ class Transcript:
     waiting: dict[str, Any] | None = None
     """While requests are open. ``ids`` maps their ids to the adapter's, and ``key`` is the idempotency key of the turn
     that answers. ``turns`` counts the turns of the exchange, and ``before``, unless it is missing, is the agent's state
-    before them. ``paused`` has the input and the notes of a turn that has called ``ask``. ``context`` is optional."""
+    before them. ``paused`` has the input and the notes of a turn that has called ``ask``. ``context`` is optional,
+    and so is ``failed``, which ``answering`` explains."""
     undo: dict[str, Any] | None = None
     """After an exchange has ended: the number of its ``turns``, and the state ``before`` them as a difference."""
 
@@ -94,14 +95,19 @@ class Transcript:
         cancelled = [{**turn, "cancelled": True} for turn in self.exchange]
         return Transcript(self.revision + 1, self.turns[:-count] + cancelled)
 
-    def after_failed_answer(self, failed: dict[str, Any] | None = None) -> Transcript:
-        """After a turn has answered, finished tools, and not succeeded. ``failed`` is for ``answering``."""
+    @property
+    def unanswered_ids(self) -> list[str]:
+        """The ids of the last turn's requests, which are open or were rolled back."""
+        return [one["id"] for turn in self.turns[-1:] for one in turn["response"].get("requests", ())]
+
+    def after_failed_answer(self, failed: dict[str, Any]) -> Transcript:
+        """After a call has answered, finished tools, and failed. See ``answering``."""
         waiting = {**(self.waiting or {}), "failed": failed}
         return replace(self, turns=[*self.turns[:-1], {**self.turns[-1], "tools": True}], waiting=waiting)
 
-    def without_requests(self, undo: dict[str, Any]) -> Transcript:
-        """After the open requests were dismissed with ``keep=True``."""
-        last = self.turns[-1]
+    def without_requests(self, undo: dict[str, Any], *, has_tools: bool = False) -> Transcript:
+        """After the open requests were dismissed with ``keep=True``. A failed answer may have finished tools."""
+        last = {**self.turns[-1], "tools": True} if has_tools else self.turns[-1]
         response = {name: value for name, value in last["response"].items() if name != "requests"}
         turns = [*self.turns[:-1], {**last, "response": response, "stopped": True}]
         return Transcript(self.revision + 1, turns, None, undo)
