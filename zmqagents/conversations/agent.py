@@ -336,8 +336,7 @@ class ConversationAgent(HostedAgent):
             self._was_aborted = True
             if isinstance(error, asyncio.CancelledError) and turn.identity.id == self._stopping_id:
                 await self.hosting.stopped.add(adapter, turn, revision, journal)
-            if not is_job(ctx):
-                self._transcript = answering.after_failed_call(self._transcript, start, turn)
+            self._transcript = answering.after_failure(self._transcript, start, turn, is_job=is_job(ctx))
             cause = turn.token.cause_of(error) if isinstance(error, Exception) and is_job(ctx) else error
             if cause is error:
                 raise

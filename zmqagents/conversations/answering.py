@@ -104,7 +104,8 @@ async def continued(
         if not (other.has_only_rejected and "paused" in start.waiting):
             raise InvalidAnswerError(
                 f"turn {other.turn_id!r} has answered {other.given.answers!r:.200}, and tools had finished when it"
-                " ended: give the same answers and arguments to continue it, or call dismiss(keep=True)"
+                " ended: give the same answers and arguments to continue it, or call dismiss(keep=True), or dismiss()"
+                " if the model may forget those tools"
             )
         logger.warning("%s repeats the tools that followed the rejection in turn %r", agent, other.turn_id)
     start, job = _after(failed, start)
@@ -119,10 +120,19 @@ async def continued(
     return start, WatchedJournal(revision, None if start.given.answers is None else dump(start.given))
 
 
-def after_failed_call(transcript: Transcript, start: TurnStart, turn: TurnContext) -> Transcript:
+def after_failure(transcript: Transcript, start: TurnStart, turn: TurnContext, *, is_job: bool) -> Transcript:
     """The transcript with what the next answer needs of this turn, which has failed or was cancelled."""
-    notes = None if start.given.answers is None else turn.notes_after_failure()
+    notes = turn.notes_after_failure() if start.waiting else None
     if notes is None:
+        return transcript
+    if start.given.answers is None:  # the host can't compare answers that are in a framework's own types
+        logger.warning(
+            "turn %r of %r has finished tools and then failed, and another answer by a RemoteAgent repeats them: submit"
+            " answers with retry=, or use Conversation.answer",
+            turn.identity.id,
+            turn.identity.agent,
+        )
+    if is_job or start.given.answers is None:
         return transcript
     return transcript.after_failed_answer({"id": turn.identity.id, "given": dump(start.given), "notes": notes})
 

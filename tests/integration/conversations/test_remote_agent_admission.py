@@ -87,6 +87,30 @@ async def test_agent_framework_answers_an_approval_only_with_its_own_response(he
     assert (await ann.run(framework.Message("user", [request.to_function_approval_response(True)]))).text == "Done."
 
 
+async def test_failure_after_agent_frameworks_own_approval_is_reported(here, there, caplog):
+    framework = pytest.importorskip("agent_framework", reason="needs Python 3.11 and the extra agent-framework")
+    from examples.workflow.scripted import ScriptedClient
+    from zmqagents.agent_framework import RemoteAgent, host
+
+    @framework.agent_middleware
+    async def fail_after_payment(context, call_next):
+        await call_next()
+        if paid:
+            raise ConnectionError
+
+    paid = []
+    refund = framework.tool(name="refund", approval_mode="always_require")(lambda: paid.append(1))
+    model = ScriptedClient(framework.Content.from_function_call(call_id="1", name="refund", arguments="{}"), "Done.")
+    await host(there, framework.Agent(model, name="desk", tools=[refund], middleware=[fail_after_payment]))
+    ann = RemoteAgent(here, "desk", conversation="ann")
+    [request] = (await ann.run("Refund it.")).user_input_requests
+
+    with pytest.raises(ConnectionError):
+        await ann.run(framework.Message("user", [request.to_function_approval_response(True)]))
+
+    assert "another answer by a RemoteAgent repeats them" in caplog.text
+
+
 async def test_factory_can_read_which_conversation_it_serves(there):
     served = []
 

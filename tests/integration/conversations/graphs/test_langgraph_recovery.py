@@ -463,3 +463,57 @@ async def test_stopped_turn_keeps_a_message_that_no_node_has_seen(hosted):
     await within(entered.wait())
     await within(turn.cancel(keep=True))
     assert (await within(chat.send("Second"))).text == "First Second"
+
+
+# -- failed answers, and the context -----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_job", [True, False])
+@pytest.mark.parametrize("is_kept", [True, False])
+async def test_tool_that_asked_pays_once_though_its_answer_fails(hosted, ran, is_job, is_kept):
+    @tool
+    async def pay():
+        """Pays if the user agrees."""
+        ran.append(await ask("Pay?", kind="approval"))
+        return "paid"
+
+    async def report(state):
+        if "failed" not in ran:
+            ran.append("failed")
+            raise ConnectionError
+        return {"messages": [("ai", " ".join(one.text for one in state["messages"] if one.type == "tool"))]}
+
+    async def plan(state):
+        return {"messages": [AIMessage("") if ran else calling("pay")]}
+
+    async def answer():
+        answers = {request.id: True}
+        return await within((await chat.answer(answers)).result() if is_job else chat.send(answers=answers))
+
+    chat = await hosted(chain(MessagesState, plan=plan, tools=ToolNode([pay]), report=report))
+    [request] = (await chat.send("Pay.")).requests
+    with pytest.raises(ConnectionError):
+        await answer()
+    if is_kept:
+        assert await within(chat.dismiss(keep=True))
+
+    assert (await (chat.send("Well?") if is_kept else answer())).text == "paid"
+    assert ran == [True, "failed"]
+
+
+async def test_retry_replays_a_subgraphs_change_to_the_context_and_reports_one_that_it_cannot(hosted, note, caplog):
+    async def spend(state, runtime):
+        runtime.context["spent"].append(80)
+
+    async def connect(state, runtime):
+        runtime.context["client"] = threading.Lock()
+
+    async def report(state, runtime):
+        return {"notes": runtime.context["spent"]}
+
+    graph = chain(inner=chain(spend=spend), connect=connect, flaky=note("flaky", failures=1), report=report)
+    chat = await hosted(graph, options=lambda turn: {"context": {"spent": []}})
+
+    assert (await retried(chat)).output == {"notes": ["flaky", 80]}
+    assert "resumes without what 'connect 2' did to its context: it changes context.client" in caplog.text
+    assert "twice" not in caplog.text
