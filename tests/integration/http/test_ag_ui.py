@@ -145,8 +145,9 @@ async def test_retry_runs_a_failed_message_or_approval_again_but_no_finished_too
     assert (await run())["outcome"] == "failed"
     assert texts(await run()) == ["a", "1: a"]
     asked = await run(add={"id": "m2", "content": "pay"})
-    poet["failures"] = 1
-    assert (await run(resume=approval(asked)))["outcome"] == "failed"
+    poet["failures"] = 3
+    for payload in (True, True, {"approved": True}):
+        assert (await run(resume=approval(asked, payload)))["outcome"] == "failed"
     assert (texts(await run(resume=approval(asked)))[-1], poet["paid"]) == ("2: a pay", 1)
 
 
@@ -256,6 +257,17 @@ async def test_frameworks_approval_is_one_card_with_its_result(worker, assistant
         done = ("refund", '{"order":8}', "Refunded 8"), ("refund", '{"order":7}', "The call was rejected.")
         assert cards(result) == [*done[number if is_reloaded else 0 : number + 1]]
         assert json.loads(texts(result)[-1]) == [["refund"], [["Refunded 8", "No"][number]]]
+
+
+async def test_frontend_tool_works_for_an_agent_with_an_output_validator(worker, assistant, run):
+    assistant.output_validator(lambda output: output)
+    await host(worker, assistant, frontend_tools=True)
+    run = partial(run, "assistant", tools=TOOLS)
+    [call_id] = (await run(open="c", add={"id": "m1", "content": "locate"}))["pending"]
+    result = await run(add={"id": "r1", "role": "tool", "toolCallId": call_id, "content": "", "error": "No GPS"})
+    assert json.loads(texts(result)[-1])[1] == ["No GPS"]
+    await run(add={"id": "m2", "content": "locate"})
+    assert (await run(add={"id": "m3", "content": "hello"}))["outcome"] == "success"
 
 
 async def test_frontend_tool_runs_in_the_page_and_shadows_none_of_the_agents(worker, assistant, run):

@@ -181,6 +181,9 @@ class RunStarter:
         # A resumption has no id of its own, and sending it twice must not make two turns.
         entries = [[one.interrupt_id, one.status, json.dumps(one.payload)] for one in resume]
         turn_id = digest_of(sorted(entries or [[one, "resolved", json.dumps(value)] for one, value in results.items()]))
+        # A later answer may have got further than a failed one. Only a new turn would continue that.
+        while turn_id in [job.id for job in self._jobs[:-1] if _is_over(job)]:
+            turn_id = digest_of(turn_id)
         if turn_id in self._finished:
             return None
         if (job := next((job for job in self._jobs if job.id == turn_id), None)) is not None:
