@@ -21,7 +21,7 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from time import monotonic
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol, TypeAlias, cast
 
 from autogen_core import MessageContext
 from msgspec import Struct
@@ -287,7 +287,7 @@ class User:
         validation.check("id", id, str, "the user's id as a string")
         if not id:
             raise ValueError("the id of a User is empty")
-        is_collection = isinstance(groups, Collection) and not isinstance(groups, str)
+        is_collection = not isinstance(groups, str) and isinstance(cast("object", groups), Collection)
         if not is_collection or not all(isinstance(group, str) for group in groups):
             raise validation.wrong("groups", groups, "a set of names, such as {'managers'}")
         object.__setattr__(self, "id", id)

@@ -1,6 +1,5 @@
 """The agents that are served: a shop with calls and jobs, and a scripted conversation."""
 
-
 import asyncio
 from dataclasses import dataclass, field
 from pathlib import Path
