@@ -1,5 +1,8 @@
 """Clients and workers of release 0.3.0 converse with those of this tree."""
 
+import json
+
+import httpx
 import pytest
 from autogen_core import AgentId
 
@@ -7,6 +10,7 @@ from tests.integration.clusters import eventually, within
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from zmqagents import InvalidAnswerError, ReplaceRefusedError, Retry, UnsupportedError
 from zmqagents.conversations import Conversation, CustomEvent, File, TextDelta, ToolCall, TurnResponse, Usage, ask, host
+from zmqagents.http import create_app
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -77,6 +81,29 @@ async def test_old_worker_refuses_new_features_and_its_conversation_continues_af
         await ann.send("b", replaces="m2", force=True)
     await ann.send("b", turn_id="m3")
     assert (await ann.send("c", replaces="m3")).text == "['a', 'ask']"
+
+
+async def test_page_with_a_context_talks_to_an_old_worker_whose_conversations_are_listed_and_deleted(releases):
+    _, new = releases
+    app = create_app(new, conversations=["old"], authenticate=lambda _: "ann", allow_delete_me=True)
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://localhost") as client:
+
+        async def run(**more):
+            messages = [{"id": "m1", "role": "user", "content": "ask"}]
+            body = {"threadId": "c", "runId": "r", "messages": messages, "state": {"tab": 1}, **more}
+            events = (await client.post("/ag-ui/old", json=body)).raise_for_status().text
+            return json.loads(events.rpartition("data: ")[2])
+
+        [interrupt] = (await run())["outcome"]["interrupts"]
+        rejection = {"approved": False, "reason": "No"}
+        last = await run(resume=[{"interruptId": interrupt["id"], "status": "resolved", "payload": rejection}])
+        assert last == {"type": "RUN_FINISHED", "threadId": "c", "runId": "r"}
+        assert (await client.get("/conversations/old")).status_code == 501
+        await host(new, PlainAgent(respond, "old"), adapter=KeepingAdapter)
+        [listed] = (await client.get("/conversations/old")).json()["conversations"]
+        assert (listed["id"], listed["title"]) == ("c", "ask")
+        assert (await client.delete("/me")).status_code == 204
+        assert (await client.get("/conversations/old")).json()["conversations"] == []
 
 
 async def test_graph_stores_no_form_that_an_old_worker_could_not_continue(releases):
