@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import statistics
 import tempfile
 
 from .contenders import MODEL_LIMIT, Contender
@@ -15,6 +16,7 @@ LONG_TURNS = 21  # of a round; each lengthens the conversation
 PARTS_PER_S = 3_000  # of all streams together: at a higher rate, batching would flatter the larger number
 HTTP_PARTS_PER_S = 1_000  # likewise
 A2A_TURNS_AT_ONCE = 4
+FLOOD_CONNECTIONS = 200
 
 
 async def limited_turns(bench: Bench, contender: Contender) -> Sample:
@@ -64,6 +66,20 @@ async def cpu_per_a2a_turn(stage: Stage, seconds: float) -> Sample:
     turns = A2A_TURNS_AT_ONCE * max(round(seconds), 1)
     await stage.caller.ask("take_turns", count=turns, at_once=A2A_TURNS_AT_ONCE)
     return Sample((sum([await side.ask("cpu_s") for side in stage.measured]) - before_s) / turns * 1e3, {})
+
+
+async def turn_beside_flood(bench: Bench, contender: Contender) -> Sample:
+    """The median time of one user's turn while another sends all that is accepted, as a multiple of its time alone."""
+    count = max(round(5 * bench.settings.seconds), 3)
+    stage = await open_stage(bench.workers, contender)
+    try:
+        await stage.caller.ask("time_turns", count=1)  # fills the caches
+        alone_s = statistics.median(await stage.caller.ask("time_turns", count=count))
+        flooded = await stage.caller.ask("time_turns_beside_flood", count=count, connections=FLOOD_CONNECTIONS)
+    finally:
+        await stage.close()
+    details = {"ms alone": alone_s * 1e3, "worst, x alone": max(flooded["times_s"]) / alone_s}
+    return Sample(statistics.median(flooded["times_s"]) / alone_s, details | flooded["flood"])
 
 
 async def cpu_per_part(stage: Stage, seconds: float) -> Sample:

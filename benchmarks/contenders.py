@@ -106,6 +106,8 @@ STEPS = 10
 JOB_QUEUES = ("zmqagents-postgresql", "zmqagents-redis")
 STEP_RUNNERS = ("zmqagents-100-steps", "zmqagents-steps")
 
+_USER_LIMITS = {"max_requests_per_user": 64, "max_turns_per_user": 16}
+
 _ALL = (
     Contender("zmqagents", "zmqagents", _OWN, finds_by_itself=True),
     Contender("zmqagents-msgpack", "zmqagents, msgpack", _OWN, {"msgpack": True}),
@@ -209,6 +211,8 @@ _ALL = (
         )
         for name, title, options in (
             ("zmqagents-a2a", "zmqagents, server and worker", {}),
+            ("http-default-limits", "zmqagents, default limits", {"limits": {}}),
+            ("http-user-limits", "zmqagents, 64 requests and 16 turns per user", {"limits": _USER_LIMITS}),
             ("http-100-streams", "zmqagents, 100 streams", {"streams": 100}),
             ("http-1000-streams", "zmqagents, 1,000 streams", {"streams": 1_000}),
         )

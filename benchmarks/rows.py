@@ -14,6 +14,7 @@ OWN, CEILING, AUTOGEN = "zmqagents", "pyzmq", "autogen-grpc"
 _LIMITED = ("zmqagents-per-process", "zmqagents-per-cluster")
 _STREAMS = ("zmqagents-1000-streams", "zmqagents-100-streams")
 _HTTP_STREAMS = ("http-1000-streams", "http-100-streams")
+_HTTP_LIMITS = ("http-default-limits", "http-user-limits")
 _CALLED = (OWN, AUTOGEN, CEILING, "pyzmq-json", "grpc", "nats", "xoscar")
 
 
@@ -119,6 +120,16 @@ _ALL = (
         how_alone=chat_measures.memory_per_stream,
         goals=(Goal(*_HTTP_STREAMS, must=1.3, aim=1.0),),
         most_rounds=1,
+    ),
+    Row(
+        "http-fairness",
+        f"a user's streamed turn while another sends turns on {chat_measures.FLOOD_CONNECTIONS} connections",
+        "x alone",
+        LESS,
+        _HTTP_LIMITS,
+        how_alone=chat_measures.turn_beside_flood,
+        goals=tuple(Goal(name, "", must=2, aim=1.3) for name in _HTTP_LIMITS),
+        most_rounds=3,
     ),
     Row(
         "limited-calls",

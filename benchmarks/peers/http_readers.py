@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import json
+import re
 import socket
+import time
 import uuid
+from collections import Counter
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
@@ -23,6 +26,11 @@ NAME = "writer"
 REQUESTS_AT_ONCE = 16
 TOKEN, TOKENS = "token ", 100
 TOKEN_S = 0.002  # faster than any model, yet too slow for batching to matter much
+FLOOD_WARM_UP_S = 2.0
+MAX_FLOOD_S = 120.0
+REFUSED_PAUSE_S = 0.25  # a quarter of what Retry-After asks for
+LARGE_BODIES = ({"text": "x" * 4_000_000}, {"data": [1] * 350_000}, {"data": [[]] * 30_000})
+"""Near the limits of size and of values. One connection of the flood sends each."""
 
 
 async def tokens() -> AsyncIterator[str]:
@@ -54,6 +62,8 @@ class HttpReader(Caller):
         """See Side."""
         own: dict[str, Command] = {
             "take_turns": self.take_turns,
+            "time_turns": self.time_turns,
+            "time_turns_beside_flood": self.time_turns_beside_flood,
             "open_streams": self.open_streams,
             "parts_read": self.parts_read,
             "close_streams": self.close_streams,
@@ -86,6 +96,50 @@ class HttpReader(Caller):
         """A2A turns, so many at a time."""
         for _ in range(count // at_once):
             await asyncio.gather(*(self.call("Hello") for _ in range(at_once)))
+
+    async def time_turns(self, count: int) -> list[float]:
+        """The seconds of each of these A2A turns, one after the other."""
+        times_s = []
+        for _ in range(count):
+            begun_s = time.perf_counter()
+            await self.call("Hello")
+            times_s.append(time.perf_counter() - begun_s)
+        return times_s
+
+    async def time_turns_beside_flood(self, count: int, connections: int) -> dict[str, Any]:
+        """As ``time_turns``, while another user submits turns on each connection as fast as they are accepted."""
+        outcomes = Counter({"accepted": 0, "refused": 0})
+        bodies = [*LARGE_BODIES, *[{"text": "Hello"}] * (connections - len(LARGE_BODIES))]
+        encoded = [json.dumps(one, separators=(",", ":")).encode() for one in bodies]
+        flood = [asyncio.create_task(self._flood(body, outcomes)) for body in encoded]
+        try:
+            await asyncio.sleep(FLOOD_WARM_UP_S)
+            times_s = await asyncio.wait_for(self.time_turns(count), MAX_FLOOD_S)
+        finally:
+            for task in flood:
+                task.cancel()
+            ends = await asyncio.gather(*flood, return_exceptions=True)
+        if failure := next((end for end in ends if isinstance(end, Exception)), None):
+            raise BenchError(f"the flood has failed: {failure!r}")
+        return {"times_s": times_s, "flood": outcomes}
+
+    async def _flood(self, body: bytes, outcomes: Counter[str]) -> None:
+        """Without an HTTP client, as ``_read``."""
+        reader, writer = await asyncio.open_connection(LOCALHOST, self._port)
+        headers = f"Host: localhost\r\nX-User: flood\r\nContent-Type: application/json\r\nContent-Length: {len(body)}"
+        try:
+            while True:
+                path = f"/conversations/{NAME}/{uuid.uuid4().hex}/turns/1"
+                writer.writelines([f"PUT {path} HTTP/1.1\r\n{headers}\r\n\r\n".encode(), body])
+                head = await reader.readuntil(b"\r\n\r\n")
+                content = await reader.readexactly(int(re.findall(rb"content-length: (\d+)", head)[0]))
+                status = int(head.split()[1])
+                if status not in (202, 429):
+                    raise BenchError(content.decode())
+                outcomes["accepted" if status == 202 else "refused"] += 1
+                await asyncio.sleep(0 if status == 202 else REFUSED_PAUSE_S)
+        finally:
+            writer.close()
 
     async def open_streams(self, count: int, every_s: float) -> None:
         """Start endless turns, and return once each has delivered a part."""

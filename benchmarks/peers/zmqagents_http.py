@@ -9,6 +9,8 @@ from collections.abc import Mapping
 from contextlib import AsyncExitStack
 from typing import Any
 
+from starlette.requests import Request
+
 from benchmarks.serving import Command
 from zmqagents import conversations
 from zmqagents.conversations import TextDelta, TurnContext, TurnResponse, TurnResult
@@ -80,8 +82,15 @@ class AppServer(HttpSide):
         """See Side."""
         runtime = await self._stack.enter_async_context(make_runtime({}, address))
         await runtime.wait_for_agents(NAME, 1, MEET_TIMEOUT_S)
-        port = await self._stack.enter_async_context(serving(create_app(runtime, conversations=[NAME])))
-        return {**address, "port": port}
+        limits = self.options.get("limits")
+        app = create_app(
+            runtime, conversations=[NAME], authenticate=None if limits is None else _user_of, **limits or {}
+        )
+        return {**address, "port": await self._stack.enter_async_context(serving(app))}
+
+
+async def _user_of(request: Request) -> str:
+    return request.headers.get("x-user", "reader")
 
 
 ADAPTER = Adapter(HttpReader, AppServer, ConversationHost)
