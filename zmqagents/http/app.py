@@ -26,6 +26,7 @@ from zmqagents.http.openapi import openapi_route
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import route
 from zmqagents.http.settings import AppSettings, Authenticate
+from zmqagents.http.shares import UserShares
 from zmqagents.http.turns import ConversationService
 from zmqagents.http.users import UserRoutes
 from zmqagents.runtime.durable.jobs.client import Retry
@@ -92,7 +93,8 @@ def create_app(
         allow_delete_me=allow_delete_me,
     )
     catalog = MessageCatalog(runtime)
-    service = ConversationService(runtime, settings)
+    shares = UserShares(settings)
+    service = ConversationService(runtime, settings, shares)
 
     async def health(_: Request) -> Response:
         try:
@@ -111,7 +113,10 @@ def create_app(
         *AgUiRoutes(service).routes(),
         *a2a_routes,
     ]
-    middleware = [*([_cors(allowed_origins)] if allowed_origins else ()), Middleware(RequestGuard, settings, refuse)]
+    middleware = [
+        *([_cors(allowed_origins)] if allowed_origins else ()),
+        Middleware(RequestGuard, settings, shares, refuse),
+    ]
     app = Starlette(routes=routes, middleware=middleware, exception_handlers={HTTPException: _routing_problem})
     app.router.redirect_slashes = False
     protect_loggers("a2a", "sse_starlette", "uvicorn.access", "uvicorn.error")

@@ -38,7 +38,7 @@ _NOT_BRACKETS = bytes(set(range(256)) - set(b"[]{}"))
 
 
 def measure(body: bytes) -> float:
-    """Estimate for how many seconds at a stretch this JSON blocks an event loop. Raises ProblemError if it is too deep.
+    """Estimate for how many seconds the values in this JSON block an event loop. Raises ProblemError if it is too deep.
 
     It needs no parser, which might overflow the stack.
     """
@@ -51,8 +51,7 @@ def measure(body: bytes) -> float:
         brackets = brackets.replace(b"[]", b"")  # the innermost level
     if b"[]" in brackets or brackets.count(b"[") > MAX_DEPTH:
         raise too_deep
-    values_s = sum(outside_strings.count(sign) * cost_s for sign, cost_s in _COSTS_S.items())
-    return max(values_s, len(body) * BYTE_COST_S)
+    return sum(outside_strings.count(sign) * cost_s for sign, cost_s in _COSTS_S.items())
 
 
 def decoded(body: bytes, encoding: str, max_bytes: int) -> bytes:

@@ -45,7 +45,7 @@ _HEADERS = [(b"x-content-type-options", b"nosniff"), (b"cache-control", b"no-sto
 class RequestGuard:
     """ASGI middleware. ``refuse`` creates the response to its own problems, and to the exceptions of routes."""
 
-    def __init__(self, app: ASGIApp, settings: AppSettings, refuse: Refuse) -> None:
+    def __init__(self, app: ASGIApp, settings: AppSettings, shares: UserShares, refuse: Refuse) -> None:
         self._refuse = refuse
         self._app = app
         self._settings = settings
@@ -53,7 +53,7 @@ class RequestGuard:
         self._domains = tuple(host[1:] for host in self._hosts if host.startswith("*"))
         self._open_requests = 0
         """Also those whose user is not known yet."""
-        self._shares = UserShares(settings)
+        self._shares = shares
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve a request, or refuse it."""
@@ -100,7 +100,9 @@ class RequestGuard:
 
     async def _serve_in_turn(self, request: Request, send: Send) -> None:
         user_id = request.scope[USER]
-        body, cost_s = await self._read_body(request)
+        body, values_s = await self._read_body(request)
+        self._shares.check_values(user_id, values_s)
+        cost_s = max(values_s, len(body) * BYTE_COST_S)
         hold_s = CALL_HOLD_S if _CALL.match(own_path(request)) else HOLD_S
         release = await self._shares.start(user_id, cost_s=cost_s, hold_s=hold_s)
         pending: list[Message] = [{"type": "http.request", "body": body}]

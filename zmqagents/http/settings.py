@@ -18,6 +18,7 @@ from zmqagents.runtime.durable.jobs.client import Retry
 
 Authenticate: TypeAlias = Callable[[Request], User | str | Awaitable[User | str | None] | None]
 
+_USER_LIMITS = ("max_requests_per_user", "max_turns_per_user", "max_bytes_per_user")
 _FORMS = {
     "agents": (r"[\w.-]+", "the types of agents, such as ['shop']"),
     "conversations": (r"[^/{}\x00-\x1f]+", "the names that were passed to host(), such as ['support']"),
@@ -45,6 +46,11 @@ class AppSettings:
     retention_s: float
     allow_delete_me: bool
 
+    @property
+    def has_user_limits(self) -> bool:
+        """Whether the operator has set any limit per user."""
+        return any(getattr(self, name) is not None for name in _USER_LIMITS)
+
     def __post_init__(self) -> None:
         for name, (form, advice) in _FORMS.items():
             values = getattr(self, name)
@@ -62,8 +68,11 @@ class AppSettings:
         self._check_deletion()
         if self.retry is not None and not isinstance(self.retry, Retry):
             raise ConfigError(f"retry={self.retry!r:.80}: write Retry(attempts=3), or leave it out")
-        per_user = ("max_requests_per_user", "max_turns_per_user", "max_bytes_per_user")
-        for name in ("max_body_bytes", "max_requests", *(one for one in per_user if getattr(self, one) is not None)):
+        for name in (
+            "max_body_bytes",
+            "max_requests",
+            *(one for one in _USER_LIMITS if getattr(self, one) is not None),
+        ):
             check_number(name, getattr(self, name), 1, math.inf, "write a whole number above 0", whole=True)
         for name in ("timeout_s", "retention_s"):
             check_number(name, getattr(self, name), 0.001, 1e10, "write a number of seconds above 0")

@@ -1,17 +1,17 @@
 """Each user's share of one server: of its open requests, and of its event loop.
 
 A user who is alone may use all of both. Others still get in, through a reserve beyond ``max_requests``. While several
-users are active, each one's requests start a few at a time, and large bodies are followed by pauses.
+users are active, each one's requests start a few at a time, and large bodies and turns are followed by pauses.
 
 Decoding JSON holds the GIL, so no thread keeps a body with a million values from blocking the event loop, here and in
-the worker. Such a body is refused while it would delay others.
+the worker. Such a body is refused while it would delay others, and always by a server that has limits per user.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 
 from zmqagents.http.problems import ProblemError
@@ -21,10 +21,12 @@ ACTIVE_S = 30  # a user counts as active for this long after a request: about th
 MIN_RESERVE = 16  # requests beyond max_requests; otherwise a quarter of that
 RESERVE_PER_USER = 8  # a page or two
 CONCURRENT_STARTS = 4
-MAX_BODY_COST_S = 0.06
+MAX_VALUES_COST_S = 0.06
 """See ``bodies.measure``. It leaves a margin below 100 ms."""
 MIN_COST_S = 0.001  # a smaller body costs less than the rest of its request
 PAUSE_PER_COST = 10  # a body is handled several times: by the server, by the store's host and by the worker
+PAUSE_PER_SUBMISSION = 3  # times its latency, which rises with the load of this server, the worker and the store
+MAX_SUBMISSION_S = 0.5  # a slower one waits for a host, which says nothing about load
 
 
 @dataclass
@@ -33,7 +35,9 @@ class Share:
 
     open_requests: int = 0
     paused_until_s: float = 0.0
+    next_submission_s: float = 0.0
     starts: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(CONCURRENT_STARTS))
+    submitting: asyncio.Semaphore = field(default_factory=asyncio.Semaphore)
     preparing: asyncio.Lock = field(default_factory=asyncio.Lock)
 
 
@@ -78,8 +82,9 @@ class UserShares:
         share = self._shares.get(user)
         if share is None or share.open_requests:
             return
-        if share.paused_until_s > _now_s():  # the pause is for the user's next request
-            asyncio.get_running_loop().call_at(share.paused_until_s, self._drop_if_unused, user)
+        needed_until_s = max(share.paused_until_s, share.next_submission_s)
+        if needed_until_s > _now_s():  # a pause is for the user's next request
+            asyncio.get_running_loop().call_at(needed_until_s, self._drop_if_unused, user)
         else:
             del self._shares[user]
 
@@ -97,8 +102,18 @@ class UserShares:
         """Held while a thread works on a body of this user. Many such threads would starve the event loop."""
         return self._shares[user].preparing
 
+    def check_values(self, user: str | None, values_s: float) -> None:
+        """Raises ProblemError if a body's JSON values, which take this long, would delay other users."""
+        if values_s <= MAX_VALUES_COST_S:
+            return
+        detail = "the body has so many JSON values that it would delay other users: send the data as a file"
+        if self._settings.has_user_limits:
+            raise ProblemError("too-large", detail)
+        if not self._is_alone(user):
+            raise ProblemError("over-quota", detail, retry_after_s=ACTIVE_S)
+
     async def start(self, user: str | None, *, cost_s: float, hold_s: float) -> Callable[[], None]:
-        """Wait until one of the user's open requests may start. Raises ProblemError.
+        """Wait until one of the user's open requests may start.
 
         Args:
             user: Its user.
@@ -110,19 +125,8 @@ class UserShares:
         """
         if self._is_alone(user):
             return lambda: None
-        if cost_s > MAX_BODY_COST_S:
-            detail = "the body has so many JSON values that it would delay other users: send the data as a file"
-            raise ProblemError("over-quota", detail, retry_after_s=ACTIVE_S)
         share = self._shares[user]
-        await share.starts.acquire()
-        is_held = True
-
-        def release() -> None:
-            nonlocal is_held
-            if is_held:
-                is_held = False
-                share.starts.release()
-
+        release = await _acquire(share.starts)
         try:
             while (pause_s := share.paused_until_s - _now_s()) > 0:  # noqa: ASYNC110 - a pause may be extended
                 await asyncio.sleep(pause_s)
@@ -133,11 +137,43 @@ class UserShares:
         asyncio.get_running_loop().call_later(hold_s, release)
         return release
 
+    @asynccontextmanager
+    async def submitting(self, user: str | None) -> AsyncIterator[None]:
+        """The block submits a turn. Unpaced, one user's turns would saturate a worker that has no ``per_process``."""
+        if user not in self._shares or self._is_alone(user):
+            yield
+            return
+        share = self._shares[user]
+        release = await _acquire(share.submitting)
+        loop = asyncio.get_running_loop()
+        begun_s = loop.time()
+        overdue = loop.call_later(MAX_SUBMISSION_S, release)
+        try:
+            yield
+        finally:
+            overdue.cancel()
+            share.next_submission_s = loop.time() + PAUSE_PER_SUBMISSION * min(loop.time() - begun_s, MAX_SUBMISSION_S)
+            loop.call_at(share.next_submission_s, release)
+
     def charge(self, user: str | None, cost_s: float) -> None:
         """An open request's body or response takes this long to handle, which delays the user's next request."""
         if cost_s >= MIN_COST_S and not self._is_alone(user):
             share = self._shares[user]
             share.paused_until_s = max(share.paused_until_s, _now_s()) + PAUSE_PER_COST * cost_s
+
+
+async def _acquire(semaphore: asyncio.Semaphore) -> Callable[[], None]:
+    """Returns what releases it. Only its first call counts."""
+    await semaphore.acquire()
+    is_held = True
+
+    def release() -> None:
+        nonlocal is_held
+        if is_held:
+            is_held = False
+            semaphore.release()
+
+    return release
 
 
 def _now_s() -> float:

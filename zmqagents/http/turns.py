@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
+from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -38,6 +39,8 @@ from zmqagents.http.jobs import UNFINISHED
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.quotas import UserQuotas
 from zmqagents.http.settings import AppSettings
+from zmqagents.http.shares import UserShares
+from zmqagents.runtime.context import current_user
 from zmqagents.runtime.durable.jobs.handle import Job
 from zmqagents.runtime.inspection.stored import StateSummary
 from zmqagents.runtime.runtime import ZmqAgentRuntime
@@ -59,10 +62,11 @@ class MaskedConversation(Conversation):
 class ConversationService:
     """The listed conversations, as their users may reach them."""
 
-    def __init__(self, runtime: ZmqAgentRuntime, settings: AppSettings) -> None:
+    def __init__(self, runtime: ZmqAgentRuntime, settings: AppSettings, shares: UserShares) -> None:
         self.runtime = runtime
         self.settings = settings
         self.quotas = UserQuotas(runtime, settings)
+        self._shares = shares
 
     def name_of(self, request: Request) -> str:
         """The name in the request's path. Raises ProblemError unless it is listed."""
@@ -92,7 +96,7 @@ class ConversationService:
         _check_urls(given.files)
         await self._check_queue(chat, turn_id)
         size_bytes = 0 if self.settings.max_bytes_per_user is None else len(encode_json([given, options]))
-        async with self.quotas.admitting(await chat.agent_id(), turn_id, size_bytes):
+        async with self._admitting(await chat.agent_id(), turn_id, size_bytes):
             turn = await chat.submit(
                 given.text,
                 files=given.files,
@@ -108,8 +112,17 @@ class ConversationService:
     async def retry(self, chat: Conversation, job: Job) -> None:
         """Queue a failed or cancelled turn again, within the same bounds."""
         await self._check_queue(chat, job.id)
-        async with self.quotas.admitting(job.agent, job.id, 0):
+        async with self._admitting(job.agent, None, 0):
             await job.retry()
+
+    @asynccontextmanager
+    async def _admitting(self, agent: AgentId, turn_id: str | None, size_bytes: int) -> AsyncIterator[None]:
+        user = current_user()
+        async with (
+            self._shares.submitting(None if user is None else user.id),
+            self.quotas.admitting(agent, turn_id, size_bytes),
+        ):
+            yield
 
     async def _check_queue(self, chat: Conversation, turn_id: str) -> None:
         unfinished = [job.id for job in await self.jobs_of(chat)]

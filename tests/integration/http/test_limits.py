@@ -99,14 +99,16 @@ async def test_free_slot_goes_to_another_user_before_the_backlog_of_the_first(se
 
 
 @pytest.mark.parametrize("value", [1, 0.5, [], {"a": 1}])
-async def test_body_with_very_many_values_is_refused_only_while_it_would_delay_others(serve, monkeypatch, value):
-    monkeypatch.setattr(shares, "MAX_BODY_COST_S", shares.MAX_BODY_COST_S / 100)
+async def test_body_with_very_many_values_is_refused_where_it_would_delay_others(serve, monkeypatch, value):
+    monkeypatch.setattr(shares, "MAX_VALUES_COST_S", shares.MAX_VALUES_COST_S / 100)
     client = await serve()
     body = {"data": [value] * 5_000}
     assert (await take_turn(client, "m1", **body))["state"] == "succeeded"
     await client.get(f"{CHAT}/c", headers=BOB)
     assert problem(await client.put(f"{CHAT}/c/turns/m2", json=body)) == OVER_QUOTA
     assert (await take_turn(client, "m2", text=str(body)))["state"] == "succeeded"
+    public = await serve(max_turns_per_user=10)
+    assert problem(await public.put(f"{CHAT}/c/turns/m3", json=body)) == (413, "too-large")
 
 
 async def test_requests_that_wait_for_an_agent_do_not_hold_up_their_users_next_ones(client, gate):
