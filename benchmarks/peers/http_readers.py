@@ -29,7 +29,7 @@ TOKEN_S = 0.002  # faster than any model, yet too slow for batching to matter mu
 FLOOD_WARM_UP_S = 2.0
 MAX_FLOOD_S = 120.0
 REFUSED_PAUSE_S = 0.25  # a quarter of what Retry-After asks for
-LARGE_BODIES = ({"text": "x" * 4_000_000}, {"data": [1] * 350_000}, {"data": [[]] * 30_000})
+LARGE_BODIES: tuple[Any, ...] = ({"text": "x" * 4_000_000}, {"data": [1] * 220_000}, {"data": [[]] * 15_000})
 """Near the limits of size and of values. One connection of the flood sends each."""
 
 

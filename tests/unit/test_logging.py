@@ -8,7 +8,7 @@ import pytest
 
 import zmqagents.forwarder.service
 import zmqagents.runtime.runtime  # noqa: F401 - both for their loggers
-from zmqagents._logging import get_logger
+from zmqagents._logging import get_logger, log_to_stderr
 from zmqagents._text import printable
 
 FORGED = "worker\x1b[2J\r\n\x9b1m\u2028\u202e é\xa0"
@@ -54,3 +54,13 @@ def test_every_logger_of_the_package_is_sanitized() -> None:
     ours = {name: one for name, one in made.items() if name.startswith("zmqagents") and isinstance(one, logging.Logger)}
     assert {"zmqagents", "zmqagents.forwarder", "zmqagents.discovery.static"} <= set(ours)
     assert [name for name, logger in ours.items() if get_logger().filters[0] not in logger.filters] == []
+
+
+def test_own_process_escapes_the_records_of_any_logger(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(logging.root, "handlers", [])
+        log_to_stderr("%(message)s")
+        logging.getLogger("some.library").warning("it got %s", FORGED)
+    assert capsys.readouterr().err == f"it got {SHOWN}\n"

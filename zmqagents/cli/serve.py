@@ -5,6 +5,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import logging
 import re
 import socket
@@ -128,6 +129,7 @@ async def _serve(options: ServeOptions, target: Target, *, verbose: bool) -> Non
         allow_delete_me=options.allow_delete_me,
         retry=Retry(options.attempts) if options.attempts > 1 else None,
     )
+    gc.freeze()  # or each full collection would stall all requests while it traverses the imported modules
     stop_requested = asyncio.Event()
     with _listen(host, port) as listener, signals_handled(EXIT_SIGNALS, lambda _: stop_requested.set()):
         async with runtime:

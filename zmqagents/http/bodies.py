@@ -9,7 +9,7 @@ import io
 import json
 import re
 import zlib
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any, TypeVar
 
 import msgspec
@@ -28,9 +28,10 @@ MAX_DEPTH = 64  # validators and serializers recurse, with several frames per le
 MAX_DETAIL_CHARS = 500  # a reason may quote the input
 BYTE_COST_S = 8e-9
 
-_COSTS_S = {b",": 0.15e-6, b".": 0.5e-6, b":": 1e-6, b"[": 1.5e-6, b"{": 1.5e-6}
+_COSTS_S = {b",": 0.15e-6, b".": 0.5e-6, b":": 1e-6, b"[": 2e-6, b"{": 3e-6}
 """Of a value, a float, a key and a container: the longest stall of a process that is both server and worker, divided
 by their number in the turn's data."""
+_SLICE_BYTES = 64 << 10
 _GZIP_MAGIC = b"\x1f\x8b"
 _NAMED_FIELD = re.compile(r"Object (?:contains unknown|missing required) field `(.*)`")
 _BRACES_TO_BRACKETS = bytes.maketrans(b"{}", b"[]")
@@ -45,13 +46,23 @@ def measure(body: bytes) -> float:
     too_deep = ProblemError("invalid-json", f"the body must be JSON in UTF-8, at most {MAX_DEPTH} levels deep")
     if b"\0" in body:  # UTF-16 would hide its depth, and the A2A SDK reads it
         raise too_deep
-    outside_strings = b"".join(body.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"')[::2])
+    outside_strings = b"".join(_outside_strings(body))
     brackets = outside_strings.translate(_BRACES_TO_BRACKETS, _NOT_BRACKETS)
     for _ in range(MAX_DEPTH):
         brackets = brackets.replace(b"[]", b"")  # the innermost level
     if b"[]" in brackets or brackets.count(b"[") > MAX_DEPTH:
         raise too_deep
     return sum(outside_strings.count(sign) * cost_s for sign, cost_s in _COSTS_S.items())
+
+
+def _outside_strings(body: bytes) -> Iterator[bytes]:
+    """In slices, so that a thread which does this gives up the GIL in between."""
+    unescaped = body.replace(b"\\\\", b"").replace(b'\\"', b"")
+    is_in_string = False
+    for start in range(0, len(unescaped), _SLICE_BYTES):
+        pieces = unescaped[start : start + _SLICE_BYTES].split(b'"')
+        yield b"".join(pieces[is_in_string::2])
+        is_in_string ^= len(pieces) % 2 == 0
 
 
 def decoded(body: bytes, encoding: str, max_bytes: int) -> bytes:

@@ -21,8 +21,8 @@ ACTIVE_S = 30  # a user counts as active for this long after a request: about th
 MIN_RESERVE = 16  # requests beyond max_requests; otherwise a quarter of that
 RESERVE_PER_USER = 8  # a page or two
 CONCURRENT_STARTS = 4
-MAX_VALUES_COST_S = 0.06
-"""See ``bodies.measure``. It leaves a margin below 100 ms."""
+MAX_VALUES_COST_S = 0.035
+"""See ``bodies.measure``. It leaves a margin below 100 ms for the garbage collector."""
 MIN_COST_S = 0.001  # a smaller body costs less than the rest of its request
 PAUSE_PER_COST = 10  # a body is handled several times: by the server, by the store's host and by the worker
 PAUSE_PER_SUBMISSION = 3  # times its latency, which rises with the load of this server, the worker and the store

@@ -144,7 +144,7 @@ async def test_bad_bodies_are_refused_on_every_kind_of_route(serve, stored):
             response = await client.request(method, path, content=content, headers=headers)
             assert response.status_code == status, (path, str(content)[:40], response.text)
     assert stored(user_key("ann", "")) == []
-    brackets = '\\"' + "[" * 100 + "\\"
+    brackets = '\\"' + "[" * 100_000 + "\\"
     assert (await take_turn(client, "m1", text=brackets, data=[[{}]] * 100))["state"] == "succeeded"
 
 

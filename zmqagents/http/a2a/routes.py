@@ -55,6 +55,7 @@ class A2ARoutes:
         contexts = _ContextBuilder()
         transports = [
             *create_jsonrpc_routes(handler, BASE, contexts),
+            *create_jsonrpc_routes(handler, BASE + "/", contexts),  # `app.routes` has always listed it
             *create_rest_routes(handler, contexts, path_prefix=BASE),
         ]
         card_paths = [BASE + CARD_PATH, *([CARD_PATH] if len(self._service.settings.conversations) == 1 else ())]
