@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from zmqagents.blocking.handles import BlockingJob, BlockingStream
     from zmqagents.config import Concurrency, Placement, RuntimeConfig
     from zmqagents.errors import (
+        AlreadyDecidedError,
         BackpressureError,
         CallTimeoutError,
         ConfigError,
@@ -30,6 +31,7 @@ if TYPE_CHECKING:
         JobFinishedError,
         JobNotFoundError,
         MessageTooLargeError,
+        NotApproverError,
         PeerLost,
         PolicyConflictError,
         RemoteCallError,
@@ -79,6 +81,7 @@ _MODULES = (
 )
 
 __all__ = [
+    "AlreadyDecidedError",
     "BackpressureError",
     "BlockingClient",
     "BlockingJob",
@@ -108,6 +111,7 @@ __all__ = [
     "MessageSchemas",
     "MessageTooLargeError",
     "MsgpackSerializer",
+    "NotApproverError",
     "PeerInfo",
     "PeerLost",
     "Placement",

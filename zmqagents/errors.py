@@ -137,6 +137,14 @@ class InvalidAnswerError(ZmqAgentsError, ValueError):
     """The answers don't match the conversation's open requests. Nothing has changed."""
 
 
+class NotApproverError(InvalidAnswerError):
+    """The request has ``approvers``, and this user is not among them, or has made it. Nothing has changed."""
+
+
+class AlreadyDecidedError(InvalidAnswerError):
+    """Another approver was first, and that decision stands."""
+
+
 class ReplaceRefusedError(ZmqAgentsError, ValueError):
     """The turn named in ``replaces`` is not the conversation's last, or tools have finished in it."""
 

@@ -1,4 +1,4 @@
-"""What the employee and the manager send to the expense assistant."""
+"""What the employee sends to the expense assistant."""
 
 from __future__ import annotations
 
@@ -11,11 +11,3 @@ class Expense:
 
     purpose: str
     euros: int
-
-
-@dataclass
-class Decision:
-    """The manager's signal."""
-
-    approved: bool
-    by: str

@@ -6,8 +6,8 @@ import asyncio
 
 from autogen_core import MessageContext, RoutedAgent, rpc
 
-from examples.expense_approval.messages import Decision, Expense
-from zmqagents import create_distributed_runtime, step, wait_for_signal
+from examples.expense_approval.messages import Expense
+from zmqagents import create_distributed_runtime, current_user, step, wait_for_signal
 
 
 async def ask_model(prompt: str) -> str:
@@ -24,13 +24,14 @@ class Assistant(RoutedAgent):
     async def on_expense(self, message: Expense, ctx: MessageContext) -> str:
         verdict = await step("review", ask_model, f"Is {message.euros} EUR for {message.purpose} allowed?")
         try:
-            decision: Decision = await wait_for_signal("decision", timeout_s=2 * 86_400)
+            # The claim appears in the managers' inbox. Its own user can't decide it, even if she is a manager.
+            answer = await wait_for_signal("decision", timeout_s=2 * 86_400, approvers="managers")
         except TimeoutError:
             return "nobody decided within two days"
-        if not decision.approved:
-            return f"rejected by {decision.by}"
+        if answer is not True:
+            return "rejected"
         await step("pay", pay, message, idempotency_key=f"{self.id.key}/{ctx.message_id}")
-        return f"{verdict}, approved by {decision.by}, and paid"
+        return f"{verdict}, approved, and paid to {current_user()}"
 
 
 async def main() -> None:

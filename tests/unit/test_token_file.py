@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from starlette.requests import Request
 
-from zmqagents import ConfigError
+from zmqagents import ConfigError, User
 from zmqagents.http import TokenFile
 
 TOKEN = "s3cret-0123456789"
@@ -84,3 +84,14 @@ async def test_address_after_a_token_does_not_become_a_token(load):
 def test_error_for_another_encoding_says_how_to_save_the_file(load):
     with pytest.raises(ConfigError, match="save the file as UTF-8"):
         load(f"änn {TOKEN}", "cp1252")
+
+
+@pytest.mark.parametrize("line", ["ann {} groups=a,b", '"ann" "{}"\tgroups=b,a ', "ann:{} groups=a,b"])
+async def test_line_names_groups(load, line):
+    user_of = load(f"{line.format(TOKEN)}\nbob {TOKEN}b\n")
+    assert (await user_of(TOKEN), await user_of(f"{TOKEN}b")) == (User("ann", {"a", "b"}), "bob")
+
+
+async def test_token_that_looks_like_groups_keeps_its_meaning(load, caplog):
+    assert await load("ann groups=managers,finance")("groups=managers,finance") == "ann"
+    assert "taken for the token" in caplog.text

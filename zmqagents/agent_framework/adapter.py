@@ -25,7 +25,7 @@ from agent_framework._mcp import MCPTool
 from pydantic import BaseModel, PydanticUserError, TypeAdapter
 
 from zmqagents.agent_framework import checkpoints, steps
-from zmqagents.agent_framework.contents import agents_in, tools_of, workflows_with_history
+from zmqagents.agent_framework.contents import agents_in, tools_of, why_unguarded, workflows_with_history
 from zmqagents.agent_framework.guardrails import TurnText, current_text
 from zmqagents.agent_framework.streams import as_stream
 from zmqagents.agent_framework.wire import to_dict
@@ -87,6 +87,10 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
                     reason = "it stores the history outside the session" if part.load_messages else None
                 if reason is not None:
                     yield f"the {kind} of {agent.name!r} can't be persisted and rolled back, because {reason}"
+
+    def why_unguarded(self, tool: str) -> str | None:
+        """See Adapter."""
+        return why_unguarded(self.agent, tool)
 
     def unrecorded(self) -> Iterable[str]:
         """See Adapter."""

@@ -46,6 +46,7 @@ from zmqagents.conversations.messages import (
 from zmqagents.conversations.objects import copied
 from zmqagents.conversations.source import AgentSource
 from zmqagents.conversations.turn import Turn, TurnToken, agent_type, conversation_type, digest_of
+from zmqagents.errors import NotApproverError
 from zmqagents.runtime.activations.persistence import Migrate
 from zmqagents.runtime.calls.streaming import send_part
 from zmqagents.runtime.limits.concurrency import interleave, share_slots
@@ -122,7 +123,9 @@ async def register_agents(runtime: ZmqAgentRuntime, source: AgentSource, name: s
     share_slots(base, agent_type(name))
     runtime.register_exception(*EXCEPTIONS)
     description = source.first.description or f"The agent {name}"
-    await slot.register(runtime, agent_type(name), lambda: slot(name, description, source))
+    await slot.register(
+        runtime, agent_type(name), lambda: slot(name, description, source, has_approvers=bool(options.approvers))
+    )
     await register(runtime, source, name, replace(options, limits=Concurrency()), base, conversation_type(name))
 
 
@@ -161,8 +164,16 @@ class _CachedSession:
 class FrameworkAgent(HostedAgent):
     """Runs a hosted agent for the sessions of one slot."""
 
-    def __init__(self, name: str, description: str, make: Callable[[], SupportsAgentRun] | AgentSource) -> None:
+    def __init__(
+        self,
+        name: str,
+        description: str,
+        make: Callable[[], SupportsAgentRun] | AgentSource,
+        *,
+        has_approvers: bool = False,
+    ) -> None:
         super().__init__(description)
+        self._has_approvers = has_approvers
         self._name = name
         self._source = make if isinstance(make, AgentSource) else AgentSource(FrameworkAdapter, make(), make)
         self._sessions: OrderedDict[str, _CachedSession] = OrderedDict()
@@ -177,6 +188,11 @@ class FrameworkAgent(HostedAgent):
     async def on_turn(self, message: FrameworkTurn, ctx: MessageContext) -> FrameworkAnswer:
         """Run the agent; what it streams is sent as parts."""
         _check_name(self._name, message.agent)
+        if self._has_approvers:  # the caller holds the session, and could write any approval into it
+            raise NotApproverError(
+                f"{self._name!r} has approvers, which only a named conversation enforces: pass conversation= to"
+                " RemoteAgent, or use Conversation"
+            )
         if message.session is None:
             return answer_of(await self._run(message, None, "", ctx))
         held = await self._take(message.session)
@@ -328,6 +344,7 @@ class FrameworkConversation(ConversationAgent):
         asked = message.turn
         _check_name(self._name, asked.agent)
         messages = [Message.from_dict(one) for one in asked.messages]
+        _check_unguarded(messages, self.hosting.approvers)
 
         async def run(adapter: FrameworkAdapter, turn: TurnContext) -> tuple[TurnResult, Any]:
             send = _send_update if asked.streamed and self.hosting.stream else None
@@ -366,6 +383,17 @@ class FrameworkConversation(ConversationAgent):
         """Continue from a saved state."""
         await super().load_state(state)
         self._was_aborted = True  # a workflow in memory is at another point
+
+
+def _check_unguarded(messages: Sequence[Message], approvers: Mapping[str, str]) -> None:
+    """The framework may run the call in an approval for which no request is open. Raises NotApproverError."""
+    for content in (content for message in messages for content in message.contents):
+        call = content.function_call if content.type == "function_approval_response" else None
+        if call is not None and call.name in approvers:
+            raise NotApproverError(
+                f"only a member of {approvers[call.name]!r} other than the requester can decide on {call.name!r}: use"
+                " POST /approvals, `zmqagents approvals answer`, or Conversation.answer with user="
+            )
 
 
 def _answered_by(messages: Sequence[Message]) -> set[str]:

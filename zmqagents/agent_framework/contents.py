@@ -47,6 +47,25 @@ def _agents_of(value: object, depth: int = 0) -> Iterator[BaseAgent]:
             yield from _agents_of(inner, depth - 1)
 
 
+def why_unguarded(root: object, name: str) -> str | None:
+    """See ``Adapter.why_unguarded``."""
+    agents = agents_in(root)
+    called = [inner for one in agents for tool in tools_of(one) for inner in agents_in_tool(tool)]
+    behind_tools = {id(one) for inner in called for one in agents_in(inner)}
+    is_found = False
+    for agent in agents:
+        middleware = {cls.__name__ for one in getattr(agent, "middleware", None) or () for cls in type(one).__mro__}
+        for tool in (one for one in tools_of(agent) if getattr(one, "name", None) == name):
+            is_found = True
+            if id(agent) in behind_tools:
+                return f"{agent.name!r} runs inside a tool, whose approvals don't reach its caller; use a workflow"
+            if getattr(tool, "approval_mode", None) != "always_require":
+                return f"in {agent.name!r}, it never asks for approval; give it approval_mode='always_require'"
+            if "ToolApprovalMiddleware" in middleware:
+                return f"{agent.name!r} has a ToolApprovalMiddleware, which could approve it"
+    return None if is_found else "neither the agent nor one inside it has such a function tool"
+
+
 def workflows_with_history(agent: object) -> list[WorkflowAgent]:
     """The workflows of agents in an agent and its tools. They remember earlier runs, whatever the session."""
     return [

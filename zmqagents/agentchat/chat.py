@@ -143,7 +143,9 @@ class Chat(ConversationAgent):
             logger.warning("%s can't be reset from its stored state, and starts empty: %r", self.id, error)
             await self._control(None, message.action, ctx)
         self._recent = RecentTurns({})
-        self._transcript = Transcript(self._transcript.revision + 1)
+        emptied = Transcript(self._transcript.revision + 1)
+        self._update_inbox(emptied)
+        self._transcript = emptied
 
     @interleave
     @rpc(match=lambda message, _: message.action != "reset")  # type: ignore[attr-defined]

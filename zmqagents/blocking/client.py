@@ -19,6 +19,7 @@ from zmqagents.blocking.runtime_thread import CLOSED, RuntimeThread
 from zmqagents.config import Settings, make_config, new_instance_id
 from zmqagents.conversations.client import Conversation
 from zmqagents.errors import RuntimeNotStartedError
+from zmqagents.runtime.context import User
 from zmqagents.runtime.durable.jobs.client import Retry
 from zmqagents.runtime.events.dead_letters import DeadLetter
 from zmqagents.runtime.runtime import ZmqAgentRuntime
@@ -92,6 +93,7 @@ class BlockingClient:
         sender: AgentId | None = None,
         message_id: str | None = None,
         timeout_s: float | None = None,
+        user: User | str | None = None,
     ) -> Any:
         """Call an agent and return its response. Ctrl-C cancels the call.
 
@@ -101,13 +103,14 @@ class BlockingClient:
             sender: The agent to name as the sender.
             message_id: An id to reuse in retries, so that a persisted agent applies the call once.
             timeout_s: The call's deadline; by default the setting ``call_timeout_s``.
+            user: Whom the handler works for.
 
         Raises:
             Exception: The same as ``ZmqAgentRuntime.send_message``: the handler's exception, or a delivery error.
         """
         return self._run(
             lambda runtime: runtime.send_message(
-                message, recipient, sender=sender, message_id=message_id, timeout_s=timeout_s
+                message, recipient, sender=sender, message_id=message_id, timeout_s=timeout_s, user=user
             )
         )
 
@@ -119,6 +122,7 @@ class BlockingClient:
         sender: AgentId | None = None,
         message_id: str | None = None,
         timeout_s: float | None = None,
+        user: User | str | None = None,
     ) -> BlockingStream:
         """Call an agent that responds in parts.
 
@@ -128,6 +132,7 @@ class BlockingClient:
             sender: The agent to name as the sender.
             message_id: An id to reuse in retries, so that a persisted agent applies the call once.
             timeout_s: The call's deadline; by default the setting ``call_timeout_s``.
+            user: Whom the handler works for.
 
         Returns:
             The stream of parts. The call starts when it is entered or read.
@@ -135,7 +140,7 @@ class BlockingClient:
         return BlockingStream(
             self._connect,
             lambda runtime: runtime.stream(
-                message, recipient, sender=sender, message_id=message_id, timeout_s=timeout_s
+                message, recipient, sender=sender, message_id=message_id, timeout_s=timeout_s, user=user
             ),
         )
 
@@ -178,6 +183,7 @@ class BlockingClient:
         retry: Retry | None = None,
         retention_s: float = 86_400.0,
         attempt_timeout_s: float | None = None,
+        user: User | str | None = None,
     ) -> BlockingJob:
         """Store a call as a job, as ``ZmqAgentRuntime.submit`` does.
 
@@ -190,6 +196,7 @@ class BlockingClient:
             retry: Which exceptions are retried; by default none.
             retention_s: How long the outcome is retained.
             attempt_timeout_s: An attempt that runs for so long is cancelled, and counts as having raised TimeoutError.
+            user: Whom the handler works for.
 
         Returns:
             A handle to the stored job.
@@ -208,6 +215,7 @@ class BlockingClient:
                 retry=retry,
                 retention_s=retention_s,
                 attempt_timeout_s=attempt_timeout_s,
+                user=user,
             )
         )
         return BlockingJob(self._connect, job)

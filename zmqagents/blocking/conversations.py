@@ -9,6 +9,7 @@ from zmqagents.blocking.handles import iterate
 from zmqagents.blocking.runtime_thread import RuntimeThread
 from zmqagents.conversations.client import Conversation, SubmittedTurn
 from zmqagents.conversations.messages import File, HistoryEntry, InputRequest, TurnResponse
+from zmqagents.runtime.context import User
 from zmqagents.runtime.durable.jobs.client import Retry
 from zmqagents.runtime.durable.jobs.handle import JobPart, JobStatus
 
@@ -38,6 +39,7 @@ class BlockingConversation:
         force: bool = False,
         turn_id: str | None = None,
         timeout_s: float | None = None,
+        user: User | str | None = None,
     ) -> TurnResponse:
         """Take a turn as a call, as ``Conversation.send`` does. Ctrl-C cancels it."""
         return self._run(
@@ -51,6 +53,7 @@ class BlockingConversation:
                 force=force,
                 turn_id=turn_id,
                 timeout_s=timeout_s,
+                user=user,
             )
         )
 
@@ -68,6 +71,7 @@ class BlockingConversation:
         retry: Retry | None = None,
         retention_s: float = 86_400.0,
         attempt_timeout_s: float | None = None,
+        user: User | str | None = None,
     ) -> BlockingTurn:
         """Run a turn as a job, as ``Conversation.submit`` does."""
         turn = self._run(
@@ -83,6 +87,7 @@ class BlockingConversation:
                 retry=retry,
                 retention_s=retention_s,
                 attempt_timeout_s=attempt_timeout_s,
+                user=user,
             )
         )
         return BlockingTurn(self._connect, turn)
@@ -95,11 +100,17 @@ class BlockingConversation:
         retry: Retry | None = None,
         retention_s: float = 86_400.0,
         attempt_timeout_s: float | None = None,
+        user: User | str | None = None,
     ) -> BlockingTurn:
         """Submit the answers to all open requests, as ``Conversation.answer`` does."""
         turn = self._run(
             lambda chat: chat.answer(
-                answers, turn_id=turn_id, retry=retry, retention_s=retention_s, attempt_timeout_s=attempt_timeout_s
+                answers,
+                turn_id=turn_id,
+                retry=retry,
+                retention_s=retention_s,
+                attempt_timeout_s=attempt_timeout_s,
+                user=user,
             )
         )
         return BlockingTurn(self._connect, turn)

@@ -11,6 +11,7 @@ from typing_extensions import Self
 
 from zmqagents.blocking.runtime_thread import RuntimeThread
 from zmqagents.runtime.calls.streaming import Stream
+from zmqagents.runtime.context import User
 from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus, JobStep
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
@@ -80,18 +81,21 @@ class BlockingJob:
         """Return the stored steps, in the order in which they finished."""
         return self._run(Job.steps)
 
-    def signal(self, name: str, value: Any = None, *, signal_id: str | None = None) -> None:
+    def signal(
+        self, name: str, value: Any = None, *, signal_id: str | None = None, user: User | str | None = None
+    ) -> None:
         """Store a signal for the job's ``wait_for_signal``, as ``Job.signal`` does.
 
         Args:
             name: Signals of one name are consumed in the order of their arrival.
             value: What the wait returns.
             signal_id: Makes a repeat harmless.
+            user: Who sends it, for a wait with ``approvers``.
 
         Raises:
             JobFinishedError: The job has succeeded, failed or been cancelled.
         """
-        self._run(lambda job: job.signal(name, value, signal_id=signal_id))
+        self._run(lambda job: job.signal(name, value, signal_id=signal_id, user=user))
 
     def result(self, timeout_s: float | None = None) -> Any:
         """Wait for the job to finish, and return the handler's response.

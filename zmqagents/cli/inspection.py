@@ -74,6 +74,13 @@ def _print_handler(handler: HandlerReport) -> None:
 def _print_stored(report: StoredReport, store: str) -> None:
     size = "none" if report.state_bytes is None else f"{report.state_bytes:,} bytes"
     _heading("State", f"{size} in {store}" + (f", version {report.state_version}" if report.state_version > 1 else ""))
+    if report.requests:
+        _heading("Waits for", counted(len(report.requests), "answer"))
+        rows = [
+            (one.id, one.kind, one.approvers or "its owner", abridged(one.description, MAX_ERROR_CHARS))
+            for one in report.requests
+        ]
+        print_table(("ID", "KIND", "FROM", "REQUEST"), rows)
     for kind, title in (("job", "Jobs"), ("reminder", "Reminders"), ("event", "Stored events")):
         counts = report.counts.get(kind, {})
         if counts or kind != "event":

@@ -23,7 +23,8 @@ from zmqagents.cli.output import format_duration, format_time, print_json, print
 from zmqagents.cli.session import FAILED, CommandError
 from zmqagents.cli.store import StoreTarget
 from zmqagents.errors import JobError
-from zmqagents.runtime.durable.store.journal_records import Signal, store_signal
+from zmqagents.runtime.durable.store.approvals import send_signal
+from zmqagents.runtime.durable.store.journal_records import Signal
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import MessageStore
@@ -204,7 +205,7 @@ class Actions:
         async with self._target.opened() as (store, name):
             await store.open()  # reads its clock
             records = MessageStore(store)
-            job = await store_signal(records, (await self._find(records, name, agent, job_id)).key, signal)
+            job = await send_signal(records, (await self._find(records, name, agent, job_id)).key, signal)
             await durable.announce_woken(records, job)
         if self._as_json:
             print_json({"signalled": {"agent": job.agent, "id": job.id, "name": signal.name, "signal_id": signal.id}})

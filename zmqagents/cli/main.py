@@ -17,7 +17,7 @@ from typer.core import TyperGroup
 
 from zmqagents._secrets import without_arguments
 from zmqagents._version import __version__
-from zmqagents.cli import jobs, state
+from zmqagents.cli import approvals, jobs, state
 from zmqagents.cli.options import AgentArgument, AsJson, Cluster, KeyFile, MessageType, Verbose, takes_options
 from zmqagents.cli.serve import ServeOptions, serve_agents
 from zmqagents.cli.session import run
@@ -60,6 +60,7 @@ app = typer.Typer(
 
 app.add_typer(state.app, name="state")
 app.add_typer(jobs.jobs, name="jobs")
+app.add_typer(approvals.approvals, name="approvals")
 app.add_typer(jobs.dead_letters, name="dead-letters")
 app.add_typer(jobs.events, name="events")
 

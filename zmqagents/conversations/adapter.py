@@ -120,6 +120,10 @@ class Adapter(ABC, Generic[AgentT]):
         """Name the parts of the agent that can't be isolated, persisted and rolled back. ``host`` refuses it then."""
         return ()
 
+    def why_unguarded(self, tool: str) -> str | None:  # noqa: ARG002
+        """Return why ``host`` can't give this tool approvers; None if its calls, also in subagents, make requests."""
+        return "its framework has no approvals of its own; call ask(approvers=...) in the tool"
+
     def unrecorded(self) -> Iterable[str]:
         """Name the model and tool calls that don't become steps. ``host`` logs them once."""
         return ()

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from datetime import datetime, timezone
 from typing import Any
 
+from zmqagents.conversations import history
 from zmqagents.conversations.adapter import TurnResult
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.messages import (
@@ -22,8 +24,8 @@ from zmqagents.conversations.notes import TurnNotes
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.transcript import Transcript
 from zmqagents.errors import InputRequiredError, InvalidAnswerError, ReplaceRefusedError
-
-_DECISION_KEYS = frozenset({"approved", "reason", "arguments"})
+from zmqagents.runtime.context import User
+from zmqagents.runtime.durable.store.approvals import Approval, check_approval
 
 
 @dataclass(frozen=True)
@@ -80,6 +82,14 @@ class TurnStart:
     """The adapter's. If the turn replaces another, this and ``transcript`` are rolled back."""
     context: Mapping[str, Any]
     """That of the exchange's message."""
+    user: User | None = None
+    """Whom the turn works for: after an approver's decision, still the requester."""
+    missing: tuple[InputRequest, ...] = ()
+    """The requests that still lack an answer, if they are collected singly. The agent doesn't run until none does."""
+    collected: Mapping[str, Any] = field(default_factory=dict)
+    """The owner's answers so far, as they were given."""
+    decided: tuple[Approval, ...] = ()
+    """The records of the approvers' decisions."""
     failed_notes: Mapping[str, Any] | None = None
     """Those of a failed call with the same answers."""
 
@@ -120,7 +130,7 @@ def editable_requests(transcript: Transcript, *, can_edit_arguments: bool) -> li
     waiting = transcript.waiting or {}
     if "paused" in waiting:  # a tool's own `ask` returns only True or False, but an adapter's may apply arguments
         return [public for public, path in waiting["ids"].items() if path in waiting["paused"].get("editable", ())]
-    approvals = [one for one in transcript.requests if one.get("kind") == "approval" and one.get("tool")]
+    approvals = [one for one in transcript.asked if one.get("kind") == "approval" and one.get("tool")]
     return [one["id"] for one in approvals] if can_edit_arguments else []
 
 
@@ -134,45 +144,50 @@ def checked_input(given: TurnInput, requests: Sequence[InputRequest], editable: 
     ids = ", ".join(repr(request.id) for request in requests)
     if given.answers is None:
         if requests:
-            raise InputRequiredError(f"the conversation waits for answers to {ids}: answer or dismiss them first")
+            raise waits_for_answers(request.id for request in requests)
         return given
     if not requests:
         raise InvalidAnswerError("the conversation has no open request: it was answered or dismissed already")
     if given.answers.keys() != {request.id for request in requests}:
         raise InvalidAnswerError(f"answer exactly the open requests {ids}, not {list(given.answers)!r:.200}")
-    answers = dict(given.answers)
+    return checked_answers(given, requests, editable)
+
+
+def checked_answers(given: TurnInput, requests: Sequence[InputRequest], editable: Collection[str]) -> TurnInput:
+    """As ``checked_input``, for an input that answers these requests."""
+    answers = dict(given.answers or {})
     decisions = {}
     for request in requests:
         answer = answers[request.id]
         if request.kind != "approval" or isinstance(answer, bool):
             continue
-        decision = _decision_in(answer, request.id, is_editable=request.id in editable)
+        check_approval(answer, request.id, is_editable=request.id in editable)
+        decision = Decision(answer.get("reason") or "", answer.get("arguments"))
         answers[request.id] = answer["approved"]
         if decision != Decision():
             decisions[request.id] = decision
     return replace(given, answers=answers, decisions=decisions)
 
 
-def _decision_in(answer: Any, request_id: str, *, is_editable: bool) -> Decision:
-    if not isinstance(answer, dict) or not isinstance(answer.get("approved"), bool) or answer.keys() - _DECISION_KEYS:
-        raise InvalidAnswerError(
-            f"request {request_id!r} is an approval: answer True or False, or an object with 'approved' and optionally"
-            f" 'reason' and 'arguments', not {answer!r:.80}"
-        )
-    reason = answer.get("reason")
-    arguments = answer.get("arguments")
-    if not isinstance(reason, str | None):
-        raise InvalidAnswerError(f"the reason for request {request_id!r} has to be a string, not {reason!r:.80}")
-    if not isinstance(arguments, dict | None):
-        raise InvalidAnswerError(f"the arguments for request {request_id!r} have to be an object")
-    if arguments is not None and not answer["approved"]:
-        raise InvalidAnswerError(f"request {request_id!r} is rejected, so it takes no arguments")
-    if arguments is not None and not is_editable:
-        raise InvalidAnswerError(
-            f"the arguments of request {request_id!r} can't be edited: that works for the tool approvals of Pydantic AI"
-            " and LangGraph, on workers of zmqagents 0.4.0 or later, and not for ask()"
-        )
-    return Decision(reason or "", arguments)
+def stored_turn(
+    request: TurnRequest, turn_id: str, given: dict[str, Any], response: dict[str, Any], flags: Mapping[str, bool]
+) -> history.StoredTurn:
+    """What the history has of a turn that ends now. ``given`` is its admitted input."""
+    finished = datetime.now(timezone.utc).isoformat(timespec="milliseconds")
+    turn: dict[str, Any] = {"id": turn_id, "finished": finished, "input": given, "response": response}
+    turn |= {name: True for name, is_set in flags.items() if is_set}
+    if request.extras or given != request.input:
+        turn["digest"] = history.request_digest(request.input, request.extras)
+    if request.native is not None and request.id:
+        turn["native"] = request.native.digest
+    turn["bytes"] = history.size_of(turn)
+    return turn
+
+
+def waits_for_answers(request_ids: Iterable[str]) -> InputRequiredError:
+    """The error for a message while requests are open."""
+    ids = ", ".join(map(repr, request_ids))
+    return InputRequiredError(f"the conversation waits for answers to {ids}: answer or dismiss them first")
 
 
 def check_replaceable(transcript: Transcript, turn_id: str, *, force: bool) -> bool:

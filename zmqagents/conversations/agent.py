@@ -13,7 +13,7 @@ import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from datetime import datetime, timezone
+from datetime import datetime
 from functools import partial
 from typing import Any, ClassVar, NamedTuple, TypeAlias, cast
 
@@ -23,8 +23,10 @@ from autogen_core.exceptions import CantHandleException
 from zmqagents.conversations import admission, answering, history, stopping
 from zmqagents.conversations.adapter import Adapter, TurnResult
 from zmqagents.conversations.admission import TurnRequest, TurnStart
+from zmqagents.conversations.approvers import Approvers
 from zmqagents.conversations.context import PausedError, TurnContext
 from zmqagents.conversations.differences import difference
+from zmqagents.conversations.handles import needs_upgrade
 from zmqagents.conversations.history import StateFiles
 from zmqagents.conversations.journal import TurnJournal
 from zmqagents.conversations.messages import (
@@ -45,6 +47,7 @@ from zmqagents.conversations.messages import (
     Usage,
     dump,
     load,
+    to_json,
 )
 from zmqagents.conversations.notes import TurnNotes
 from zmqagents.conversations.objects import copied
@@ -68,8 +71,9 @@ from zmqagents.errors import (
 )
 from zmqagents.runtime.activations.persistence import state_version_of
 from zmqagents.runtime.calls.streaming import send_part
-from zmqagents.runtime.context import running_handler
-from zmqagents.runtime.durable.jobs.steps import forgo_cleanup, is_recording
+from zmqagents.runtime.context import current_user, running_handler
+from zmqagents.runtime.durable.jobs.steps import forgo_cleanup, hide_message, is_recording
+from zmqagents.runtime.durable.store.approvals import Approval
 from zmqagents.runtime.limits.concurrency import concurrency, interleave
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.runtime.serialization.state import FrozenState, encode_state
@@ -87,6 +91,7 @@ class Hosting:
     stream: bool = True
     options: OptionsOf | None = None
     frontend_tools: bool = False
+    approvers: Mapping[str, str] = field(default_factory=dict)
     reported: set[str] = field(default_factory=set)
     """The unrecorded calls that were logged."""
     stopped: StoppedTurns = field(default_factory=StoppedTurns)
@@ -157,6 +162,10 @@ class ConversationAgent(HostedAgent):
         return cast("ZmqAgentRuntime", self.runtime)
 
     @property
+    def _approvers(self) -> Approvers:
+        return Approvers(self.runtime, self.id, self.hosting.approvers, self._source.first.can_edit_arguments)
+
+    @property
     def _max_state_bytes(self) -> int:
         """AutoGen's own runtime, which can host an agent for ``RemoteAgent``, has no limit."""
         return self.runtime.config.max_message_bytes if isinstance(self.runtime, ZmqAgentRuntime) else sys.maxsize
@@ -193,6 +202,7 @@ class ConversationAgent(HostedAgent):
         editable = admission.editable_requests(transcript, can_edit_arguments=adapter.can_edit_arguments)
         view = ConversationView(turns, transcript.requests, adapter.can_keep, editable)
         view.media_types = list(self.hosting.media_types or adapter.media_types)
+        view.requester = None if transcript.requester is None else transcript.requester.id
         if message.replaces:
             try:
                 await self._check_replaceable(message.replaces, force=message.force)
@@ -237,6 +247,7 @@ class ConversationAgent(HostedAgent):
     async def _converse(self, request: TurnRequest, ctx: MessageContext) -> Outcome:
         """Deduplicate a request, wait for earlier turns, check the open requests, and run the turn."""
         forgo_cleanup()  # Stop must not wait for a replay, nor cause one
+        hide_message()
         if (repeated := self._outcome_of_repeat(request)) is not None:
             return repeated
         if self._is_in_turn:  # the runtime lets a call chain re-enter its own agent
@@ -248,6 +259,8 @@ class ConversationAgent(HostedAgent):
         elif request.can_wait and not is_job(ctx) and (ahead := await self._turn_ahead()):
             return Outcome({}, behind=ahead)
         start = await self._admit(request)
+        if start.missing:
+            return self._collect(request, start, ctx)
         return await self._run_turn(request, start, ctx)
 
     def _outcome_of_repeat(self, request: TurnRequest) -> Outcome | None:
@@ -274,15 +287,35 @@ class ConversationAgent(HostedAgent):
         except (StateError, JobError):  # the store has no jobs, or fails; a call doesn't depend on them
             return ""
 
-    async def _admit(self, request: TurnRequest) -> TurnStart:
-        """Raises InputRequiredError, InvalidAnswerError or ReplaceRefusedError."""
+    async def _admit(self, request: TurnRequest, stopped_id: str = "") -> TurnStart:
+        """Raises InputRequiredError, InvalidAnswerError or ReplaceRefusedError.
+
+        With ``stopped_id``, the request is that cancelled turn's, which is only replayed.
+        """
         state = self._state
         transcript = self._transcript
         if request.replaces and await self._check_replaceable(request.replaces, force=request.force):
             state = self._state_before()
             transcript = transcript.rolled_back()
-        given = admission.admitted_input(request, transcript, can_edit_arguments=self._source.first.can_edit_arguments)
-        return TurnStart(given, transcript, state, (transcript.waiting or {}).get("context", request.context))
+        context = (transcript.waiting or {}).get("context", request.context)
+        start = TurnStart(load(TurnInput, request.input), transcript, state, context, transcript.requester)
+        approvers = self._approvers
+        await approvers.withdraw_strays(start.given.answers or (), transcript)
+        if approvers.guarded_in(transcript):
+            return await (approvers.admit_stopped(start, stopped_id) if stopped_id else approvers.admit(start))
+        given = admission.admitted_input(request, transcript, can_edit_arguments=approvers.can_edit_arguments)
+        return replace(start, given=given, user=start.user or current_user())
+
+    def _collect(self, request: TurnRequest, start: TurnStart, ctx: MessageContext) -> Outcome:
+        """End a turn that brings only some answers. Its response has the requests that are still open."""
+        response = dump(TurnResponse(requests=start.missing))
+        turn = admission.stored_turn(request, request.id or ctx.message_id, dump(start.given), response, {})
+        asked = start.transcript.asked
+        waiting = {**start.waiting, "turns": start.waiting["turns"] + 1, "asked": asked, "collected": start.collected}
+        appended = start.transcript.appended(turn, self._max_history, may_share=False)
+        # The revision stays, so that a failed turn that is decided again finds its steps.
+        self._replace_snapshot(self._state, replace(appended, revision=start.transcript.revision, waiting=waiting))
+        return Outcome(response)
 
     async def _check_replaceable(self, turn_id: str, *, force: bool) -> bool:
         """Whether replacing this turn rolls the conversation back. Raises ReplaceRefusedError."""
@@ -327,7 +360,7 @@ class ConversationAgent(HostedAgent):
         is_paused = False
         self._is_in_turn = True
         try:
-            result, native = await turn.run(lambda: self._work(adapter, turn, request), ctx.cancellation_token)
+            result, native = await turn.run(lambda: self._work(adapter, turn, request, start), ctx.cancellation_token)
         except PausedError:
             self._was_aborted = is_paused = True
             result = TurnResult(start.state, TurnResponse(requests=tuple(turn.requests.values())))
@@ -345,7 +378,10 @@ class ConversationAgent(HostedAgent):
             self._is_in_turn = False
         output = result.response.output
         output_type = result.response.output_type or ("" if output is None else type(output).__name__)
-        response = replace(result.response, usage=turn.usage, output_type=output_type)
+        requests = tuple(map(self._approvers.assigned, result.response.requests))
+        response = replace(result.response, requests=requests, usage=turn.usage, output_type=output_type)
+        if any(one.approvers is not None for one in requests) and not self._all_hosts_are_current():
+            raise needs_upgrade("approvers=", self._name)
         waiting = self._waiting_after(start, turn, response, is_paused=is_paused) if response.requests else None
         flags = {"tools": turn.has_finished_tools}
         written = self._finish(
@@ -370,7 +406,7 @@ class ConversationAgent(HostedAgent):
             notes = TurnNotes(is_legacy=True)
         tool_errors = ToolErrors()
         return TurnContext(
-            Turn(self._name, self.id.key, turn_id, origin, copied(start.context)),
+            Turn(self._name, self.id.key, turn_id, origin, copied(start.context), start.user),
             resumed,
             start.state,
             self.token_class(),
@@ -380,6 +416,7 @@ class ConversationAgent(HostedAgent):
             is_streaming=self.hosting.stream and has_reader(),
             reported=self.hosting.reported,
             on_usage=self._count_tokens,
+            approvers=self.hosting.approvers,
             tool_errors=tool_errors,
         )
 
@@ -387,7 +424,13 @@ class ConversationAgent(HostedAgent):
         if isinstance(self.runtime, ZmqAgentRuntime):
             self.runtime._count_tokens(self.id.type, usage.input_tokens, usage.output_tokens)  # noqa: SLF001
 
-    async def _work(self, adapter: Adapter[Any], turn: TurnContext, request: TurnRequest) -> tuple[TurnResult, Any]:
+    async def _work(
+        self, adapter: Adapter[Any], turn: TurnContext, request: TurnRequest, start: TurnStart
+    ) -> tuple[TurnResult, Any]:
+        for request_id in (approval.name for approval in start.decided):
+            decision = start.given.decisions[request_id]
+            detail = {"request": request_id, "answer": (start.given.answers or {})[request_id], **to_json(decision)}
+            await turn.add_to_timeline(f"decided by {decision.user}", detail)
         await self._set_options(turn)
         if request.native is not None:
             return await request.native.run(adapter, turn)
@@ -415,6 +458,8 @@ class ConversationAgent(HostedAgent):
         waiting: dict[str, Any] = {"turns": start.waiting.get("turns", 0) + 1, "ids": ids}
         if start.context:
             waiting["context"] = start.context
+        if start.user is not None:
+            waiting["user"] = [start.user.id, *sorted(start.user.groups)]
         if "before" in start.waiting:
             waiting["before"] = start.waiting["before"]
         elif not is_paused:  # a paused turn leaves the state as it was
@@ -443,20 +488,17 @@ class ConversationAgent(HostedAgent):
         if tool_errors is not None:
             response = tool_errors.noted(response)
         given = dict(request.input) if start.given.answers is None else dump(start.given)
-        finished = datetime.now(timezone.utc).isoformat(timespec="milliseconds")
-        turn: dict[str, Any] = {"id": identity.id, "finished": finished, "input": given, "response": response}
-        turn |= {name: True for name, is_set in flags.items() if is_set}
-        if request.extras or given != request.input:
-            turn["digest"] = history.request_digest(request.input, request.extras)
-        if request.native is not None and request.id:
-            turn["native"] = request.native.digest
-        turn["bytes"] = history.size_of(turn)
+        turn = admission.stored_turn(request, identity.id, given, response, flags)
+        if waiting is not None and any(one.approvers is not None for one in requests):
+            waiting = {**waiting, "asked": response["requests"]}
         may_share = turn["bytes"] >= history.LARGE_BYTES and self._all_hosts_are_current()
         transcript = start.transcript.appended(turn, self._max_history, may_share=may_share)
         undo = None if waiting else self._undo(start, result.state, start.waiting.get("turns", 0) + 1)
         # A turn that answers may be the one that puts the files of a paused message into the state.
         may_share = may_share or ("paused" in start.waiting and self._all_hosts_are_current())
-        self._replace_snapshot(result.state, replace(transcript, waiting=waiting, undo=undo), may_share=may_share)
+        self._replace_snapshot(
+            result.state, replace(transcript, waiting=waiting, undo=undo), start.decided, may_share=may_share
+        )
         return response
 
     def _undo(self, start: TurnStart, state: Any, turns: int) -> dict[str, Any]:
@@ -473,18 +515,32 @@ class ConversationAgent(HostedAgent):
             return False
         return all(ConversationStop.__name__ in peer.reads for peer in hosts)
 
-    def _replace_snapshot(self, state: Any, transcript: Transcript, *, may_share: bool = False) -> None:
+    def _replace_snapshot(
+        self, state: Any, transcript: Transcript, decided: Sequence[Approval] = (), *, may_share: bool = False
+    ) -> None:
+        self._update_inbox(transcript, decided)
         old = StateFiles(self._pack(self._state))
         new = StateFiles(self._pack(state))
         max_bytes = min(MAX_HISTORY_BYTES, self._max_state_bytes // 4)
         self._transcript = transcript.following(old, new, may_share=may_share).bounded(max_bytes, new)
         self._state = state
 
+    def _update_inbox(self, transcript: Transcript, decided: Sequence[Approval] = ()) -> None:
+        """The transcript is about to be replaced with this one."""
+        if writes := self._approvers.changes(self._transcript, transcript, decided):
+            self._cluster._write_with_state(self.id, writes)  # noqa: SLF001
+
     # -- keep=True -----------------------------------------------------------------------------------------------------
 
     async def _keep_waiting_turn(self, ctx: MessageContext) -> None:
         transcript = self._transcript
-        start = TurnStart(TurnInput(answers={}), transcript, self._state, (transcript.waiting or {}).get("context", {}))
+        start = TurnStart(
+            TurnInput(answers={}),
+            transcript,
+            self._state,
+            (transcript.waiting or {}).get("context", {}),
+            transcript.requester,
+        )
         turn_id = transcript.turns[-1]["id"]
         answered = await answering.stopped(self.runtime, self.id, start)
         start, steps = answered or (start, stopping.StoredSteps(None))
@@ -502,7 +558,7 @@ class ConversationAgent(HostedAgent):
             if (await job.status()).state == "succeeded":  # so long ago that it has left the history
                 return False
             request = TurnRequest.of(message)
-            start = await self._admit(request)
+            start = await self._admit(request, turn_id)
         except (JobNotFoundError, InputRequiredError, InvalidAnswerError, ReplaceRefusedError):
             return False  # that turn could not have run
         identity = Turn(self._name, self.id.key, turn_id)

@@ -47,8 +47,10 @@ from zmqagents.errors import (
     StateError,
 )
 from zmqagents.runtime import validation
+from zmqagents.runtime.context import User, as_user
 from zmqagents.runtime.durable.jobs.client import Retry
 from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
+from zmqagents.runtime.durable.store.journal_records import Guard
 from zmqagents.runtime.operations.requests import UNREACHABLE
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
@@ -95,6 +97,7 @@ class Conversation:
         force: bool = False,
         turn_id: str | None = None,
         timeout_s: float | None = None,
+        user: User | str | None = None,
     ) -> TurnResponse:
         """Take a turn as a call, which needs no store. It is cancelled and rolled back if the caller leaves.
 
@@ -108,6 +111,7 @@ class Conversation:
             force: Replace it although tools have finished in it.
             turn_id: Sending the same id again returns the first response.
             timeout_s: The call's deadline; by default the setting ``call_timeout_s``.
+            user: Whom the turn works for, or who answers; by default ``current_user()``.
 
         Raises:
             InputRequiredError: The conversation waits for answers.
@@ -121,7 +125,7 @@ class Conversation:
         agent = await self.agent_id()
         while True:
             with self._explaining_refusal(message):
-                response = await self._runtime.send_message(message, agent, timeout_s=timeout_s)
+                response = await self._runtime.send_message(message, agent, timeout_s=timeout_s, user=user)
             if not response.behind:
                 return _read(response)
             await self._wait_for(response.behind, timeout_s)
@@ -138,12 +142,14 @@ class Conversation:
         force: bool = False,
         turn_id: str | None = None,
         timeout_s: float | None = None,
+        user: User | str | None = None,
     ) -> AsyncIterator[TurnPart | TurnResponse]:
         """As ``send``, but yield the turn's parts, and finally its response. Closing the iterator cancels the turn."""
         message = _turn(_input(text, files, data, answers), turn_id, context, replaces, force=force)
         while True:
             with self._explaining_refusal(message):
-                async with self._runtime.stream(message, await self.agent_id(), timeout_s=timeout_s) as parts:
+                agent = await self.agent_id()
+                async with self._runtime.stream(message, agent, timeout_s=timeout_s, user=user) as parts:
                     async for part in parts:
                         yield part.read()
                     response = await parts.answer()
@@ -185,6 +191,7 @@ class Conversation:
         retry: Retry | None = None,
         retention_s: float = 86_400.0,
         attempt_timeout_s: float | None = None,
+        user: User | str | None = None,
     ) -> SubmittedTurn:
         """Run a turn as a job, which outlives both this process and the agent's host.
 
@@ -200,6 +207,7 @@ class Conversation:
             retry: Which exceptions are retried; by default none.
             retention_s: How long the job and its steps are retained. The turn stays in the history regardless.
             attempt_timeout_s: How long one attempt may run.
+            user: Whom the turn works for, or who answers; by default ``current_user()``.
 
         Returns:
             A handle to the stored turn.
@@ -218,7 +226,7 @@ class Conversation:
         agent = await self.agent_id()
         if await is_hosted(self._runtime, agent.type):
             with suppress(StateError, *UNREACHABLE):  # the turn checks again when it runs
-                await self._check(TurnRequest.of(message))
+                await self._check(TurnRequest.of(message), as_user(user))
         with self._explaining_refusal(message):
             job = await self._runtime.submit(
                 message,
@@ -227,10 +235,11 @@ class Conversation:
                 retry=retry,
                 retention_s=retention_s,
                 attempt_timeout_s=attempt_timeout_s,
+                user=user,
             )
         return SubmittedTurn(self, turn_id, job)
 
-    async def _check(self, request: TurnRequest) -> None:
+    async def _check(self, request: TurnRequest, user: User | None) -> None:
         """Raise now what the host would certainly raise in the job."""
         asked = ConversationQuery(turn_id=request.id, replaces=request.replaces, force=request.force)
         view = await (query(self._runtime, await self.agent_id(), asked) if request.extras else self._query(asked))
@@ -241,7 +250,7 @@ class Conversation:
                 raise conflict(request.id)
             return
         try:
-            _check_against(view, request, self.name)
+            _check_against(view, request, self.name, await self.agent_id(), user)
         except (InputRequiredError, InvalidAnswerError, ReplaceRefusedError):
             # An unfinished turn may change the conversation, and may have done so since the query.
             is_idle = not [job async for job in self._runtime.jobs(await self.agent_id(), state=UNFINISHED)]
@@ -256,14 +265,21 @@ class Conversation:
         retry: Retry | None = None,
         retention_s: float = 86_400.0,
         attempt_timeout_s: float | None = None,
+        user: User | str | None = None,
     ) -> SubmittedTurn:
         """Submit the answers to all open requests, by their ids, as a turn; see ``submit``.
 
         An approval takes True, False, or a dictionary with ``"approved"`` and a ``"reason"`` or edited ``"arguments"``.
+        If a request has ``approvers``, it needs a ``user`` among them, and the answers may come singly.
         """
         validation.check("answers", answers, Mapping, "a dictionary, such as {request.id: True}")
         return await self.submit(
-            answers=answers, turn_id=turn_id, retry=retry, retention_s=retention_s, attempt_timeout_s=attempt_timeout_s
+            answers=answers,
+            turn_id=turn_id,
+            retry=retry,
+            retention_s=retention_s,
+            attempt_timeout_s=attempt_timeout_s,
+            user=user,
         )
 
     async def dismiss(self, *, keep: bool = False) -> bool:
@@ -425,13 +441,20 @@ class SubmittedTurn(TurnHandle[TurnResponse]):
                 yield replace(part, message=TextDelta(part.message)) if isinstance(part.message, str) else part
 
 
-def _check_against(view: ConversationView, request: TurnRequest, name: str) -> None:
+def _check_against(view: ConversationView, request: TurnRequest, name: str, agent: AgentId, user: User | None) -> None:
     if view.refusal:
         raise ReplaceRefusedError(view.refusal)
     if request.replaces:  # which drops the open requests
         return
     given = load(TurnInput, request.input)
-    checked = checked_input(given, [load(InputRequest, one) for one in view.requests], view.editable)
+    requests = [load(InputRequest, one) for one in view.requests]
+    if given.answers and any(one.approvers is not None for one in requests):
+        requests = [one for one in requests if one.id in given.answers] or requests
+        requester = None if view.requester is None else User(view.requester)
+        for one in requests:
+            if one.approvers is not None and one.id in given.answers:
+                Guard(one.id, one.approvers, requester, str(agent)).check(user)
+    checked = checked_input(given, requests, view.editable)
     if view.can_keep is None and checked.answers != given.answers:
         raise needs_upgrade("an approval with a reason", name)
 

@@ -40,6 +40,7 @@ from zmqagents.conversations.recording import Call, Recording
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.turn import Turn, TurnToken, digest_of
 from zmqagents.runtime.durable.jobs.steps import allow_waits
+from zmqagents.runtime.durable.store.approvals import check_group
 
 logger = logging.getLogger("zmqagents")
 
@@ -90,6 +91,7 @@ class TurnContext:
         options: Mapping[str, Any] | None = None,
         reported: set[str] | None = None,
         on_usage: Callable[[Usage], None] | None = None,
+        approvers: Mapping[str, str] | None = None,
         tool_errors: ToolErrors | None = None,
     ) -> None:
         self.identity = identity
@@ -106,6 +108,8 @@ class TurnContext:
         """What the host's ``options`` function has returned for this turn."""
         self.frontend_tools: list[FrontendTool] = []
         """The caller's, if the host allows them. A call of one is a question whose text is ``FRONTEND_CALL``."""
+        self.approvers = approvers or {}
+        """The host's groups by tool. Nothing but a request may approve a call of these tools."""
         self.notes = notes or TurnNotes()
         self.tool_errors = tool_errors or ToolErrors()
         """What HTTP clients must not see. ``emit`` adds the result of each failed tool."""
@@ -311,11 +315,14 @@ class TurnContext:
         if what not in self._reported and len(self._reported) < MAX_REPORTED:
             self._reported.add(what)
             logger.warning("a retried turn of %r repeats %s: %s", self.identity.agent, what, why)
+        return await self.add_to_timeline(f"not recorded: {what}", why)
+
+    async def add_to_timeline(self, event: str, detail: Any) -> None:
+        """Show an event among the steps of the turn's job. Call it in the turn's event loop."""
         if self._journal is not None and not self.has_ended:
-            _, name = self._recording.number(f"not recorded: {what}")
+            _, name = self._recording.number(event)
             self._ledger.begin()
-            await self._journal.step(name, lambda: asyncio.sleep(0, why), is_tool=False, is_ordered=False)
-        return None
+            await self._journal.step(name, lambda: asyncio.sleep(0, detail), is_tool=False, is_ordered=False)
 
     def add_usage(self, usage: Usage) -> None:
         """Count a paid model call that is not a step of its own, or whose step has failed."""
@@ -395,7 +402,8 @@ class TurnContext:
             return await _run_on(self._loop, lambda: self.ask(request, is_editable=is_editable))
         outer, name = self._recording.number("ask")
         # The tool runs again, and must not get this approval for a request that has changed meanwhile.
-        path = f"{outer}{name} {digest_of(vars(request))}"
+        members = {key: value for key, value in vars(request).items() if key != "approvers" or value is not None}
+        path = f"{outer}{name} {digest_of(members)}"
         self.notes.moves_on()
         if path not in self.notes.answers:
             if is_editable:
@@ -449,7 +457,12 @@ def current_context() -> TurnContext | None:
 
 
 async def ask(
-    text: str, *, kind: Literal["approval", "question"] = "question", tool: str | None = None, arguments: Any = None
+    text: str,
+    *,
+    kind: Literal["approval", "question"] = "question",
+    tool: str | None = None,
+    arguments: Any = None,
+    approvers: str | None = None,
 ) -> Any:
     """In a tool of a hosted agent: end the turn with a request, and return its answer in the turn that brings it.
 
@@ -462,6 +475,7 @@ async def ask(
         kind: An ``"approval"`` is answered with True or False, a ``"question"`` with any JSON value.
         tool: The name of the tool, for the request.
         arguments: JSON data that describes the request.
+        approvers: A group. The request appears in its inbox, and only a member other than the turn's user can answer.
 
     Returns:
         The answer.
@@ -473,8 +487,10 @@ async def ask(
         raise TypeError(f"ask({text!r:.80}): write the question as a string, and pass data as arguments=")
     if kind not in ("approval", "question"):
         raise ValueError(f"kind={kind!r}: write 'approval' or 'question'")
+    if approvers is not None:
+        check_group(approvers)
     turn = _context.get()
     if turn is None or turn.has_ended:
         raise RuntimeError("ask() works only in a turn of a conversation with an agent that was passed to host()")
-    answer, _ = await turn.ask(InputRequest("", kind, text, tool, to_json(arguments)))
+    answer, _ = await turn.ask(InputRequest("", kind, text, tool, to_json(arguments), approvers))
     return answer

@@ -59,12 +59,15 @@ class HostOptions:
     max_history: int = DEFAULT_MAX_HISTORY
     stream: bool = True
     options: OptionsOf | None = None
+    approvers: Mapping[str, str] = field(default_factory=dict, kw_only=True)
     media_types: Sequence[str] | None = field(default=None, kw_only=True)
     frontend_tools: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.media_types is not None and not _are_media_types(self.media_types):
             raise ConfigError(f"media_types={self.media_types!r:.80}: write a list, such as ['text/plain', 'image/*']")
+        if not _has_only_names(self.approvers):
+            raise ConfigError(f"approvers={self.approvers!r:.80}: write a group per tool, as {{'refund': 'managers'}}")
         if type(self.max_history) is not int or self.max_history < 1:
             raise ConfigError(f"max_history={self.max_history!r}: write a number of turns, 1 or more")
         if self.migrate is not None and not callable(self.migrate):
@@ -80,6 +83,12 @@ def _are_media_types(values: object) -> bool:
     if not isinstance(values, list | tuple) or not values:
         return False
     return all(isinstance(one, str) and re.fullmatch(r"[a-z*]+/[a-z0-9.+*-]+", one) for one in values)
+
+
+def _has_only_names(groups: object) -> bool:
+    if not isinstance(groups, Mapping):
+        return False
+    return all(isinstance(name, str) and name and name.isprintable() for name in (*groups, *groups.values()))
 
 
 async def host(
@@ -101,6 +110,7 @@ async def host(
     stream: bool = True,
     options: OptionsOf | None = None,
     frontend_tools: bool = False,
+    approvers: Mapping[str, str] | None = None,
 ) -> None:
     """Serve an agent of any framework to ``Conversation``. Several processes can host the same name.
 
@@ -124,11 +134,12 @@ async def host(
             framework's run, such as ``deps``. It is called in each attempt.
         frontend_tools: Offer the model the tools that a chat page declares by AG-UI. Their descriptions and results are
             the client's word. One with the name of an agent's tool is left out.
+        approvers: For tools that the framework asks to approve: the group that decides, by the tool's name.
 
     Raises:
         TypeError: No adapter takes the agent, or a part of it can't be isolated, persisted and rolled back.
         ValueError: The agent has no name, or the name is taken.
-        ConfigError: An option is invalid.
+        ConfigError: An option is invalid, or an entry of ``approvers`` can't be enforced.
     """
     limits = Concurrency(
         per_process=per_process, per_cluster=per_cluster, max_queued=max_queued, per_minute=per_minute, fair_by=fair_by
@@ -143,6 +154,7 @@ async def host(
         options,
         media_types=media_types,
         frontend_tools=frontend_tools,
+        approvers={} if approvers is None else approvers,
     )
     source = source_of(agent, adapter)
     name = source.first.name if name is None else name
@@ -157,6 +169,11 @@ async def host(
         raise ConfigError(f"options=: a run of {name!r} takes no further arguments; read current_turn() in its tools")
     if frontend_tools and not source.first.takes_frontend_tools:
         raise ConfigError(f"frontend_tools=: {name!r} can't be given tools for one turn; agents of Pydantic AI can")
+    for tool in checked.approvers:
+        if (why := source.first.why_unguarded(tool)) is not None:
+            raise ConfigError(f"approvers= can't be enforced for the tool {tool!r} of {name!r}: {why}")
+    if checked.approvers and runtime.config.state is None:
+        raise ConfigError("approvers= needs a state store: set `state` (ZMQAGENTS_STATE)")
     # An application's subclass of a built-in adapter serves that framework's RemoteAgent too.
     special = [_REGISTRATIONS[cls.__module__] for cls in type(source.first).__mro__ if cls.__module__ in _REGISTRATIONS]
     await (_imported(special[0]) if special else register)(runtime, source, name, checked)
@@ -223,7 +240,11 @@ async def register(
     takes_turns = source.is_shared and source.first.is_exclusive
     cls = limited(base, replace(options.limits, per_process=1) if takes_turns else options.limits)
     cls.hosting = Hosting(
-        options.stream, options.options, media_types=options.media_types, frontend_tools=options.frontend_tools
+        options.stream,
+        options.options,
+        media_types=options.media_types,
+        frontend_tools=options.frontend_tools,
+        approvers=dict(options.approvers),
     )
     migrate = None if options.migrate is None else _migration(source.first, base.state_key, options.migrate)
     persistent(expire_s=options.expire_s, version=options.version, migrate=migrate)(cls)

@@ -15,8 +15,8 @@ from datetime import datetime
 from typing import Any, Literal, TypeAlias, TypeVar
 
 import msgspec
-from pydantic_core import to_jsonable_python
 
+from zmqagents.runtime.durable.store.approvals import to_json as to_json  # noqa: PLC0414 - adapters import it from here
 from zmqagents.runtime.serialization.json_codecs import JsonSerializer
 
 T = TypeVar("T")
@@ -62,6 +62,8 @@ class InputRequest:
     """The tool that waits for the answer."""
     arguments: Any = None
     """The tool's arguments, or other JSON data that describes the request."""
+    approvers: str | None = None
+    """The group that decides it; None if the conversation's owner does."""
 
 
 FRONTEND_TOOLS = "frontend_tools"
@@ -88,6 +90,10 @@ class Decision:
     """Why the person has decided so. The model sees the reason of a rejection."""
     arguments: Any = None
     """A JSON object that replaces the arguments of an approved tool call; None leaves them as they are."""
+    user: str | None = field(default=None, compare=False)
+    """For a request with ``approvers``: the id of the one who has decided."""
+    time: datetime | None = field(default=None, compare=False)
+    """When that was."""
 
 
 @dataclass(frozen=True)
@@ -101,7 +107,7 @@ class TurnInput:
     answers: Mapping[str, Any] | None = None
     """By request id; None for a message. The answer to an approval is True or False."""
     decisions: Mapping[str, Decision] = field(default_factory=dict, hash=False)
-    """By request id, for the approvals that came with a reason or with edited arguments."""
+    """By request id, for the approvals that came with a reason or with edited arguments, or from an approver."""
 
 
 @dataclass(frozen=True)
@@ -193,11 +199,6 @@ TurnPart: TypeAlias = TextDelta | ToolCall | ToolResult | CustomEvent
 
 _PARTS: dict[str, type[TurnPart]] = {"text": TextDelta, "tool_call": ToolCall, "tool_result": ToolResult}
 _KINDS = {cls: kind for kind, cls in _PARTS.items()}
-
-
-def to_json(value: Any) -> Any:
-    """A value as JSON data. Models and dataclasses become objects, bytes Base64, and unknown objects their text."""
-    return to_jsonable_python(value, bytes_mode="base64", inf_nan_mode="null", fallback=str)
 
 
 def dump(message: TurnInput | TurnResponse | InputRequest) -> dict[str, Any]:
@@ -321,6 +322,8 @@ class ConversationView:
     """Why the turn can't be replaced."""
     media_types: list[str] = field(default_factory=list)
     """Those of the files that the agent takes; empty from a worker of release 0.3.0."""
+    requester: str | None = None
+    """The id of the user whose turn has made the open requests."""
 
 
 @dataclass

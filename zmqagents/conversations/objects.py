@@ -11,6 +11,7 @@ from functools import partial
 from types import NoneType
 from typing import Any
 
+from zmqagents.runtime.context import acting_as
 from zmqagents.runtime.serialization.state import JsonList
 
 _IMMUTABLE = frozenset({str, int, float, bool, NoneType})
@@ -45,7 +46,7 @@ async def iterate_with(variable: ContextVar[Any], value: Any, items: Any) -> Asy
 
 def call_factory(factory: Callable[[], Any]) -> Any:
     """Call the factory of a hosted agent, so that an adapter can tell what it constructs from what it reuses."""
-    with setting(is_in_factory, value=True):
+    with setting(is_in_factory, value=True), acting_as(None):  # its agent may go on to serve other users
         return factory()
 
 

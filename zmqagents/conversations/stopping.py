@@ -66,7 +66,8 @@ async def answering_job(runtime: ZmqAgentRuntime, agent: AgentId, view: Conversa
                 continue
             with suppress(JobNotFoundError):  # it has just expired
                 message = await job.message()
-                if isinstance(message, ConversationTurn) and message.input.get("answers", {}).keys() == ids:
+                # With approvers, the turn that continues brings only the last answers.
+                if isinstance(message, ConversationTurn) and ids & message.input.get("answers", {}).keys():
                     return job
     return None
 

@@ -17,6 +17,7 @@ from zmqagents.conversations import history
 from zmqagents.conversations.differences import restore
 from zmqagents.conversations.history import StateFiles, StoredTurn
 from zmqagents.errors import JobConflictError, ReplaceRefusedError
+from zmqagents.runtime.context import User
 from zmqagents.runtime.serialization.state import JsonList
 
 TRANSCRIPT_KEY = "conversation"
@@ -34,8 +35,9 @@ class Transcript:
     waiting: dict[str, Any] | None = None
     """While requests are open. ``ids`` maps their ids to the adapter's, and ``key`` is the idempotency key of the turn
     that answers. ``turns`` counts the turns of the exchange, and ``before``, unless it is missing, is the agent's state
-    before them. ``paused`` has the input and the notes of a turn that has called ``ask``. ``context`` is optional,
-    and so is ``failed``, which ``answering`` explains."""
+    before them. ``paused`` has the input and the notes of a turn that has called ``ask``. ``context`` and ``user``
+    are optional. If any request has approvers, ``asked`` has all requests, and ``collected`` the owner's answers.
+    ``answering`` explains ``failed``."""
     undo: dict[str, Any] | None = None
     """After an exchange has ended: the number of its ``turns``, and the state ``before`` them as a difference."""
 
@@ -43,17 +45,35 @@ class Transcript:
     def of(cls, stored: Mapping[str, Any]) -> Transcript:
         """The inverse of ``stored``. It skips what a later release has added."""
         turns = stored.get("latest_turns", [])[::-1]
-        return cls(stored.get("revision", 0), turns, stored.get("waiting"), stored.get("undo"))
+        waiting = stored.get("waiting")
+        waiting = waiting[0] if isinstance(waiting, list) else waiting
+        return cls(stored.get("revision", 0), turns, waiting, stored.get("undo"))
 
     def stored(self) -> dict[str, Any]:
         """The newest turn comes first, next to the end of the agent's state, so that a turn changes one chunk."""
-        members = {"revision": self.revision, "waiting": self.waiting, "undo": self.undo}
+        members: dict[str, Any] = {"revision": self.revision, "waiting": self.waiting, "undo": self.undo}
+        if self.waiting is not None and "asked" in self.waiting:
+            members["waiting"] = [
+                self.waiting
+            ]  # release 0.3.0 would take the requester's answers; this fails its turns
         return {**members, "latest_turns": JsonList(reversed(self.turns))}
 
     @property
     def requests(self) -> list[dict[str, Any]]:
         """The open ones."""
         return [] if self.waiting is None else self.turns[-1]["response"]["requests"]
+
+    @property
+    def asked(self) -> list[dict[str, Any]]:
+        """As ``requests``, with those whose answers are collected."""
+        asked: list[dict[str, Any]] = (self.waiting or {}).get("asked", self.requests)
+        return asked
+
+    @property
+    def requester(self) -> User | None:
+        """The user whose turn has made the open requests."""
+        user = (self.waiting or {}).get("user")
+        return None if user is None else User(user[0], user[1:])
 
     def find(self, turn_id: str, state: Mapping[str, Any]) -> StoredTurn | None:
         """A finished turn with all its contents, unless it has left the history."""

@@ -17,6 +17,7 @@ from autogen_core import CancellationToken
 
 from zmqagents._tasks import Exit, catch_exit, create_task, result_or_exit
 from zmqagents._text import check_text
+from zmqagents.runtime.context import User, current_actor, current_user
 
 logger = logging.getLogger("zmqagents")
 
@@ -39,6 +40,8 @@ class Turn:
     """In a turn that answers requests, it stands for them. Answering again after a failure takes another id."""
     context: Mapping[str, Any] = field(default_factory=dict, repr=False, compare=False)
     """The JSON data that the caller passed as ``context``. The model doesn't see it."""
+    user: User | None = field(default_factory=current_user, repr=False, compare=False)
+    """Whom the turn works for, as ``current_user()``; None if nobody was named."""
 
     @property
     def idempotency_key(self) -> str:
@@ -98,6 +101,8 @@ class TurnToken(CancellationToken):
         """The newest first."""
         self._shared: dict[ContextVar[Any], Any] = {}
         self._outcome: asyncio.Future[Any] | None = None
+        self.user: User | None = None
+        """The turn's, while it runs: a task that it leaves behind may go on to serve others."""
 
     def cancel(self) -> None:
         """Abort the turn."""
@@ -149,6 +154,8 @@ class TurnToken(CancellationToken):
             _turn.set(self._turn)
             for variable, value in self._shared.items():
                 variable.set(value)
+        if self.user is not None:
+            current_actor.set(self)
         task = asyncio.current_task()
         if task is None or task in self._tasks:
             yield
@@ -163,6 +170,8 @@ class TurnToken(CancellationToken):
         """Run the turn in a task of its own, so that it can be abandoned if it ignores its cancellation."""
         tasks = self._tasks  # noqa: F841 - `zmqagents inspect` follows this to the newest, such as a tool's
         self._turn = turn
+        self.user = turn.user
+        self._shared[current_actor] = self
         self._outcome = caller.link_future(self._start(work))
         try:
             result: T = result_or_exit(await self._outcome)
@@ -170,6 +179,8 @@ class TurnToken(CancellationToken):
             self.cancel()
             await self.wait_stopped()
             raise
+        finally:
+            self.user = None
         return result
 
     async def run_apart(self, work: Callable[[], Awaitable[T]]) -> T:

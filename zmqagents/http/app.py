@@ -18,6 +18,7 @@ from zmqagents._logging import protect_loggers
 from zmqagents.errors import RuntimeNotStartedError
 from zmqagents.http.ag_ui.routes import AgUiRoutes
 from zmqagents.http.agents import TYPE_HEADER, AgentRoutes
+from zmqagents.http.approvals import ApprovalRoutes
 from zmqagents.http.bodies import json_response
 from zmqagents.http.catalog import MessageCatalog
 from zmqagents.http.conversations import ConversationRoutes
@@ -110,6 +111,7 @@ def create_app(
         *AgentRoutes(runtime, settings, catalog, service.quotas).routes(),
         *ConversationRoutes(service).routes(),
         *UserRoutes(service).routes(),
+        *ApprovalRoutes(runtime, settings).routes(),
         *AgUiRoutes(service).routes(),
         *a2a_routes,
     ]

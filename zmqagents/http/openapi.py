@@ -17,6 +17,7 @@ from zmqagents._version import __version__
 from zmqagents.conversations import TurnResponse
 from zmqagents.http.access import ID_PATTERN, MAX_ID_CHARS
 from zmqagents.http.agents import CURSOR_PATTERN, DEFAULT_PAGE, MAX_PAGE, TYPE_HEADER
+from zmqagents.http.approvals import DEFAULT_APPROVALS, MAX_APPROVALS, ApprovalPage, DecisionBody
 from zmqagents.http.bodies import json_response
 from zmqagents.http.catalog import MessageCatalog, ServedMessage
 from zmqagents.http.conversations import PART_EVENTS, ConversationDocument, TurnBody
@@ -26,6 +27,7 @@ from zmqagents.http.routing import app_path, route
 from zmqagents.http.settings import AppSettings
 from zmqagents.http.users import LIST_CURSOR_PATTERN, ConversationPage
 from zmqagents.runtime.calls.agent_operations import Schema
+from zmqagents.runtime.durable.store import approvals
 
 _COMPONENTS = "#/components/schemas/"
 _TEXT = {"type": "string"}
@@ -60,6 +62,7 @@ def openapi_route(settings: AppSettings, catalog: MessageCatalog) -> Route:
             document.add_conversation(name)
         if settings.allow_delete_me:
             document.add_user_deletion()
+        document.add_approvals()
         return json_response(document.build(app_path(request), is_protected=settings.authenticate is not None))
 
     return route("/openapi.json", GET=serve)
@@ -69,7 +72,16 @@ class OpenApiDocument:
     """Collects paths and schemas."""
 
     def __init__(self) -> None:
-        own = [JobDocument, TurnBody, ConversationDocument, ConversationPage, TurnResponse, *PART_EVENTS]
+        own = [
+            ApprovalPage,
+            DecisionBody,
+            JobDocument,
+            TurnBody,
+            ConversationDocument,
+            ConversationPage,
+            TurnResponse,
+            *PART_EVENTS,
+        ]
         _, self._schemas = msgspec.json.schema_components(own, ref_template=_COMPONENTS + "{name}")
         self._schemas["Problem"] = _PROBLEM
         self._schemas["JobDocument"]["properties"]["error"] = _ref("Problem")
@@ -171,6 +183,28 @@ class OpenApiDocument:
         """``DELETE /me``."""
         deleted = {"204": {"description": "Nothing of it is left."}}
         self._operation("DELETE /me", "me.delete", "Delete all that is stored for you.", deleted)
+
+    def add_approvals(self) -> None:
+        """The inbox."""
+        cursor = {**_TEXT, "pattern": approvals.ID_PATTERN}
+        limit = {"type": "integer", "minimum": 1, "maximum": MAX_APPROVALS}
+        self._operation(
+            "GET /approvals",
+            "approvals.list",
+            "List the requests that the user may decide, oldest first.",
+            {"200": _json("The requests.", _ref("ApprovalPage"))},
+            parameters=[
+                _parameter("query", "after", cursor, "`next` of the previous page."),
+                _parameter("query", "limit", limit, f"{DEFAULT_APPROVALS} by default."),
+            ],
+        )
+        self._operation(
+            "POST /approvals/{approval}",
+            "approvals.decide",
+            "Decide a request. The first decision stands.",
+            {"202": {"description": "The decision is stored."}},
+            body=_ref("DecisionBody"),
+        )
 
     def _add_job(self, path: str, name: str, noun: str, job: Schema, parts: Mapping[str, Schema]) -> None:
         found = {"200": _json(f"The {noun}.", job)}

@@ -20,6 +20,7 @@ from langgraph.pregel import Pregel
 from zmqagents.conversations import Adapter, File, TurnContext, TurnResponse, TurnResult
 from zmqagents.errors import InvalidAnswerError
 from zmqagents.langgraph import internals
+from zmqagents.langgraph.approvers import check_reviews, why_unguarded
 from zmqagents.langgraph.context import context_for
 from zmqagents.langgraph.requests import BREAKPOINT, requests_of, resumption_of
 from zmqagents.langgraph.run import GraphRun
@@ -134,6 +135,7 @@ class LangGraphAdapter(Adapter[Graph]):
         if is_interrupted:
             waiting = await graph.aget_state(run.config)
             requests = requests_of(waiting, reviews_as_approvals=self.reviews_as_approvals)
+            check_reviews(requests, turn.approvers)
         result = run.state(is_waiting=bool(requests))
         if requests and requests[0].id == BREAKPOINT:
             result["before"] = state.get("before", state)
@@ -222,6 +224,10 @@ class LangGraphAdapter(Adapter[Graph]):
         if "before" in state:
             result["before"] = await self.migrated(state["before"], convert)
         return result
+
+    def why_unguarded(self, tool: str) -> str | None:
+        """Return why ``HumanInTheLoopMiddleware`` would not make an approval of each of its calls."""
+        return why_unguarded(self.agent, tool) if self.reviews_as_approvals else "reviews_as_approvals is False"
 
     def unsupported(self) -> Iterator[str]:
         """Name the channels that need a checkpointer of their own kind."""

@@ -35,6 +35,7 @@ from zmqagents.conversations import (
 from zmqagents.conversations.messages import to_json
 from zmqagents.conversations.values import Packed, pack, unpack
 from zmqagents.pydantic_ai.approvals import requests_of, results_of
+from zmqagents.pydantic_ai.approvers import why_unguarded
 from zmqagents.pydantic_ai.compat import has_output_validators
 from zmqagents.pydantic_ai.delegates import lost_calls
 from zmqagents.pydantic_ai.frontend import FrontendTools
@@ -126,6 +127,10 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         if "messages" not in state:
             raise ValueError("this conversation was stored by another framework: delete it, or use another name")
         return ModelMessagesTypeAdapter.validate_json(json.dumps(state["messages"]))  # only JSON mode decodes bytes
+
+    def why_unguarded(self, tool: str) -> str | None:
+        """Return why its calls could run without a request, or be approved within the run."""
+        return why_unguarded(self.agent, tool)
 
     def resources(self) -> list[Resource]:
         """Return the transports of its MCP toolsets, which keep their server running between runs."""

@@ -32,6 +32,7 @@ from pydantic_ai.toolsets import AbstractToolset
 from zmqagents.conversations import TextDelta, ToolCall, ToolResult, TurnContext, current_context
 from zmqagents.conversations.deps import DepsWatcher
 from zmqagents.conversations.values import add_services, fields_of, pack, unpack
+from zmqagents.errors import ConfigError
 from zmqagents.pydantic_ai import delegates, effects
 from zmqagents.pydantic_ai.approvals import ask_for
 from zmqagents.pydantic_ai.models import ModelCalls, RecordedModel
@@ -250,6 +251,10 @@ class StepRecorder(AbstractCapability[Any]):
         self, requests: DeferredToolRequests, handle: Callable[[], Awaitable[Any]], *, has_handlers: bool
     ) -> Any:
         """Record what the agent's own handlers decide. A run that can't end with the other requests asks for them."""
+        guarded = [one.tool_name for one in requests.approvals if one.tool_name in self.turn.approvers]
+        # ``host`` sees neither the capabilities in a turn's options, nor a delegate that a tool creates.
+        if guarded and (has_handlers or (self.is_delegate and can_defer(self.output_type))):
+            raise ConfigError(f"approvers= can't be enforced for the tool {guarded[0]!r}: this run could approve it")
         if has_handlers:
             ids = [call.tool_call_id for call in (*requests.approvals, *requests.calls)]
             name = f"deferred calls {self.ctx and self.ctx.run_step} {' '.join(ids)}"

@@ -51,6 +51,7 @@ from zmqagents.runtime.durable.jobs.handle import Job, list_jobs
 from zmqagents.runtime.durable.jobs.steps import warn_if_repeated
 from zmqagents.runtime.durable.reminders import Reminder
 from zmqagents.runtime.durable.service import DurableService
+from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.events.dead_letters import DeadLetter
 from zmqagents.runtime.identities import agent_id, agent_key
 from zmqagents.runtime.inspection.statistics import STATS
@@ -63,6 +64,7 @@ from zmqagents.runtime.serialization.registry import PayloadRegistry, fallback_s
 from zmqagents.runtime.telemetry.stats import Asked, Stats
 from zmqagents.runtime.wiring import Registry, Teams
 from zmqagents.state import default_url
+from zmqagents.state.records import Write
 
 logger = logging.getLogger("zmqagents")
 
@@ -622,6 +624,13 @@ class ZmqAgentRuntime(AgentRuntime):
             return await records.job_server.journal_of(agent_key(job.agent), job.id)
         except StoreError as error:
             raise StateStoreError(f"could not read the steps of {job!r}: {error}") from error
+
+    def _records(self) -> MessageStore | None:
+        records = self._lifecycle.require_running().durable.records
+        return None if records is None else records.scheduler.storage
+
+    def _write_with_state(self, agent: AgentId, writes: Sequence[Write]) -> None:
+        self._registry.catalog.states.include(agent_key(agent), writes)
 
     def _count_tokens(self, agent_type: str, input_tokens: int, output_tokens: int) -> None:
         self._registry.counts.input_tokens[agent_type] += input_tokens

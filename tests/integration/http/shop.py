@@ -78,6 +78,8 @@ class Shop(RoutedAgent):
     async def on_refund(self, message: Refund, ctx: MessageContext) -> bool:
         await send_part(Progress(1))
         await send_part(Progress(2))
+        if message.order == 9:
+            return await wait_for_signal("approval", approvers="managers")
         return message.order != 7 or await wait_for_signal("approval")
 
 
@@ -102,7 +104,7 @@ async def think_until(turn, gate):
         await asyncio.sleep(0.01)
 
 
-async def respond(turn):
+async def respond(turn):  # noqa: C901 - one branch per script
     """The first word of the message is the script."""
     command, _, argument = turn.input.text.partition(" ")
     if command == "refund":
@@ -110,6 +112,9 @@ async def respond(turn):
         text = "Refunded." if await ask("Refund order 7?", kind="approval", tool="refund") else "Declined."
         await turn.emit(ToolResult("c1", "refund", text))
         return text
+    if command == "claim":
+        is_approved = await ask("Pay 9,000 EUR?", kind="approval", arguments={"euros": 9_000}, approvers="managers")
+        return f"Paid to {turn.identity.user}." if is_approved else "Declined."
     if command == "ask":
         return f"Hello, {await ask('Your name?')}."
     if command == "attachments":

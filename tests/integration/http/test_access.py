@@ -9,16 +9,28 @@ from starlette.applications import Starlette
 from starlette.exceptions import HTTPException
 from starlette.routing import Mount
 
-from tests.integration.http.servers import ASYNC, BOB, problem, stream, take_turn
-from zmqagents import ConfigError, ZmqAgentRuntime
+from tests.integration.http.servers import ASYNC, BOB, bearer_is_user, problem, stream, take_turn
+from zmqagents import ConfigError, User, ZmqAgentRuntime
 from zmqagents.http import TokenFile, create_app, jobs, user_key
 
 ORDER, TEA = "/agents/shop/k/calls/Order", {"article": "tea"}
 JSON = {"content-type": "application/json"}
 
 
+async def in_a_group_of_their_own(request):
+    name = await bearer_is_user(request)
+    return User(name, {name})
+
+
 async def test_user_reaches_nothing_of_another(serve):
-    client = await serve(allow_delete_me=True)
+    client = await serve(allow_delete_me=True, authenticate=in_a_group_of_their_own)
+    await take_turn(client, "m1", "other", text="claim")
+    manager = {"authorization": "Bearer managers"}
+    [approval] = (await client.get("/approvals", headers=manager)).json()["approvals"]
+    assert (await client.get("/approvals", headers=BOB)).json() == {"approvals": [], "next": None}
+    decision = await client.post(f"/approvals/{approval['id']}", json={"answer": True}, headers=BOB)
+    assert problem(decision) == (404, "not-found")
+    assert (await client.get("/conversations/support/other", headers=manager)).json()["history"] == []
     await client.post("/agents/shop/k/calls/Refund", json={"order": 7}, headers={**ASYNC, "idempotency-key": "j"})
     await client.post(ORDER, json=TEA)
     [request] = (await take_turn(client, "m1", text="refund"))["response"]["requests"]
@@ -37,6 +49,7 @@ async def test_user_reaches_nothing_of_another(serve):
     assert (await client.get("/conversations/support", headers=BOB)).json() == {"conversations": [], "next": None}
     assert (await client.delete("/me", headers=BOB)).status_code == 204
     assert (await client.get("/conversations/support/c")).json()["requests"] == [request]
+    assert (await client.get("/approvals", headers=manager)).json()["approvals"] == [approval]
     assert (await client.get("/agents/shop/k/jobs/j")).json()["state"] in ("running", "waiting")
 
 

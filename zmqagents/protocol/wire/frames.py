@@ -127,6 +127,8 @@ class Operation(IntEnum):
     RESUME_JOB = 53
     JOB_CHILDREN = 54
     INSPECT = 56
+    LIST_APPROVALS = 60
+    DECIDE = 61
     DESCRIBE = 65
     MAY_EXIST = 66
     SUMMARIZE_STATES = 70

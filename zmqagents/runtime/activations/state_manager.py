@@ -369,6 +369,13 @@ class StateManager:
             return activation.replaced or activation.discarded or is_shared or has_outcomes
         return True
 
+    def include(self, key: AgentKey, writes: Sequence[Write]) -> None:
+        """Make these writes with the commit of the agent's present turn, and not at all if that is rolled back."""
+        activation = self._activations.get(key)
+        if activation is not None and not activation.ended:  # else nothing of the turn is committed
+            for write in writes:
+                self._request(activation).add(write)
+
     def attach(self, key: AgentKey, record_key: str, write: Callable[[], Write]) -> None:
         """Include a record in the agent's commits, until one has succeeded or the record is detached."""
         self._attached.setdefault(key, {})[record_key] = write

@@ -32,6 +32,7 @@ from zmqagents.runtime.durable.store.schema import (
     Expiry,
     Queue,
     RecordKind,
+    approvals_of,
     journal_of,
     owned_by_agents,
     reminder_row_of,
@@ -226,8 +227,10 @@ class UserDeletion:
             for message in filter(self._is_users, messages_in([record for record in stored if record is not None])):
                 # The journal goes first, so that a repeat finds its job, and again for what an attempt has added.
                 await self._delete_all(records, journal_of(message.key))
+                await self._delete_all(records, approvals_of(message.key))
                 await records.delete([message.key])
                 await self._delete_all(records, journal_of(message.key))
+                await self._delete_all(records, approvals_of(message.key))
                 self._messages.add(message.key)
                 deleted.append(message.header())
         await self._on_deleted(deleted)
@@ -349,7 +352,8 @@ def _next_check_ms(job: DurableMessage, now_ms: int) -> int:
 
 async def _delete_journal(store: RecordStore, prefix: str, job_key: str) -> None:
     """The mailbox sorts last, so an interrupted deletion is resumed."""
-    async for page in by_prefix(store.list_records, prefix, ends_at_short_page=True):
-        writes = [Write(job_key, ABSENT, None), *(Write(record.key, None, None) for record in page)]
-        if not all(await store.transact([Transaction(writes)])):  # the id has been submitted again
-            return
+    for start in (approvals_of(job_key), prefix):
+        async for page in by_prefix(store.list_records, start, ends_at_short_page=True):
+            writes = [Write(job_key, ABSENT, None), *(Write(record.key, None, None) for record in page)]
+            if not all(await store.transact([Transaction(writes)])):  # the id has been submitted again
+                return

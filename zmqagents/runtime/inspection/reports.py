@@ -5,6 +5,7 @@ Times are in ISO 8601, in UTC. A payload is whatever the reader's ``PayloadForma
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 from msgspec import Struct
@@ -89,6 +90,28 @@ class MessageSummary(Struct, kw_only=True):
     waits_for: str | None = None
 
 
+class RequestSummary(Struct, kw_only=True):
+    """An open request of a conversation, or a job's wait for approvers."""
+
+    id: str
+    """With ``approvers``, the id in the inbox."""
+    kind: str = "question"
+    text: str = ""
+    tool: str | None = None
+    arguments: Any = None
+    approvers: str | None = None
+    agent: str = ""
+    job: str | None = None
+    user: str | None = None
+    created: str | None = None
+
+    @property
+    def description(self) -> str:
+        """What it asks, in one line."""
+        arguments = "" if self.arguments is None else json.dumps(self.arguments, ensure_ascii=False)
+        return " ".join(filter(None, [self.text, self.tool, arguments]))
+
+
 class StoredReport(Struct):
     """What a store holds of one agent, or of one type."""
 
@@ -101,6 +124,7 @@ class StoredReport(Struct):
     """False if there are more messages than were read, so that ``counts`` are lower bounds."""
     messages: list[MessageSummary] = []
     """Of each kind, the oldest unfinished ones and then the newest finished ones."""
+    requests: list[RequestSummary] = []
 
 
 class TimelineEntry(Struct, kw_only=True):

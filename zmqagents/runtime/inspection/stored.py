@@ -17,7 +17,7 @@ from typing import Any, TypeAlias
 
 import msgspec
 from msgspec import Struct
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from zmqagents._text import abridged, printable
 from zmqagents.errors import StateError, StoreError, UnsupportedError
@@ -25,6 +25,7 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.cluster.view import ClusterView
+from zmqagents.runtime.durable.store.approvals import OpenRequest, opened_ms, read_all
 from zmqagents.runtime.durable.store.journal_records import Entry, JobHistory, read_history
 from zmqagents.runtime.durable.store.message import (
     CANCELLED_LATE,
@@ -38,6 +39,7 @@ from zmqagents.runtime.durable.store.message import (
     decode_body,
 )
 from zmqagents.runtime.durable.store.schema import (
+    APPROVALS,
     blocked_queue_of,
     key_of,
     markers_of,
@@ -51,6 +53,7 @@ from zmqagents.runtime.inspection.reports import (
     InspectRequest,
     JobDetails,
     MessageSummary,
+    RequestSummary,
     StoredReport,
     TimelineEntry,
 )
@@ -97,7 +100,10 @@ def timeline_of(job: DurableMessage, history: JobHistory, now_ms: int) -> list[T
     consumed = {entry.signal for entry, _ in history.entries}
     for position, signal in enumerate(history.signals):
         status = "received" if position in consumed else "unread"
-        events.append((_entry("signal", signal.name, signal.sent_ms, status=status), signal.value))
+        row = _entry("signal", signal.name, signal.sent_ms, status=status)
+        if signal.user is not None:
+            row.detail = f"{'decided' if signal.approval else 'sent'} by {signal.user.id}:"
+        events.append((row, signal.value))
     events.sort(key=lambda event: event[0].started)
     return [(_entry("submitted", job.type_name, job.created_us // 1_000), None), *events]
 
@@ -272,6 +278,11 @@ async def _read_agent(store: GroupCommit, agent: str, formatted: PayloadFormat) 
         if row.key == agent and row.value:
             report.state_bytes, report.state_version = len(row.value), version_of(row.value)
             report.state = formatted(("", JSON, row.value))
+            report.requests = _owners_requests(agent, row.value)
+    if store.has_records:
+        found = await read_all(MessageStore(store), [kind.of(agent) for kind in APPROVALS])
+        report.requests += map(request_summary_of, found)
+    report.requests = [_abridged_request(one) for one in report.requests[:MAX_LISTED]]
     messages: list[DurableMessage] = []
     for row in await store.rows(reminder_row_of(agent, ""), "", MAX_LISTED):
         with suppress(msgspec.DecodeError):  # deleted or damaged
@@ -280,6 +291,61 @@ async def _read_agent(store: GroupCommit, agent: str, formatted: PayloadFormat) 
         messages += await _scan(report, MessageStore(store).with_prefix(key_of(agent, kind, "")))
     _add(report, messages)
     return report
+
+
+class _LatestResponse(Struct):
+    requests: list[RequestSummary] = []
+
+
+class _LatestTurn(Struct):
+    response: _LatestResponse
+
+
+class _Transcript(Struct):
+    """What this needs of ``conversations/transcript.py``, for a reader that has no agent's class."""
+
+    waiting: msgspec.Raw
+    latest_turns: list[msgspec.Raw]
+
+
+class _ConversationState(Struct):
+    conversation: _Transcript
+
+
+def _owners_requests(agent: str, state: bytes) -> list[RequestSummary]:
+    """The open requests without approvers, if this is the state of a conversation."""
+    try:
+        transcript = msgspec.json.decode(state, type=_ConversationState).conversation
+        if bytes(transcript.waiting) == b"null":
+            return []
+        requests = msgspec.json.decode(transcript.latest_turns[0], type=_LatestTurn).response.requests
+    except (msgspec.DecodeError, IndexError):
+        return []
+    return [replace(one, agent=agent) for one in requests if one.approvers is None]
+
+
+def _abridged_request(request: RequestSummary) -> RequestSummary:
+    arguments = json.dumps(request.arguments, ensure_ascii=False)
+    shown = request.arguments if len(arguments) <= MAX_TIMELINE_CHARS else abridged(arguments, MAX_TIMELINE_CHARS)
+    return replace(request, text=abridged(request.text, MAX_TIMELINE_CHARS), arguments=shown)
+
+
+def request_summary_of(request: OpenRequest) -> RequestSummary:
+    """An item of the inbox, as it is reported."""
+    approval = request.approval
+    guard = approval.guard
+    return RequestSummary(
+        id=approval.id,
+        kind=approval.kind,
+        text=request.content.text,
+        tool=request.content.tool,
+        arguments=request.content.arguments,
+        approvers=guard.group,
+        agent=guard.agent,
+        job=split_key(approval.job.key)[2] if approval.job is not None and approval.kind == "signal" else None,
+        user=None if guard.requester is None else guard.requester.id,
+        created=iso_time(opened_ms(approval.id)),
+    )
 
 
 async def _scan(report: StoredReport, pages: AsyncIterator[list[DurableMessage]]) -> list[DurableMessage]:

@@ -40,6 +40,9 @@ async def fill(host, agent):
     job = await within(host.submit(Note(2), agent, in_s=3_600))
     await within(job.signal("go", 1))
     await within(host.remind(agent, Note(3), in_s=3_600))
+    for kind in schema.APPROVALS:
+        request = StoredRecord(kind.of(str(agent)) + "1", 1, schema.inbox_of("managers"), 0, b"")
+        await registry_of(host).store.transact([Transaction([Write(request.key, None, request)])])
     await eventually(lambda: not lifecycle_of(host).running.node.unfinished_events)
     return (await within(host.agent_save_state(agent)))["numbers"]
 
@@ -74,6 +77,8 @@ def test_keys_are_those_of_earlier_releases():
         "journal/t/a\x1e1b\x1f",
         "receipt/5/t/a\x1fb/",
         "@expire/t/a\x1fb",
+        "approval/turn/t/a\x1e1b\x1f",
+        "approval/wait/t/a\x1e1b\x1f",
     ]
     assert schema.key_of(agent, Kind.JOB, "7") == "message/t/a\x1e1b\x1fjob\x1f7"
 

@@ -33,6 +33,7 @@ from zmqagents.runtime.durable.execution.journal import STORE_RETRY_S, Journal
 from zmqagents.runtime.durable.execution.parts import PartBuffer, PartBuffers
 from zmqagents.runtime.durable.execution.steps import StepRunner
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, outage_in, unavailable_in
+from zmqagents.runtime.durable.store.approvals import JobRun
 from zmqagents.runtime.durable.store.journal_records import rechecked
 from zmqagents.runtime.durable.store.message import CANCELLED_LATE, Body, DurableMessage, Kind, decode_body, encode
 from zmqagents.runtime.durable.store.storage import Codec, MessageStore, Swap, replacement
@@ -131,6 +132,8 @@ class Attempt:
         self._standing_back_ms: int | None = None
         self.cleans_up = True
         """If False, a cancellation ends the handler at once, also while it replays its journal."""
+        self.shows_message = True
+        """Whether approvers see the job's message, if a wait shows them nothing else."""
         self.interruptible = False
         self.key, self.agent = message.key, message.agent
         self.has_started = False
@@ -140,6 +143,11 @@ class Attempt:
     def version(self) -> int:
         """Of the record, as this attempt last saw it."""
         return (self._message if self.steps is None else self.steps.journal.job).version
+
+    @property
+    def run_of_job(self) -> JobRun:
+        """What a decision is bound to."""
+        return JobRun.of(self._message)
 
     def is_interrupted(self) -> bool:
         """Whether it has been asked to end."""

@@ -15,12 +15,14 @@ from msgspec.structs import replace
 
 from zmqagents._tasks import create_task
 from zmqagents.errors import StoreError
+from zmqagents.runtime.durable.store.approvals import OpenRequest, read_requests
 from zmqagents.runtime.durable.store.journal_records import (
     Entry,
     EntryKind,
     Mailbox,
     Path,
     Signal,
+    ends_wait,
     entry_write,
     mailbox_of,
     owned_write,
@@ -85,6 +87,9 @@ class Journal:
         self.mailbox: Mailbox | None = None
         self.mailbox_read_ms = 0
         self._consumed: set[int] = set()
+        self.guarded: set[Path] = set()
+        """The waits with approvers that this attempt has reached."""
+        self._requests: dict[str, Write] = {}
         self._writer: asyncio.Task[None] | None = None
         self._after_next_write: list[Callable[[], object]] = []
 
@@ -137,10 +142,10 @@ class Journal:
         """Other jobs in this store. Raises StoreError if the attempt is abandoned."""
         return await self.retrying(lambda: read_jobs(self._records.store, keys))
 
-    def next_signal(self, name: str, deadline_ms: int) -> tuple[int, Signal] | None:
-        """The first unconsumed signal with this name that has come in time, and its position."""
+    def next_signal(self, wait: Wait) -> tuple[int, Signal] | None:
+        """The first unconsumed signal that ends this wait, and its position."""
         for position, signal in enumerate(self.mailbox.signals if self.mailbox is not None else ()):
-            if signal.name == name and signal.sent_ms <= deadline_ms and position not in self._consumed:
+            if ends_wait(signal, wait) and position not in self._consumed:
                 return position, signal
         return None
 
@@ -151,7 +156,13 @@ class Journal:
         entries = [entry for entry in self.within(()) if entry.kind != "note"]
         # Entries of release 0.3.0 don't say what they have seen.
         seen = max((entry.seen[0] if entry.seen else entry.index - 1 for entry in entries), default=-1)
-        return [one for one in entries if one.kind == "signal" and one.outcome == "timeout" and one.index > seen]
+        timeouts = [one for one in entries if one.kind == "signal" and one.outcome == "timeout" and one.index > seen]
+        return [one for one in timeouts if one.path not in self.guarded]  # an approver's deadline is final
+
+    async def read_request(self, key: str) -> OpenRequest | None:
+        """The inbox's record of a wait. Raises StoreError if the attempt is abandoned."""
+        [request] = await self.retrying(lambda: read_requests(self._records.store, [key]))
+        return request
 
     # -- changing ----------------------------------------------------------------------------------------------
 
@@ -189,6 +200,10 @@ class Journal:
             self._consumed.discard(replaced.signal)
         if entry.signal is not None:
             self._consumed.add(entry.signal)
+
+    def change_request(self, write: Write) -> None:
+        """Add a change of the inbox to the next write. It must have no condition."""
+        self._requests[write.key] = write
 
     def amend(self, entry: Entry) -> None:
         """Rewrite an entry that was changed, in its place, with the next write."""
@@ -240,7 +255,7 @@ class Journal:
     async def _write_changes(self) -> None:
         job = self.job
         has_new_header = self.waits != job.waits or self._is_closing != job.is_closing
-        if self.is_lost or not (self._unwritten or self._amended or has_new_header):
+        if self.is_lost or not (self._unwritten or self._amended or self._requests or has_new_header):
             return
         cleanup: State | None = "running" if self.is_cancelled else None
         after = replace(job, waits=self.waits, cleanup=cleanup, is_closing=self._is_closing)
@@ -252,7 +267,7 @@ class Journal:
     def writes_for(self, after: DurableMessage, *more: Write) -> tuple[list[Write], DurableMessage | None]:
         """What replaces the job's record and applies the changes to the journal, and the job as it then is."""
         now_ms = self.now_ms()
-        writes = {write.key: write for write in more}
+        writes = {write.key: write for write in (*more, *self._requests.values())}
         for token in self._tokens if after.is_pending else ():
             writes[PIN.prefix + token] = owned_write(PIN.prefix + token, after, now_ms, None)
         if self._unwritten and not after.entries:
@@ -277,11 +292,15 @@ class Journal:
             is_suspending = entry.is_wait or (entry.kind == "result" and not entry.outcome)
             has_steps = has_steps or is_suspending or entry.kind == "step"
         entries = after.entries + len(self._unwritten)
-        return replace(after, entries=entries, first_outcome=first_outcome, has_steps=has_steps)
+        has_approvals = after.has_approvals or bool(self.guarded)
+        return replace(
+            after, entries=entries, first_outcome=first_outcome, has_steps=has_steps, has_approvals=has_approvals
+        )
 
     async def write(self, after: DurableMessage, *more: Write) -> Swap:
         """Replace the job's record, together with the changes. Raises StoreError if the attempt is abandoned."""
         appended, pinned, amended = len(self._unwritten), len(self._tokens), dict(self._amended)
+        requests = dict(self._requests)
         writes, stored = self.writes_for(after, *more)
         self._has_published |= bool(pinned)
         if self._has_published and after.is_pending:
@@ -296,6 +315,7 @@ class Journal:
         for index, amendment in amended.items():
             if self._amended.get(index) is amendment:  # else it was amended again during the write
                 del self._amended[index]
+        self._requests = {key: write for key, write in self._requests.items() if requests.get(key) is not write}
         return Swap(applied=True, latest=stored)
 
     async def suspend(self, waits: Sequence[Wait]) -> DurableMessage | None:
@@ -305,7 +325,7 @@ class Journal:
             mailbox = await self.read_mailbox()
             now_ms = self.now_ms()
             after = self.job.suspended(waits, now_ms)
-            if any(self.next_signal(wait.name, wait.deadline_ms) for wait in waits if wait.kind == "signal"):
+            if any(self.next_signal(wait) for wait in waits if wait.kind == "signal"):
                 after = after.woken(now_ms)
             applied, latest = await self.write(after, self._mailbox_guard(mailbox.version))
             if latest is None or latest.version != self.job.version:
@@ -321,7 +341,7 @@ class Journal:
         if not self.job.is_closing:  # if this fails, the record is no longer this attempt's, as its commit will find
             await self.write(replace(self.job, is_closing=True), self._mailbox_guard(None))
         await self.read_mailbox()
-        missed = [entry for entry in timeouts if self.next_signal(entry.path[-1][0], NEVER_MS)]
+        missed = [entry for entry in timeouts if self.next_signal(Wait("signal", entry.path[-1][0], 0))]
         for entry in missed:
             entry.outcome = ""
             entry.ended_ms = 0

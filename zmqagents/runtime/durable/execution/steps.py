@@ -17,18 +17,20 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from zmqagents.errors import JobError
+from zmqagents.errors import JobError, StoreError
 from zmqagents.runtime.durable.execution.control import Control, Phase, Suspendable
 from zmqagents.runtime.durable.execution.journal import Journal
 from zmqagents.runtime.durable.execution.outcomes import NO_POLICY, OutcomeCodec, StepPolicy, raised_from
 from zmqagents.runtime.durable.execution.parts import MAX_JOB_BYTES, PartBuffer, size_of
 from zmqagents.runtime.durable.execution.replay import Identities, Order, digest_of
 from zmqagents.runtime.durable.execution.waits import WaitEnd
-from zmqagents.runtime.durable.store.journal_records import Ending, Entry, EntryKind, Path, unused_failures
+from zmqagents.runtime.durable.store.approvals import Approval, Asked, Content
+from zmqagents.runtime.durable.store.journal_records import Ending, Entry, EntryKind, GuardedWait, Path, unused_failures
 from zmqagents.runtime.durable.store.message import NEVER_MS, Payload, Wait, WaitKind
 from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.runtime.events.storage import current_step, step_prefix
 from zmqagents.runtime.serialization.failures import is_failure
+from zmqagents.state.records import Write
 
 MAX_STEPS = 50_000  # steps, waits and children of one job; further children work, but are not recorded
 MAX_JOURNAL_BYTES = 256 << 20  # each attempt reads all results
@@ -239,14 +241,21 @@ class StepRunner:
 
     # -- waits -------------------------------------------------------------------------------------------------
 
-    async def wait(self, kind: WaitKind, name: str, deadline_of: Callable[[int], int]) -> Payload | None:
+    async def wait(
+        self, kind: WaitKind, name: str, deadline_of: Callable[[int], int], asked: Asked | None = None
+    ) -> Payload | None:
         """The value of a signal, or None at the deadline. ``deadline_of`` takes the time at which the wait begins."""
         with self._asked_to_wait(f"the wait {name!r}") as scope:
             entry, ended = await self._begin(scope, kind, name)
+            if asked is not None:
+                self.journal.guarded.add(entry.path)
             if ended is None or not ended.has_ended or not await self._has_replayed(scope, ended):
                 entry = await self._open(entry, ended, deadline_of)
                 with self._abandonable(scope, entry):
-                    end = await self._until_end(kind, name, entry)
+                    if asked is None:
+                        end = await self._until_end(Wait(kind, name, entry.started_ms, entry.deadline_ms), entry)
+                    else:
+                        end = await self._until_decided(entry, asked)
                     outcome: Ending = "timeout" if end.is_timeout and kind == "signal" else "done"
                     ended = replace(entry, ended_ms=self._now_ms(), outcome=outcome, signal=end.signal)
                     # A replay would consume the same signal. But one that was on its way must not undo a timeout.
@@ -288,11 +297,44 @@ class StepRunner:
         self.journal.append(entry)
         return entry
 
-    async def _until_end(self, kind: WaitKind, name: str, entry: Entry) -> WaitEnd:
+    async def _until_end(self, wait: Wait, entry: Entry) -> WaitEnd:
         with self.control.activity(-1):
-            end = await self.control.waits.until_end(Wait(kind, name, entry.started_ms, entry.deadline_ms), entry)
+            end = await self.control.waits.until_end(wait, entry)
         self.control.check_running()
         return end
+
+    async def _until_decided(self, entry: Entry, asked: Asked) -> WaitEnd:
+        """As ``_until_end``, with the request in the inbox meanwhile."""
+        journal, control = self.journal, self.control
+        approval = asked.approval_for(journal.job, entry)
+        wait = GuardedWait("signal", approval.name, entry.started_ms, entry.deadline_ms, guard=approval.guard)
+        withdrawal = Write(approval.key, None, None)
+        phase = control.phase
+        try:
+            if journal.next_signal(wait) is None:
+                await self._file(approval, asked.content)
+            end = await self._until_end(wait, entry)
+        except asyncio.CancelledError:
+            if control.is_recording and control.phase is phase:  # by the handler, and not by a suspension
+                journal.change_request(withdrawal)
+                journal.write_soon()
+            raise
+        signals = [] if journal.mailbox is None else journal.mailbox.signals
+        if end.signal is None or not signals[end.signal].approval:  # a timeout, or an approver's early signal
+            journal.change_request(withdrawal)
+            journal.write_soon()
+        return end
+
+    async def _file(self, approval: Approval, content: Content) -> None:
+        """Put a request into the inbox, unless an earlier attempt has: an approver may be deciding it just now."""
+        try:
+            stored = await self.journal.read_request(approval.key)
+        except StoreError:
+            self.control.on_lost()
+            raise asyncio.CancelledError from None
+        if stored is None or stored.approval.id != approval.id:
+            self.journal.change_request(approval.write(content, is_conditional=False))
+            await self._flush()
 
     # -- other jobs --------------------------------------------------------------------------------------------
 
@@ -344,8 +386,9 @@ class StepRunner:
             if self.control.phase is Phase.CLEANING_UP:  # it can't suspend, so ``read`` has to wait
                 return await self._fetch(scope, entry, partial(read, WaitEnd(0)))
             entry = await self._open(entry, stored, deadline_of)
+            wait = Wait("job", key, entry.started_ms, entry.deadline_ms)
             with self._abandonable(scope, entry):
-                return await self._fetch(scope, entry, partial(read, await self._until_end("job", key, entry)))
+                return await self._fetch(scope, entry, partial(read, await self._until_end(wait, entry)))
 
     async def _fetch(self, scope: _Scope, entry: Entry, fetch: Callable[[], Awaitable[Payload]]) -> Payload:
         control, journal = self.control, self.journal

@@ -134,7 +134,7 @@ class Waits:
         for_signals = [one.wait for one in waits if one.wait.kind == "signal"]
         is_outdated = journal.mailbox is None or journal.mailbox_read_ms <= passed_ms
         # A signal that is known precedes all that are not.
-        if for_signals and is_outdated and not any(journal.next_signal(w.name, w.deadline_ms) for w in for_signals):
+        if for_signals and is_outdated and not any(map(journal.next_signal, for_signals)):
             await journal.read_mailbox()
         unknown = [one for one in waits if one.wait.kind == "job" and one.job_end is None]
         unknown = [one for one in unknown if is_stale or passed_ms >= 0 or not one.is_checked]
@@ -154,7 +154,7 @@ class Waits:
 
     def _end_of(self, one: _OpenWait) -> WaitEnd | None:
         wait = one.wait
-        if wait.kind == "signal" and (found := self._journal.next_signal(wait.name, wait.deadline_ms)) is not None:
+        if wait.kind == "signal" and (found := self._journal.next_signal(wait)) is not None:
             return WaitEnd(found[1].sent_ms, signal=found[0])
         if one.job_end is not None and one.job_end.at_ms <= wait.deadline_ms:
             return one.job_end

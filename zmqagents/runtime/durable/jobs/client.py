@@ -16,6 +16,7 @@ from zmqagents._tasks import create_task
 from zmqagents.errors import CallTimeoutError, JobNotFoundError, StateError, StateStoreError, StoreError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.protocol.wire.records import REACHES_STORE
 from zmqagents.runtime import validation
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.context import add_user, current_deadline_s, current_user
@@ -217,6 +218,27 @@ class JobClient:
                 f"the store failed during a request for job {request.id!r} of {request.agent!r}, which may have taken"
                 f" effect; it is safe to retry with that {identifier}: {error}"
             ) from error
+
+    async def ask_any_store(self, operation: OperationSpec[RequestT, T], request: RequestT) -> T:
+        """Perform an operation on the inbox, which any process with the store serves. It must be idempotent."""
+        view = self.view
+        if self._has_store:
+            candidates = [view.own]
+        else:
+            candidates = [
+                one.node_id
+                for one in view.members()
+                if not view.lacks_replay(one.node_id) and any(name.startswith(REACHES_STORE) for name in one.features)
+            ]
+        failure: BaseException = StateError("no process of zmqagents 0.4.0 or later has the store of the approvals")
+        for node_id in candidates[:MAX_LOST_HOMES]:
+            try:
+                return await self.operations.ask(node_id, operation, request, timeout_s=self._timeout_s)
+            except UNREACHABLE as error:
+                failure = error
+            except StoreError as error:
+                raise StateStoreError(f"the store failed during a request for approvals: {error}") from error
+        raise failure
 
     async def follow(self, request: JobRequest) -> JobReport:
         """As ``ask`` for a report, but waits while the type has no host or the store is down."""

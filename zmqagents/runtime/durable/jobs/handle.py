@@ -23,7 +23,7 @@ from zmqagents.errors import (
     StoreError,
 )
 from zmqagents.runtime import validation
-from zmqagents.runtime.context import current_deadline_s, running_handler
+from zmqagents.runtime.context import User, as_user, current_deadline_s, running_handler
 from zmqagents.runtime.durable.execution.attempt import current_attempt, current_steps
 from zmqagents.runtime.durable.execution.parts import JOB_PARTS, NUMBERS_PER_ATTEMPT, PartsBatch, PartsRequest
 from zmqagents.runtime.durable.execution.waits import WaitEnd
@@ -225,17 +225,22 @@ class Job:
             has_more = listing.has_more
         return steps
 
-    async def signal(self, name: str, value: Any = None, *, signal_id: str | None = None) -> None:
+    async def signal(
+        self, name: str, value: Any = None, *, signal_id: str | None = None, user: User | str | None = None
+    ) -> None:
         """Store a signal for the job's ``wait_for_signal``, which may be reached later.
 
         Args:
             name: Signals of one name are consumed in the order of their arrival.
             value: What the wait returns: any value that a message can be.
             signal_id: Makes a repeat harmless, also after the job has finished. The first value stands.
+            user: Who sends it, for a wait with ``approvers``; by default ``current_user()``.
 
         Raises:
             JobFinishedError: The job has succeeded, failed or been cancelled.
             JobError: The job has reached its limit of signals.
+            NotApproverError: The job waits for approvers, and the user is none of them.
+            AlreadyDecidedError: Another approver has just decided.
             SerializationError: The value can't be stored, or the agent's host can't read it.
             MessageTooLargeError: The value is over half of ``max_message_bytes``.
         """
@@ -245,9 +250,8 @@ class Job:
         if not check_text("the signal id", signal_id):
             raise ValueError("signal_id is empty: write a string, or leave it out")
         client = await self._connect()
-        await client.ask(
-            SIGNAL_JOB, SignalRequest(self._key, self.id, Signal(name, signal_id, client.codec.encode(value)))
-        )
+        signal = Signal(name, signal_id, client.codec.encode(value), user=as_user(user))
+        await client.ask(SIGNAL_JOB, SignalRequest(self._key, self.id, signal))
 
     async def cancel(self, *, children: bool = False) -> bool:
         """Cancel the job. Its handler gets ``CancelledError``, and may run steps to clean up.

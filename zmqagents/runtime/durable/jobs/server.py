@@ -14,10 +14,12 @@ from msgspec import Struct
 from zmqagents.errors import JobConflictError, SerializationError, StateError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.runtime.context import User
 from zmqagents.runtime.durable.execution.executor import CANCEL_S, CHECK_SIGNALS, INTERRUPT_JOB
 from zmqagents.runtime.durable.execution.outcomes import OutcomeCodec, StoredJournal
 from zmqagents.runtime.durable.hosts.absent_types import Announcements
 from zmqagents.runtime.durable.scheduler.scheduler import DUE_MESSAGES, MESSAGE_STORED, Scheduler
+from zmqagents.runtime.durable.store.approvals import Answer, OpenRequest, decide, read_inbox, send_signal
 from zmqagents.runtime.durable.store.journal_records import (
     Signal,
     check_resumable,
@@ -25,7 +27,6 @@ from zmqagents.runtime.durable.store.journal_records import (
     read_children,
     read_history,
     read_journal,
-    store_signal,
 )
 from zmqagents.runtime.durable.store.message import (
     Body,
@@ -81,6 +82,21 @@ class ListRequest(Struct, omit_defaults=True):
     """Whether to list the jobs of all agents whose ids start with ``agent``."""
 
 
+class InboxRequest(Struct):
+    """The argument of LIST_APPROVALS."""
+
+    user: User
+    after: str
+    limit: int
+
+
+class InboxPage(Struct):
+    """Its response."""
+
+    requests: list[OpenRequest]
+    next: str | None
+
+
 class StepReport(Struct):
     """A finished step."""
 
@@ -112,6 +128,12 @@ JOB_CHILDREN = OperationSpec[DetailsRequest, Listing[str]](
 )
 
 
+LIST_APPROVALS = OperationSpec[InboxRequest, InboxPage](
+    Operation.LIST_APPROVALS, InboxRequest, InboxPage, background=True
+)
+DECIDE = OperationSpec[Answer, None](Operation.DECIDE, Answer, NoneType, background=True)
+
+
 class JobQueries:
     """Serves these operations, as ``JobServer`` does the others."""
 
@@ -129,13 +151,28 @@ class JobQueries:
             JOB_STEPS.served_by(self._steps),
             JOB_CHILDREN.served_by(self._children),
             LIST_JOBS.served_by(self._list),
+            LIST_APPROVALS.served_by(self._inbox),
+            DECIDE.served_by(self._decide),
         ]
 
     async def _signal(self, request: SignalRequest) -> None:
         records = self._records
         if self._scheduler.is_home(request.agent):
             self._codec.decode(request.signal.value, response=True)  # the sender gets the error, instead of the job
-        job = await store_signal(records, key_of(request.agent, Kind.JOB, request.id), request.signal)
+        await self._wake(await send_signal(records, key_of(request.agent, Kind.JOB, request.id), request.signal))
+
+    async def _inbox(self, request: InboxRequest) -> InboxPage:
+        max_bytes = self._codec.max_bytes
+        return InboxPage(*await read_inbox(self._records, request.user, request.after, request.limit, max_bytes))
+
+    async def _decide(self, answer: Answer) -> None:
+        job = await decide(self._records, answer)
+        if job is not None and job.state == "queued":
+            await self._scheduler.announce(job)
+        elif job is not None:
+            await self._wake(job)
+
+    async def _wake(self, job: DurableMessage) -> None:
         if job.state == "running":
             # A wait also polls, in case this is lost.
             await self._operations.try_ask(job.runner, CHECK_SIGNALS, job.key, timeout_s=NOTIFY_S)
@@ -416,8 +453,8 @@ def refuse_jobs(instance_id: str) -> list[Handler]:
             " zmqagents.state.RecordStore"
         )
 
-    changes = SUBMIT_JOB, CANCEL_JOB, RETRY_JOB, RESUME_JOB, SIGNAL_JOB
-    queries = JOB_STATUS, JOB_MESSAGE, JOB_STEPS, JOB_CHILDREN, LIST_JOBS
+    changes = SUBMIT_JOB, CANCEL_JOB, RETRY_JOB, RESUME_JOB, SIGNAL_JOB, DECIDE
+    queries = JOB_STATUS, JOB_MESSAGE, JOB_STEPS, JOB_CHILDREN, LIST_JOBS, LIST_APPROVALS
     return [Handler(spec, refuse) for spec in (*changes, *queries, MESSAGE_STORED, DUE_MESSAGES)]
 
 

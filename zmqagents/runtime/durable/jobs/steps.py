@@ -11,12 +11,15 @@ from datetime import datetime, timedelta, timezone
 from functools import partial
 from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
 
+from zmqagents.errors import UnsupportedError
 from zmqagents.runtime import validation
+from zmqagents.runtime.context import current_user, running_handler
 from zmqagents.runtime.durable.execution.attempt import current_attempt, current_steps
 from zmqagents.runtime.durable.execution.control import Phase
 from zmqagents.runtime.durable.execution.outcomes import NO_POLICY, StepPolicy, StoredJournal
 from zmqagents.runtime.durable.execution.steps import StepRunner
 from zmqagents.runtime.durable.jobs.client import Retry, policy_of
+from zmqagents.runtime.durable.store.approvals import Asked, Content, JobRun, check_group, to_json
 from zmqagents.runtime.durable.store.message import NEVER_MS
 from zmqagents.runtime.serialization.failures import is_failure
 
@@ -98,26 +101,51 @@ async def _run_step(policy: StepPolicy, name: str, function: Callable[..., Any],
     return None
 
 
-async def wait_for_signal(name: str, timeout_s: float | None = None) -> Any:
+async def wait_for_signal(
+    name: str, timeout_s: float | None = None, *, approvers: str | None = None, text: str = "", arguments: Any = None
+) -> Any:
     """Wait for the job's next signal with this name. The job is suspended meanwhile, and then runs from the top.
 
     Args:
         name: The name that is passed to ``Job.signal``.
         timeout_s: Counts from when the job first reached this wait; a negative one is 0. By default there is no limit.
+        approvers: A group. The wait appears in its inbox, and takes only the signal of a member who is not the job's
+            user.
+        text: What approvers are asked; by default ``name``.
+        arguments: JSON data for approvers; by default the job's message. If a replay passes other arguments or another
+            text while the wait is open, that is a new request.
 
     Returns:
         The signal's value.
 
     Raises:
         TimeoutError: No signal came in time.
+        UnsupportedError: It has ``approvers``, and a host of the agent's type is of release 0.3.0 or earlier.
         RuntimeError: It was called outside a job, or inside a step.
     """
     deadline_of = deadline_after("timeout_s", timeout_s)
     steps = _steps_for("wait_for_signal", name, deadline_of)
-    value = await steps.wait("signal", name, deadline_of)
+    if approvers is None and (text or arguments is not None):
+        raise ValueError("text= and arguments= are for approvers: pass approvers= too")
+    asked = None if approvers is None else _asked(check_group(approvers), name, text, arguments)
+    value = await steps.wait("signal", name, deadline_of, asked)
     if value is None:
         raise TimeoutError(f"the signal {name!r} did not come within timeout_s={timeout_s}")
     return steps.codec.decode(value, response=True)
+
+
+def _asked(group: str, name: str, text: str, arguments: Any) -> Asked:
+    validation.check("text", text, str, "a string; pass data as arguments=")
+    attempt, handler = current_attempt.get(), running_handler()
+    shown = given = to_json(arguments)
+    if attempt is not None and handler is not None:
+        # A job that has asked before is safe from earlier releases, which skip its record.
+        if not attempt.all_hosts_replay() and not (attempt.steps and attempt.steps.journal.job.has_approvals):
+            raise UnsupportedError("approvers= needs zmqagents 0.4.0 or later in all hosts of the agent: upgrade them")
+        if arguments is None and attempt.shows_message:
+            shown = to_json(handler.message)
+    content = Content(text or name, None, shown)
+    return Asked(group, current_user(), content.checked(), [text, given])
 
 
 async def durable_sleep(name: str, duration_s: float) -> None:
@@ -212,6 +240,19 @@ def forgo_cleanup() -> None:
         attempt.cleans_up = False
         if attempt.steps is not None and attempt.steps.control.phase is not Phase.RUNNING:
             raise asyncio.CancelledError
+
+
+def hide_message() -> None:
+    """The job's message is a conversation's, which approvers don't get to see."""
+    attempt = current_attempt.get()
+    if attempt is not None and attempt.runs_this_code():
+        attempt.shows_message = False
+
+
+def current_run() -> JobRun | None:
+    """That of the job whose handler makes this call."""
+    attempt = current_attempt.get()
+    return attempt.run_of_job if attempt is not None and attempt.runs_this_code() else None
 
 
 async def stand_back(delay_s: float) -> None:

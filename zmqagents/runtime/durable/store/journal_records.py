@@ -19,13 +19,16 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from zmqagents.errors import JobError, JobFinishedError, JobNotFoundError
+from zmqagents.errors import AlreadyDecidedError, JobError, JobFinishedError, JobNotFoundError, NotApproverError
+from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.context import User, user_prefix
 from zmqagents.runtime.durable.store.message import (
     MAX_LISTED_WAITS,
     NEVER_MS,
     DurableMessage,
     JobReference,
     Payload,
+    Wait,
     encode,
 )
 from zmqagents.runtime.durable.store.schema import ENTRIES, MAILBOX, OWNED, journal_of, split_key
@@ -135,6 +138,51 @@ class Signal(Struct, frozen=True, array_like=True, gc=False):
     id: str
     value: Payload
     sent_ms: int = 0
+    user: User | None = None
+    approval: str = ""
+    """The id of the request that it decides, if that was open when it came."""
+
+
+class Guard(Struct, frozen=True, array_like=True, gc=False):
+    """Who may decide a request: a member of its group who has not made it."""
+
+    id: str
+    group: str
+    requester: User | None
+    agent: AgentKey
+
+    def admits(self, user: User | None) -> bool:
+        """Whether this user may. Nobody is no member, since a server of release 0.3.0 names no user."""
+        if user is None or self.group not in user.groups:
+            return False
+        if self.requester is None:  # if such a server has taken the request, only the agent's key shows whose it is
+            return not self.agent.partition("/")[2].startswith(user_prefix(user.id))
+        return user.id != self.requester.id
+
+    def check(self, user: User | None) -> User:
+        """Returns the user. Raises NotApproverError."""
+        if user is None or not self.admits(user):
+            who = "no user is named" if user is None else f"this is {user.id!r}"
+            raise NotApproverError(
+                f"only a member of {self.group!r} other than the requester can decide this request, and {who}: use"
+                f" POST /approvals, `zmqagents approvals answer`, or user=User(ID, groups={{{self.group!r}}})"
+            )
+        return user
+
+
+class GuardedWait(Wait, frozen=True, kw_only=True):
+    """A wait that has approvers. A job's header is read back with plain waits."""
+
+    guard: Guard
+
+
+def ends_wait(signal: Signal, wait: Wait) -> bool:
+    """Whether a wait for a signal takes this one."""
+    if signal.name != wait.name or signal.sent_ms > wait.deadline_ms:
+        return False
+    if isinstance(wait, GuardedWait):
+        return signal.approval in ("", wait.guard.id) and wait.guard.admits(signal.user)
+    return not signal.approval
 
 
 class Mailbox(NamedTuple):
@@ -294,10 +342,13 @@ def not_found(key: str) -> JobNotFoundError:
     return JobNotFoundError(f"{agent!r} has no job {job_id!r}: it was never submitted, has expired, or was deleted")
 
 
-async def store_signal(records: MessageStore, key: str, signal: Signal) -> DurableMessage:
+async def store_signal(
+    records: MessageStore, key: str, signal: Signal, decision: Write | None = None
+) -> DurableMessage:
     """Store a signal for the job with this key, and make the job due if it waits for that. Returns the job.
 
-    Raises JobNotFoundError, JobFinishedError, or JobError if the mailbox is full.
+    Raises JobNotFoundError, JobFinishedError, or JobError if the mailbox is full. ``decision`` shares the transaction;
+    if its record has changed, this raises AlreadyDecidedError.
     """
     mailbox_key = journal_of(key) + MAILBOX
     loop = asyncio.get_running_loop()
@@ -326,8 +377,14 @@ async def store_signal(records: MessageStore, key: str, signal: Signal) -> Durab
         ):
             write, after = replacement(job, job.woken(now_ms))
             writes.append(write)
+        if decision is not None:
+            writes.append(decision)
         if all(await records.store.transact([Transaction(writes)])):
             return after or job
+        if decision is not None:
+            [latest] = await records.store.get_records([decision.key])
+            if latest is None or latest.version != decision.expected:
+                raise AlreadyDecidedError("the request is no longer open")
 
 
 async def rechecked(store: RecordStore, job: DurableMessage, now_ms: int) -> DurableMessage | None:

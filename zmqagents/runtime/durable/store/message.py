@@ -222,6 +222,8 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     """Set while a cancelled job cleans up. In the stored header it holds the state; see ``encode_header``."""
     is_closing: bool = False
     """Whether it has emptied its mailbox, and is about to commit. Signals wait for that."""
+    has_approvals: bool = False
+    """Whether it has reached a wait that has approvers."""
     version: int = 0
     """The version of its record; 0 before it is stored."""
     body: bytes | None = None
@@ -528,11 +530,13 @@ def encode_header(message: DurableMessage) -> bytes:
     if message.cleanup is not None:  # release 0.3.0 would run it as if nobody had cancelled it
         return encode(replace(message, body=None, state="cancelled", cleanup=message.state))
     header = encode(message.header())
+    if message.has_approvals and message.is_pending:  # release 0.3.0 would take anybody's signal, so it skips this form
+        return _WRAPPER + _WRAPPER + header
     # Release 0.2.0 would run a job's steps again, so it gets a header that it can't decode, and skips.
     return _WRAPPER + header if message.has_steps and message.is_pending else header
 
 
 def decode_header(header: bytes) -> DurableMessage:
     """Raises msgspec.DecodeError."""
-    message = _decode_plain(header.removeprefix(_WRAPPER))
+    message = _decode_plain(header.lstrip(_WRAPPER))
     return message if message.cleanup is None else replace(message, state=message.cleanup)

@@ -54,6 +54,7 @@ class Queue(NamedTuple):
 
 NOTICE_MS = 15_000  # three sweeps
 MARKER_RENEWAL_MS = 30_000  # for so long after writing a marker, a home adds jobs to its backlog
+DECIDED_MS = 7 * 86_400_000  # after a request, a late approver learns that it is decided, rather than that it is gone
 
 PENDING = Queue("pending/", Expiry.NEVER)
 BLOCKED = Queue("blocked/", Expiry.NEVER)
@@ -70,6 +71,10 @@ USAGE_SCANS = Queue("@expire-scan/", Expiry.NEVER)
 HEARTBEATS = Queue("heartbeats", Expiry.BY_READER)
 ANNOUNCED = Queue("announced", Expiry.WHEN_DUE, by_sweep=False)
 SUBSCRIBED = Queue("subscriptions", Expiry.BY_READER)
+TURN_INBOXES = Queue("approvals/", Expiry.WITH_AGENT)
+WAIT_INBOXES = TURN_INBOXES._replace(expiry=Expiry.WITH_MAILBOX)
+COLLECTED = Queue("collected", Expiry.WITH_AGENT)
+DECIDED = Queue("decided", Expiry.WHEN_DUE, DECIDED_MS, by_sweep=False)
 
 
 def queue_of(agent_type: str) -> str:
@@ -85,6 +90,11 @@ def blocked_queue_of(agent_type: str) -> str:
 def backlog_of(agent: AgentKey) -> str:
     """The queue of an agent's backlog, and the key of its marker."""
     return BACKLOG.name + agent
+
+
+def inbox_of(group: str) -> str:
+    """The queue of the requests that a group decides. Its name comes from outside, and may be any text."""
+    return TURN_INBOXES.name + hashlib.blake2b(group.encode(errors="surrogatepass"), digest_size=16).hexdigest()
 
 
 def markers_of(agent_type: str) -> str:
@@ -158,6 +168,11 @@ MESSAGE = RecordKind("message/", (PENDING, BLOCKED, BACKLOG, FINISHED, DEAD, OWN
 """A job, a reminder or a stored event; see ``key_of``."""
 JOURNAL = RecordKind("journal/", (ENTRIES, OWNED), Owner.AGENT, AgentInKey.ESCAPED)
 """An entry of a job's journal, or the job's mailbox; see ``journal_of``."""
+TURN_APPROVAL = RecordKind("approval/turn/", (TURN_INBOXES, COLLECTED, DECIDED), Owner.AGENT, AgentInKey.ESCAPED)
+"""A conversation's request that has approvers, with its decision; see ``approvals.py``."""
+WAIT_APPROVAL = RecordKind("approval/wait/", (WAIT_INBOXES, DECIDED), Owner.AGENT, AgentInKey.ESCAPED)
+"""The same for a job's wait; see ``approvals_of``."""
+APPROVALS = (TURN_APPROVAL, WAIT_APPROVAL)
 RECEIPT = RecordKind("receipt/", (RECEIPTS,), Owner.AGENT, AgentInKey.COUNTED)
 """Shows that the agent has handled an event. The key ends with the event's token."""
 USAGE = RecordKind("@expire/", (LAST_USES,), Owner.AGENT, AgentInKey.ALONE)
@@ -184,6 +199,8 @@ KINDS = (
     JOURNAL,
     RECEIPT,
     USAGE,
+    TURN_APPROVAL,
+    WAIT_APPROVAL,
     PIN,
     MARKER,
     USAGE_SCAN,
@@ -237,6 +254,11 @@ def journal_of(key: str) -> str:
     """The prefix of the keys of the journal and the mailbox of the job with this key."""
     agent, _, job_id = split_key(key)
     return f"{JOURNAL.of(agent)}{hashlib.blake2b(job_id.encode(), digest_size=16).hexdigest()}/"
+
+
+def approvals_of(key: str) -> str:
+    """The prefix of the keys of the requests of the job with this key."""
+    return WAIT_APPROVAL.prefix + journal_of(key).removeprefix(JOURNAL.prefix)
 
 
 def reminder_row_of(agent: AgentKey, name: str) -> str:

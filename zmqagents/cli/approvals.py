@@ -1,0 +1,137 @@
+"""``zmqagents approvals``: the inbox of all groups, for operators. It opens the store directly."""
+
+# ruff: noqa: PLC0415 - as in main.py
+
+from __future__ import annotations
+
+import getpass
+import json
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from zmqagents._text import abridged
+from zmqagents.cli.options import AsJson, Verbose
+from zmqagents.cli.session import CommandError, run
+from zmqagents.cli.state import Cluster, Prefix, StoreUrl
+
+if TYPE_CHECKING:
+    from zmqagents.cli.store import StoreTarget
+    from zmqagents.runtime.durable.store.message import Payload
+
+MAX_REQUEST_CHARS = 100
+
+approvals = typer.Typer(
+    no_args_is_help=True, rich_markup_mode=None, help="List and answer the requests that wait for approvers."
+)
+
+
+@approvals.command("list")
+def list_approvals(
+    *,
+    prefix: Prefix = "",
+    group: Annotated[str | None, typer.Option(metavar="NAME", help="Only the requests for this group.")] = None,
+    url: StoreUrl = None,
+    cluster: Cluster = None,
+    as_json: AsJson = False,
+    verbose: Verbose = False,
+) -> None:
+    """List the open requests of conversations and jobs, oldest first."""
+    from zmqagents.cli.store import StoreTarget
+
+    run(_list(StoreTarget(url, cluster), prefix, group, as_json=as_json), as_json=as_json, verbose=verbose)
+
+
+@approvals.command(
+    epilog="\b\nExamples:\n  zmqagents approvals answer ID true --user bob\n"
+    """  zmqagents approvals answer ID '{"approved": false, "reason": "Over the limit"}'\n"""
+)
+def answer(
+    *,
+    identifier: Annotated[str, typer.Argument(metavar="ID", help="As `list` shows it.")],
+    value: Annotated[str, typer.Argument(metavar="VALUE", help="As JSON, such as true; - reads the standard input.")],
+    user: Annotated[
+        str | None, typer.Option(metavar="ID", help="Who decides, for the record. The default is your login name.")
+    ] = None,
+    url: StoreUrl = None,
+    cluster: Cluster = None,
+    as_json: AsJson = False,
+    verbose: Verbose = False,
+) -> None:
+    """Decide a request, as a member of its group. The first decision stands."""
+    from zmqagents.cli.messages import read_signal
+    from zmqagents.cli.store import StoreTarget
+
+    payload = read_signal("answer", value, None, None).value
+    if user == "":
+        raise typer.BadParameter("it is empty", param_hint="--user")
+    work = _answer(StoreTarget(url, cluster), identifier, payload, user or _login_name(), as_json=as_json)
+    run(work, as_json=as_json, verbose=verbose)
+
+
+def _login_name() -> str:
+    try:
+        return getpass.getuser()
+    except (KeyError, OSError):  # as in a container with an arbitrary user id
+        raise typer.BadParameter("this process has no login name, so name the approver", param_hint="--user") from None
+
+
+async def _list(target: StoreTarget, prefix: str, group: str | None, *, as_json: bool) -> None:
+    from msgspec import to_builtins
+
+    from zmqagents.cli.output import format_time, print_json, print_note, print_table
+    from zmqagents.runtime.durable.store.approvals import read_all
+    from zmqagents.runtime.durable.store.schema import APPROVALS
+    from zmqagents.runtime.durable.store.storage import MessageStore
+    from zmqagents.runtime.inspection.stored import request_summary_of
+
+    async with target.opened() as (store, name):
+        await store.open()  # reads its clock
+        found = await read_all(MessageStore(store), [kind.of_agents(prefix) for kind in APPROVALS])
+    requests = [one for one in map(request_summary_of, found) if group in (None, one.approvers)]
+    if as_json:
+        print_json({"store": name, "approvals": to_builtins(requests)})
+    elif requests:
+        rows = [
+            (
+                one.id,
+                one.approvers or "",
+                one.user or "-",
+                format_time(one.created or ""),
+                one.agent,
+                abridged(one.description, MAX_REQUEST_CHARS),
+            )
+            for one in requests
+        ]
+        print_table(("ID", "GROUP", "USER", "ASKED", "AGENT", "REQUEST"), rows)
+    else:
+        print_note(f"no open approvals in {name}")
+
+
+async def _answer(target: StoreTarget, identifier: str, payload: Payload, user: str, *, as_json: bool) -> None:
+    from zmqagents.cli.output import print_json
+    from zmqagents.runtime.context import User
+    from zmqagents.runtime.durable.store.approvals import Answer, decide, read_all
+    from zmqagents.runtime.durable.store.message import DAY_MS, RetryPolicy
+    from zmqagents.runtime.durable.store.schema import APPROVALS
+    from zmqagents.runtime.durable.store.storage import MessageStore
+
+    async with target.opened() as (store, name):
+        await store.open()
+        records = MessageStore(store)
+        found = await read_all(records, [kind.prefix for kind in APPROVALS])
+        guard = next((one.approval.guard for one in found if one.approval.id == identifier), None)
+        if guard is None:
+            raise CommandError(f"{name} has no open request {identifier!r}: it may have been decided or withdrawn")
+        approver = User(user, {guard.group})
+        if not guard.admits(approver):
+            raise CommandError(f"{user!r} has made this request, and can't decide it: name another with --user")
+        job = await decide(
+            records, Answer(identifier, approver, json.loads(payload[2]), payload, RetryPolicy(), DAY_MS)
+        )
+        if job is not None and job.state == "queued":
+            await records.swap_with_notice(job, job)  # fails only if a host has got ahead of us
+    if as_json:
+        print_json({"answered": {"id": identifier, "user": user, "agent": guard.agent}})
+    else:
+        typer.echo(f"answered {identifier} as {user!r}")

@@ -1,0 +1,220 @@
+"""A conversation's side of the inbox; see ``runtime/durable/store/approvals.py``.
+
+While any open request has approvers, answers come singly. The owner's are collected in the transcript. An approver's
+count only from the request's record, whichever message has brought them. The turn that completes the answers binds all
+decisions to its job before any tool runs, so that they end with it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from autogen_core import AgentId, AgentRuntime
+from msgspec import structs
+
+from zmqagents.conversations.admission import TurnStart, checked_answers, editable_requests, waits_for_answers
+from zmqagents.conversations.messages import Decision, InputRequest, TurnInput, load
+from zmqagents.conversations.transcript import Transcript
+from zmqagents.errors import InvalidAnswerError, StateError, StateStoreError, StoreError
+from zmqagents.runtime.context import current_user
+from zmqagents.runtime.durable.jobs.handle import time_of
+from zmqagents.runtime.durable.jobs.steps import current_run
+from zmqagents.runtime.durable.store import approvals
+from zmqagents.runtime.durable.store.approvals import Approval, Content, JobRun, OpenRequest, turn_approval_key
+from zmqagents.runtime.durable.store.journal_records import Guard
+from zmqagents.runtime.durable.store.message import Kind
+from zmqagents.runtime.durable.store.schema import key_of
+from zmqagents.runtime.durable.store.storage import MessageStore
+from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.state.records import Transaction, Write
+
+
+@dataclass(frozen=True)
+class Approvers:
+    """Decides whose answers count in one conversation, and keeps its requests in the inbox."""
+
+    runtime: AgentRuntime
+    agent: AgentId
+    by_tool: Mapping[str, str]
+    """The argument ``approvers`` of ``host``."""
+    can_edit_arguments: bool
+
+    def assigned(self, request: InputRequest) -> InputRequest:
+        """With the group that ``host`` names for its tool, unless it has one."""
+        return replace(request, approvers=request.approvers or self.by_tool.get(request.tool or ""))
+
+    def guarded_in(self, transcript: Transcript) -> list[InputRequest]:
+        """Its requests that have approvers, decided or not. A deploy may have added them since it asked."""
+        requests = (self.assigned(load(InputRequest, one)) for one in transcript.asked)
+        return [request for request in requests if request.approvers is not None]
+
+    @property
+    def _records(self) -> MessageStore:
+        records = self.runtime._records() if isinstance(self.runtime, ZmqAgentRuntime) else None  # noqa: SLF001
+        if records is None:
+            raise StateError("approvers= needs a state store: set `state` (ZMQAGENTS_STATE) in the agent's hosts")
+        return records
+
+    def _key(self, request_id: str) -> str:
+        return turn_approval_key(str(self.agent), request_id)
+
+    # -- the inbox -----------------------------------------------------------------------------------------------------
+
+    def changes(self, old: Transcript, new: Transcript, decided: Sequence[Approval] = ()) -> list[Write]:
+        """What makes the inbox follow a new transcript. Raises StateError or MessageTooLargeError."""
+        before = {request.id for request in self.guarded_in(old)}
+        after = {request.id: request for request in self.guarded_in(new)}
+        writes = {self._key(gone): Write(self._key(gone), None, None) for gone in before - after.keys()}
+        for approval in decided:
+            writes[approval.key] = structs.replace(approval, stage="closed").write(Content(), is_conditional=False)
+        for request in after.values():
+            if request.id not in before:
+                writes[self._key(request.id)] = self._filing(request, new)._replace(expected=None)
+        return list(writes.values())
+
+    def _filing(self, request: InputRequest, transcript: Transcript) -> Write:
+        agent = str(self.agent)
+        identifier = approvals.approval_id(self._records.clock.now_ms(), agent, request.id)
+        guard = Guard(identifier, request.approvers or "", transcript.requester, agent)
+        is_editable = request.id in self._editable(transcript)
+        approval = Approval(self._key(request.id), guard, request.kind, request.id, is_editable)
+        return approval.write(Content(request.text, request.tool, request.arguments).checked())
+
+    def _editable(self, transcript: Transcript) -> Collection[str]:
+        return editable_requests(transcript, can_edit_arguments=self.can_edit_arguments)
+
+    async def withdraw_strays(self, answered: Collection[str], transcript: Transcript) -> None:
+        """Delete the records of requests that the conversation has lost, as when its state was replaced."""
+        strays = [self._key(one) for one in answered if all(one != asked["id"] for asked in transcript.asked)]
+        run = current_run()
+        if run is not None and strays:
+            found = await self._read(strays)
+            named = [one.approval for one in found if one is not None and _names(one.approval, run.key)]
+            if deletions := [one.deletion() for one in named if one.stage != "closed"]:
+                await self._write(deletions)
+
+    async def _read(self, keys: Sequence[str]) -> list[OpenRequest | None]:
+        try:
+            return await approvals.read_requests(self._records.store, keys)
+        except StoreError as error:
+            raise StateStoreError(f"could not read the approvals of {self.agent}: {error}") from error
+
+    async def _write(self, writes: Sequence[Write]) -> bool:
+        try:
+            return not writes or all(await self._records.store.transact([Transaction(writes)]))
+        except StoreError as error:
+            raise StateStoreError(f"could not write the approvals of {self.agent}: {error}") from error
+
+    # -- answers -------------------------------------------------------------------------------------------------------
+
+    async def admit(self, start: TurnStart) -> TurnStart:
+        """The start with all answers so far, and the requests that are still open.
+
+        Raises:
+            InputRequiredError: It is a message.
+            NotApproverError: It answers a request that its user may not decide.
+            AlreadyDecidedError: It answers one that is decided.
+            InvalidAnswerError: An answer doesn't fit, or its job was retried, which voids the decisions.
+        """
+        answers = self._answers_in(start)
+        run = current_run()
+        while True:  # until no approver has changed a record in between
+            stored = await self._stored(start.transcript)
+            standing = await self._standing(stored, answers, run)
+            admitted = self._completed(start, standing)
+            writes = []
+            for request in standing:
+                was_collected = request.approval.stage == "collected"
+                if not (was_collected and admitted.missing):
+                    stage = "collected" if admitted.missing else "inbox"
+                    writes.append(structs.replace(request.approval, job=run, stage=stage).write(request.content))
+            if await self._write(writes):
+                return admitted
+
+    async def admit_stopped(self, start: TurnStart, turn_id: str) -> TurnStart:
+        """As ``admit``, to replay a cancelled turn, in which no tool begins. It changes no record."""
+        self._answers_in(start)
+        job_key = key_of(str(self.agent), Kind.JOB, turn_id)
+        stored = await self._stored(start.transcript)
+        admitted = self._completed(start, [one for one in stored if _names(one.approval, job_key)])
+        if admitted.missing:
+            raise InvalidAnswerError(f"turn {turn_id!r} has not had all answers")
+        return admitted
+
+    def _answers_in(self, start: TurnStart) -> Mapping[str, Any]:
+        answers = start.given.answers
+        if answers is None:
+            raise waits_for_answers(one["id"] for one in start.transcript.requests)
+        if not answers:
+            raise InvalidAnswerError("the answers are empty")
+        own = start.waiting.get("collected", {}).keys()
+        if unknown := answers.keys() - ({one["id"] for one in start.transcript.asked} - own):
+            raise InvalidAnswerError(f"{sorted(unknown)!r:.200} are not among the open requests")
+        return answers
+
+    async def _stored(self, transcript: Transcript) -> list[OpenRequest]:
+        """The records of its requests. One that was made before its tool had approvers enters the inbox now."""
+        guarded = self.guarded_in(transcript)
+        while True:
+            found = await self._read([self._key(request.id) for request in guarded])
+            unfiled = [request for request, one in zip(guarded, found, strict=True) if one is None]
+            if not unfiled:
+                return [one for one in found if one is not None]
+            await self._write([self._filing(request, transcript) for request in unfiled])
+
+    async def _standing(
+        self, stored: Sequence[OpenRequest], answers: Mapping[str, Any], run: JobRun | None
+    ) -> list[OpenRequest]:
+        """The decisions that this turn may act on. One that another job is about to bring is left to that job."""
+        own = [one for one in stored if run is not None and _names(one.approval, run.key, run.created_us)]
+        standing = [one for one in own if one.approval.job == run or one.approval.stage == "collected"]
+        if own and not standing:
+            raise InvalidAnswerError("retrying a turn voids its decisions: its requests are back with their approvers")
+        for request in stored:
+            approval = request.approval
+            # If any record names this job, the inbox or an earlier attempt has stored the answers in its message.
+            if approval.name in answers and not own:
+                now_ms = self._records.clock.now_ms()
+                standing.append(approvals.decided(request, current_user(), answers[approval.name], now_ms))
+                if not await self._is_open(approval):
+                    raise approvals.already_decided(approval)
+            elif approval.stage == "collected" and request not in own:
+                standing.append(request)
+        return standing
+
+    async def _is_open(self, approval: Approval) -> bool:
+        try:
+            return await approvals.is_open(self._records, approval)
+        except StoreError as error:
+            raise StateStoreError(f"could not read the approvals of {self.agent}: {error}") from error
+
+    def _completed(self, start: TurnStart, standing: Sequence[OpenRequest]) -> TurnStart:
+        transcript = start.transcript
+        guarded = {request.id for request in self.guarded_in(transcript)}
+        given = {name: answer for name, answer in (start.given.answers or {}).items() if name not in guarded}
+        collected = {**start.waiting.get("collected", {}), **given}
+        answers = {**collected, **{one.approval.name: one.content.answer for one in standing}}
+        requests = [self.assigned(load(InputRequest, one)) for one in transcript.asked]
+        answered = [request for request in requests if request.id in answers]
+        checked = checked_answers(TurnInput(answers=answers), answered, self._editable(transcript))
+        decisions = dict(checked.decisions)
+        for approval in (one.approval for one in standing):
+            if approval.verdict is not None:
+                decision = decisions.get(approval.name, Decision())
+                when = time_of(approval.verdict.decided_ms)
+                decisions[approval.name] = replace(decision, user=approval.verdict.user, time=when)
+        return replace(
+            start,
+            given=replace(checked, decisions=decisions),
+            missing=tuple(request for request in requests if request.id not in answers),
+            collected=collected,
+            decided=tuple(one.approval for one in standing),
+        )
+
+
+def _names(approval: Approval, job_key: str, created_us: int | None = None) -> bool:
+    """Whether its decision is bound to this job, in any run."""
+    job = approval.job
+    return job is not None and job.key == job_key and created_us in (None, job.created_us)

@@ -1,0 +1,121 @@
+"""The routes under ``/approvals``: the inbox of a user's groups."""
+
+from __future__ import annotations
+
+import re
+from datetime import datetime
+from typing import Any, Literal
+
+from msgspec import Struct
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from zmqagents.errors import JobNotFoundError
+from zmqagents.http.bodies import invalid_field, json_response, read_struct
+from zmqagents.http.problems import ProblemError
+from zmqagents.http.routing import route
+from zmqagents.http.settings import AppSettings
+from zmqagents.runtime.context import current_user
+from zmqagents.runtime.durable.jobs.client import JobOptions
+from zmqagents.runtime.durable.jobs.handle import time_of
+from zmqagents.runtime.durable.jobs.server import DECIDE, LIST_APPROVALS, InboxRequest
+from zmqagents.runtime.durable.store.approvals import ID_PATTERN, Answer, OpenRequest, opened_ms
+from zmqagents.runtime.runtime import ZmqAgentRuntime
+
+DEFAULT_APPROVALS = 50
+MAX_APPROVALS = 200  # on one page
+
+
+class ApprovalDocument(Struct):
+    """A request that waits for a decision.
+
+    An `approval` takes true, false, or an object with `approved` and a `reason` or, if it is `editable`, `arguments`.
+    A `question` and a job's `signal` take any JSON value.
+    """
+
+    id: str
+    user: str | None
+    """Who has made it."""
+    text: str
+    arguments: Any
+    tool: str | None
+    kind: Literal["approval", "question", "signal"]
+    editable: bool
+    group: str
+    created: datetime
+
+    @classmethod
+    def of(cls, request: OpenRequest) -> ApprovalDocument:
+        """What an approver sees of a request: nothing of its conversation."""
+        approval = request.approval
+        content = request.content
+        requester = approval.guard.requester
+        return cls(
+            id=approval.id,
+            user=None if requester is None else requester.id,
+            text=content.text,
+            arguments=content.arguments,
+            tool=content.tool,
+            kind=approval.kind,
+            editable=approval.is_editable,
+            group=approval.guard.group,
+            created=time_of(opened_ms(approval.id)),
+        )
+
+
+class ApprovalPage(Struct):
+    """The oldest requests that the user may decide."""
+
+    approvals: list[ApprovalDocument]
+    next: str | None
+
+
+class DecisionBody(Struct, forbid_unknown_fields=True):
+    """An approver's answer."""
+
+    answer: Any
+
+
+class ApprovalRoutes:
+    """Serves the inbox. The process with the store checks who may decide, and the agent's host does again."""
+
+    # ruff: noqa: SLF001
+
+    def __init__(self, runtime: ZmqAgentRuntime, settings: AppSettings) -> None:
+        self._runtime = runtime
+        self._options = JobOptions.of(in_s=0, retry=settings.retry, retention_s=settings.retention_s)
+
+    def routes(self) -> list[Route]:
+        """All of them."""
+        return [route("/approvals", GET=self._list), route("/approvals/{approval}", POST=self._decide)]
+
+    async def _list(self, request: Request) -> Response:
+        limit = request.query_params.get("limit", str(DEFAULT_APPROVALS))
+        after = request.query_params.get("after")
+        if not (re.fullmatch("[0-9]{1,3}", limit) and 1 <= int(limit) <= MAX_APPROVALS):
+            raise invalid_field("limit", f"write a number from 1 to {MAX_APPROVALS}")
+        if after is not None and not re.fullmatch(ID_PATTERN, after):
+            raise invalid_field("after", "write the value of `next` in the previous page")
+        user = current_user()
+        if user is None or not user.groups:
+            return json_response(ApprovalPage([], None))
+        client = await self._runtime._jobs()
+        page = await client.ask_any_store(LIST_APPROVALS, InboxRequest(user, after or "", int(limit)))
+        return json_response(ApprovalPage(list(map(ApprovalDocument.of, page.requests)), page.next))
+
+    async def _decide(self, request: Request) -> Response:
+        value = (await read_struct(request, DecisionBody)).answer
+        not_found = ProblemError("not-found", "your groups have no such request; it may have been withdrawn")
+        user = current_user()
+        if user is None or not user.groups:
+            raise not_found
+        client = await self._runtime._jobs()
+        options = self._options
+        identifier = request.path_params["approval"]
+        answer = Answer(identifier, user, value, client.codec.encode(value), options.retry, options.retention_ms)
+        try:
+            await client.ask_any_store(DECIDE, answer)
+        except JobNotFoundError:
+            raise not_found from None
+        return Response(status_code=202)
