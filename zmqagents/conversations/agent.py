@@ -322,7 +322,7 @@ class ConversationAgent(HostedAgent):
         turns = self._transcript.turns
         if any(turn["id"] == turn_id for turn in turns):
             rolls_back = admission.check_replaceable(self._transcript, turn_id, force=force)
-            if not force and await answering.failed_job(self.runtime, self.id, self._transcript.unanswered_ids):
+            if not force and await answering.failed_job(self.runtime, self.id, self._transcript.request_ids):
                 raise admission.needs_force(turn_id)
             return rolls_back
         # It may be a job that has failed or was cancelled, and so has changed nothing.

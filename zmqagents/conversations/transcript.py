@@ -116,9 +116,10 @@ class Transcript:
         return Transcript(self.revision + 1, self.turns[:-count] + cancelled)
 
     @property
-    def unanswered_ids(self) -> list[str]:
-        """The ids of the last turn's requests, which are open or were rolled back."""
-        return [one["id"] for turn in self.turns[-1:] for one in turn["response"].get("requests", ())]
+    def request_ids(self) -> list[str]:
+        """Those of the last exchange, also if it was rolled back. Its last turn may list only the unanswered ones."""
+        turns = self.exchange or self.dismissed_turns
+        return [one["id"] for turn in turns for one in turn["response"].get("requests", ())]
 
     def after_failed_answer(self, failed: dict[str, Any]) -> Transcript:
         """After a call has answered, finished tools, and failed. See ``answering``."""
