@@ -17,13 +17,15 @@ from zmqagents.conversations.messages import (
     InputRequest,
     TurnInput,
     TurnPart,
+    TurnResponse,
     dump,
     load,
 )
 from zmqagents.conversations.notes import TurnNotes
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.transcript import Transcript
-from zmqagents.errors import InputRequiredError, InvalidAnswerError, ReplaceRefusedError
+from zmqagents.conversations.turn import digest_of
+from zmqagents.errors import InputRequiredError, InvalidAnswerError
 from zmqagents.runtime.context import User
 from zmqagents.runtime.durable.store.approvals import Approval, check_approval
 
@@ -190,29 +192,25 @@ def waits_for_answers(request_ids: Iterable[str]) -> InputRequiredError:
     return InputRequiredError(f"the conversation waits for answers to {ids}: answer or dismiss them first")
 
 
-def check_replaceable(transcript: Transcript, turn_id: str, *, force: bool) -> bool:
-    """Whether replacing this turn of the history rolls back ``transcript.exchange``. Raises ReplaceRefusedError."""
-    for turns in (transcript.exchange, transcript.dismissed_turns):
-        if any(turn["id"] == turn_id for turn in turns):
-            # Release 0.3.0 noted neither a turn's size nor its tools.
-            if not force and any(turn.get("tools") or "bytes" not in turn for turn in turns):
-                raise needs_force(turn_id)
-            return not turns[-1].get("cancelled")
-    if transcript.turns and transcript.turns[-1]["id"] == turn_id:
-        raise ReplaceRefusedError(
-            f"turn {turn_id!r} can't be replaced, because the state before it is not stored: it ran on zmqagents 0.3.0,"
-            " or the state was migrated since, or is near its size limit"
-        )
-    raise not_the_last(turn_id)
-
-
-def needs_force(turn_id: str) -> ReplaceRefusedError:
-    """The error for replacing a turn in which tools have finished."""
-    return ReplaceRefusedError(
-        f"tools have finished in turn {turn_id!r}, and the model would forget and might repeat them: pass force=True"
-    )
-
-
-def not_the_last(turn_id: str) -> ReplaceRefusedError:
-    """The error for replacing an earlier or unknown turn."""
-    return ReplaceRefusedError(f"only the last turn can be replaced, and that is not {turn_id!r}")
+def waiting_after(
+    start: TurnStart, turn: TurnContext, response: TurnResponse, packed_state: Mapping[str, Any], *, is_paused: bool
+) -> dict[str, Any]:
+    """``Transcript.waiting`` after a turn that has ended with requests. ``packed_state`` is that of its start."""
+    key = turn.identity.idempotency_key
+    revision = start.transcript.revision
+    # Requests get ids of their own: a framework's may repeat, and would then fit a stale answer.
+    ids = {digest_of([key, revision, request.id])[:16]: request.id for request in response.requests}
+    waiting: dict[str, Any] = {"turns": start.waiting.get("turns", 0) + 1, "ids": ids}
+    if start.context:
+        waiting["context"] = start.context
+    if start.user is not None:
+        waiting["user"] = [start.user.id, *sorted(start.user.groups)]
+    if "before" in start.waiting:
+        waiting["before"] = start.waiting["before"]
+    elif not is_paused:  # a paused turn leaves the state as it was
+        waiting["before"] = packed_state
+    if is_paused:
+        waiting["paused"] = {"input": dump(turn.input), **turn.notes.stored()}
+    # The tool that has called `ask` runs again, and needs the same key for what it has done before.
+    waiting["key"] = key if is_paused else digest_of([key, "answered"])
+    return waiting

@@ -13,7 +13,6 @@ import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from datetime import datetime
 from functools import partial
 from typing import Any, ClassVar, NamedTuple, TypeAlias, cast
 
@@ -52,11 +51,12 @@ from zmqagents.conversations.messages import (
 from zmqagents.conversations.notes import TurnNotes
 from zmqagents.conversations.objects import copied
 from zmqagents.conversations.order import TurnOrder
+from zmqagents.conversations.replacing import check_replaceable
 from zmqagents.conversations.source import AgentSource
 from zmqagents.conversations.stopping import StoppedTurn, StoppedTurns
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.transcript import TRANSCRIPT_KEY, RecentTurns, Transcript, conflict, summary_of
-from zmqagents.conversations.turn import Turn, TurnToken, digest_of
+from zmqagents.conversations.turn import Turn, TurnToken
 from zmqagents.errors import (
     InputRequiredError,
     InvalidAnswerError,
@@ -205,7 +205,7 @@ class ConversationAgent(HostedAgent):
         view.requester = None if transcript.requester is None else transcript.requester.id
         if message.replaces:
             try:
-                await self._check_replaceable(message.replaces, force=message.force)
+                await check_replaceable(self._cluster, self.id, transcript, message.replaces, force=message.force)
             except ReplaceRefusedError as error:
                 view.refusal = str(error)
         if message.stopping:
@@ -294,7 +294,10 @@ class ConversationAgent(HostedAgent):
         """
         state = self._state
         transcript = self._transcript
-        if request.replaces and await self._check_replaceable(request.replaces, force=request.force):
+        replaced_id = request.replaces
+        if replaced_id and await check_replaceable(
+            self._cluster, self.id, transcript, replaced_id, force=request.force
+        ):
             state = self._state_before()
             transcript = transcript.rolled_back()
         context = (transcript.waiting or {}).get("context", request.context)
@@ -316,28 +319,6 @@ class ConversationAgent(HostedAgent):
         # The revision stays, so that a failed turn that is decided again finds its steps.
         self._replace_snapshot(self._state, replace(appended, revision=start.transcript.revision, waiting=waiting))
         return Outcome(response)
-
-    async def _check_replaceable(self, turn_id: str, *, force: bool) -> bool:
-        """Whether replacing this turn rolls the conversation back. Raises ReplaceRefusedError."""
-        turns = self._transcript.turns
-        if any(turn["id"] == turn_id for turn in turns):
-            rolls_back = admission.check_replaceable(self._transcript, turn_id, force=force)
-            if not force and await answering.failed_job(self.runtime, self.id, self._transcript.request_ids):
-                raise admission.needs_force(turn_id)
-            return rolls_back
-        # It may be a job that has failed or was cancelled, and so has changed nothing.
-        job = self._cluster.job(self.id, turn_id)
-        try:
-            status = await job.status() if self._cluster.config.state is not None else None
-        except JobNotFoundError:
-            status = None
-        if status is None or status.state not in ("failed", "cancelled"):
-            raise admission.not_the_last(turn_id)
-        if turns and status.updated is not None and datetime.fromisoformat(turns[-1]["finished"]) > status.updated:
-            raise admission.not_the_last(turn_id)
-        if not force and (await stopping.StoredSteps.of(self._cluster, job)).has_finished_tools:
-            raise admission.needs_force(turn_id)
-        return False
 
     def _state_before(self) -> Any:
         """The adapter's state before the last exchange."""
@@ -382,7 +363,9 @@ class ConversationAgent(HostedAgent):
         response = replace(result.response, requests=requests, usage=turn.usage, output_type=output_type)
         if any(one.approvers is not None for one in requests) and not self._all_hosts_are_current():
             raise needs_upgrade("approvers=", self._name)
-        waiting = self._waiting_after(start, turn, response, is_paused=is_paused) if response.requests else None
+        waiting = None
+        if response.requests:
+            waiting = admission.waiting_after(start, turn, response, self._pack(start.state), is_paused=is_paused)
         flags = {"tools": turn.has_finished_tools}
         written = self._finish(
             request,
@@ -446,29 +429,6 @@ class ConversationAgent(HostedAgent):
         if not isinstance(options, Mapping):
             raise TypeError(f"the options= function of {self._name!r} has to return a dictionary, not {options!r:.80}")
         turn.options = options
-
-    def _waiting_after(
-        self, start: TurnStart, turn: TurnContext, response: TurnResponse, *, is_paused: bool
-    ) -> dict[str, Any]:
-        """``Transcript.waiting`` after a turn that has ended with requests."""
-        key = turn.identity.idempotency_key
-        revision = start.transcript.revision
-        # Requests get ids of their own: a framework's may repeat, and would then fit a stale answer.
-        ids = {digest_of([key, revision, request.id])[:16]: request.id for request in response.requests}
-        waiting: dict[str, Any] = {"turns": start.waiting.get("turns", 0) + 1, "ids": ids}
-        if start.context:
-            waiting["context"] = start.context
-        if start.user is not None:
-            waiting["user"] = [start.user.id, *sorted(start.user.groups)]
-        if "before" in start.waiting:
-            waiting["before"] = start.waiting["before"]
-        elif not is_paused:  # a paused turn leaves the state as it was
-            waiting["before"] = self._pack(start.state)
-        if is_paused:
-            waiting["paused"] = {"input": dump(turn.input), **turn.notes.stored()}
-        # The tool that has called `ask` runs again, and needs the same key for what it has done before.
-        waiting["key"] = key if is_paused else digest_of([key, "answered"])
-        return waiting
 
     def _finish(
         self,

@@ -1,0 +1,65 @@
+"""Whether ``replaces=`` may undo a turn: only the last one, and only with ``force`` if tools have finished in it."""
+
+from __future__ import annotations
+
+from datetime import datetime
+
+from autogen_core import AgentId
+
+from zmqagents.conversations import answering, stopping
+from zmqagents.conversations.transcript import Transcript
+from zmqagents.errors import JobNotFoundError, ReplaceRefusedError
+from zmqagents.runtime.runtime import ZmqAgentRuntime
+
+
+async def check_replaceable(
+    runtime: ZmqAgentRuntime, agent: AgentId, transcript: Transcript, turn_id: str, *, force: bool
+) -> bool:
+    """Whether replacing this turn rolls the conversation back. Raises ReplaceRefusedError."""
+    turns = transcript.turns
+    if any(turn["id"] == turn_id for turn in turns):
+        rolls_back = _check_finished_turn(transcript, turn_id, force=force)
+        if not force and await answering.failed_job(runtime, agent, transcript.request_ids):
+            raise _needs_force(turn_id)
+        return rolls_back
+    # It may be a job that has failed or was cancelled, and so has changed nothing.
+    job = runtime.job(agent, turn_id)
+    try:
+        status = await job.status() if runtime.config.state is not None else None
+    except JobNotFoundError:
+        status = None
+    if status is None or status.state not in ("failed", "cancelled"):
+        raise _not_the_last(turn_id)
+    if turns and status.updated is not None and datetime.fromisoformat(turns[-1]["finished"]) > status.updated:
+        raise _not_the_last(turn_id)
+    if not force and (await stopping.StoredSteps.of(runtime, job)).has_finished_tools:
+        raise _needs_force(turn_id)
+    return False
+
+
+def _check_finished_turn(transcript: Transcript, turn_id: str, *, force: bool) -> bool:
+    """Whether replacing this turn of the history rolls back ``transcript.exchange``. Raises ReplaceRefusedError."""
+    for turns in (transcript.exchange, transcript.dismissed_turns):
+        if any(turn["id"] == turn_id for turn in turns):
+            # Release 0.3.0 noted neither a turn's size nor its tools.
+            if not force and any(turn.get("tools") or "bytes" not in turn for turn in turns):
+                raise _needs_force(turn_id)
+            return not turns[-1].get("cancelled")
+    if transcript.turns and transcript.turns[-1]["id"] == turn_id:
+        raise ReplaceRefusedError(
+            f"turn {turn_id!r} can't be replaced, because the state before it is not stored: it ran on zmqagents 0.3.0,"
+            " or the state was migrated since, or is near its size limit"
+        )
+    raise _not_the_last(turn_id)
+
+
+def _needs_force(turn_id: str) -> ReplaceRefusedError:
+    """The error for replacing a turn in which tools have finished."""
+    return ReplaceRefusedError(
+        f"tools have finished in turn {turn_id!r}, and the model would forget and might repeat them: pass force=True"
+    )
+
+
+def _not_the_last(turn_id: str) -> ReplaceRefusedError:
+    """The error for replacing an earlier or unknown turn."""
+    return ReplaceRefusedError(f"only the last turn can be replaced, and that is not {turn_id!r}")
