@@ -1,6 +1,9 @@
 """Clients and workers of release 0.3.0 converse with those of this tree."""
 
+import asyncio
 import json
+import subprocess
+import sys
 
 import httpx
 import pytest
@@ -11,6 +14,7 @@ from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from zmqagents import InvalidAnswerError, ReplaceRefusedError, Retry, UnsupportedError
 from zmqagents.conversations import Conversation, CustomEvent, File, TextDelta, ToolCall, TurnResponse, Usage, ask, host
 from zmqagents.http import create_app
+from zmqagents.runtime.durable.store.message import DurableMessage, Kind, encode_header
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -128,3 +132,40 @@ async def test_graph_stores_no_form_that_an_old_worker_could_not_continue(releas
         assert state["agent"].keys() == {"checkpoints"}
         steps = state["conversation"]["waiting"]["paused"]["steps"]
         assert [list(record) for record in steps.values()] == [["writes", "subgraphs"]]
+
+
+async def guarded(turn):
+    return str(await ask("May I?", kind="approval", approvers="managers"))
+
+
+async def test_old_worker_never_takes_an_answer_that_is_for_approvers(releases):
+    old, new = releases
+    await host(new, PlainAgent(guarded, "new"), adapter=KeepingAdapter)
+    [request] = (await Conversation(new, "new", "ann").send("ask", user="ann")).requests
+    await new.agent_load_state(AgentId("old", "ann"), await new.agent_save_state(AgentId("new", "ann")))
+    chat = Conversation(new, "old", "ann")
+    with pytest.raises(TypeError):
+        await chat.send(answers={request.id: True}, user="ann")
+    assert [one.id for one in await chat.pending()] == [request.id]
+
+    await host(new, PlainAgent(guarded, "old"), adapter=KeepingAdapter)
+    chats = [Conversation(new, "old", str(number)) for number in range(16)]
+    outcomes = await asyncio.gather(*(one.send("Hello") for one in chats), return_exceptions=True)
+    assert {type(one) for one in outcomes} == {TurnResponse, UnsupportedError}
+    assert not any(getattr(one, "requests", ()) for one in outcomes)
+    await old.end()
+
+
+def test_old_worker_can_not_read_a_job_that_has_waited_for_approvers(package_0_3_0):
+    job = DurableMessage(Kind.JOB, "t/a", "1", "str", 0, 0, has_steps=True, has_approvals=True)
+    code = "import sys; from zmqagents.runtime.durable.message import decode_header as d; d(sys.stdin.buffer.read())"
+
+    def is_readable(message):
+        command = [sys.executable, "-c", code]
+        done = subprocess.run(
+            command, input=encode_header(message), cwd=package_0_3_0, capture_output=True, check=False
+        )
+        assert done.returncode == 0 or b"ValidationError" in done.stderr, done.stderr
+        return done.returncode == 0
+
+    assert (is_readable(job), is_readable(job.succeeded(0))) == (False, True)

@@ -389,7 +389,7 @@ def _check_unguarded(messages: Sequence[Message], approvers: Mapping[str, str]) 
     """The framework may run the call in an approval for which no request is open. Raises NotApproverError."""
     for content in (content for message in messages for content in message.contents):
         call = content.function_call if content.type == "function_approval_response" else None
-        if call is not None and call.name in approvers:
+        if call is not None and call.name and call.name in approvers:
             raise NotApproverError(
                 f"only a member of {approvers[call.name]!r} other than the requester can decide on {call.name!r}: use"
                 " POST /approvals, `zmqagents approvals answer`, or Conversation.answer with user="

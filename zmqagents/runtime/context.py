@@ -362,6 +362,13 @@ def user_prefix(user_id: str) -> str:
     return f"{hashlib.blake2b(user_id.encode(errors='surrogatepass'), digest_size=16).hexdigest()}."
 
 
+def without_user(context: Context) -> Context:
+    """What tracing gets to see. It recognizes an unsampled trace by its single entry."""
+    if not context or _USER_KEY not in context:
+        return context
+    return {key: value for key, value in context.items() if key != _USER_KEY} or None
+
+
 def user_in(context: Context) -> User | None:
     """The user that a trace context names. A malformed entry names nobody."""
     if not context or _USER_KEY not in context:

@@ -29,7 +29,7 @@ from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.placement import ReleaseMonitor, idempotent_messages
 from zmqagents.runtime.activations.state_manager import Activation, StateManager
 from zmqagents.runtime.autogen_compat import enter_handler
-from zmqagents.runtime.context import RunningHandler, current_actor, set_deadline
+from zmqagents.runtime.context import RunningHandler, current_actor, set_deadline, without_user
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status, mark_executed
 from zmqagents.runtime.dispatch.inbox import Inbox, identity_of
 from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions
@@ -355,7 +355,7 @@ class Dispatcher:
         current_actor.set(handler)
         usage = self._catalog.usage
         context = delivery.context
-        carrier = delivery.carrier
+        carrier = delivery.carrier if delivery.user is None else without_user(delivery.carrier)
         if usage.expire_ms:
             usage.mark(handler.key)
         activation = None if handler.turn is None else self._states.get(handler.key)

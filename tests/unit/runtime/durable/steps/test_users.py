@@ -12,11 +12,13 @@ from zmqagents import (
     JobNotFoundError,
     NotApproverError,
     Retry,
+    UnsupportedError,
     User,
     current_user,
     wait_for_job,
     wait_for_signal,
 )
+from zmqagents.runtime.durable.execution.attempt import Attempt
 from zmqagents.runtime.durable.jobs.server import DECIDE, LIST_APPROVALS, InboxRequest
 from zmqagents.runtime.durable.retention import purge
 from zmqagents.runtime.durable.store.approvals import Answer
@@ -265,3 +267,10 @@ async def test_inbox_pages_through_all_groups_of_its_user_and_reads_no_other(hos
         listed += page
     assert sorted(one.approval.guard.agent for one in listed) == sorted(f"actor/{key}" for key in keys if key < "c")
     assert not [record for record in read if record.key.startswith("approval/wait/actor/c")]
+
+
+async def test_wait_for_approvers_is_refused_beside_a_host_of_an_earlier_release(host, monkeypatch):
+    monkeypatch.setattr(Attempt, "all_hosts_replay", lambda _: False)
+    job = await host.submit(claim, ACTOR, user=ANN)
+    with pytest.raises(UnsupportedError, match="upgrade"):
+        await within(job.result())
