@@ -12,7 +12,7 @@ from autogen_ext.models.openai import OpenAIChatCompletionClient
 from examples.chat_backend import payments
 from examples.chat_backend.research import Researcher
 from examples.chat_backend.settings import EXPIRE_S, MODEL_LIMIT
-from zmqagents import ZmqAgentRuntime
+from zmqagents import ZmqAgentRuntime, current_user
 from zmqagents.conversations import ask, current_turn, host
 
 APPROVAL_EUROS = 100
@@ -32,7 +32,9 @@ class RecentContext(UnboundedChatCompletionContext):
 async def refund(order: int) -> str:
     """Refund an order."""
     price = payments.price_of(order)
-    if price >= APPROVAL_EUROS and not await ask(f"Refund €{price} for order {order}?", kind="approval", tool="refund"):
+    question = f"Refund €{price} for order {order}?"
+    approvers = "managers" if current_user() else None  # without users, whoever has asked decides
+    if price >= APPROVAL_EUROS and not await ask(question, kind="approval", tool="refund", approvers=approvers):
         return f"The refund of order {order} was declined."
     # A crash in this call repeats it. The key is the same each time, so the payment is made once.
     key = f"{current_turn().idempotency_key}/{order}"

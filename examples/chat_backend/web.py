@@ -1,5 +1,6 @@
 """The web server. It holds no state, so it can restart at any time: uvicorn examples.chat_backend.web:app"""
 
+import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -9,7 +10,7 @@ from fastapi.responses import FileResponse
 
 from examples.chat_backend.settings import RETRY
 from zmqagents import ZmqAgentRuntime
-from zmqagents.http import create_app
+from zmqagents.http import TokenFile, create_app
 
 runtime = ZmqAgentRuntime(discovery_timeout_s=60)  # requests wait for workers that are still starting
 
@@ -21,8 +22,9 @@ async def lifespan(_: FastAPI) -> AsyncIterator[None]:
 
 
 app = FastAPI(lifespan=lifespan)
-# A real application passes authenticate= here, which gives each user conversations of their own.
-app.mount("/api", create_app(runtime, conversations=["support", "researcher"], retry=RETRY, max_body_bytes=16 << 10))
+users = TokenFile(os.environ["CHAT_TOKEN_FILE"]) if os.environ.get("CHAT_TOKEN_FILE") else None
+names = ["support", "researcher"]
+app.mount("/api", create_app(runtime, conversations=names, authenticate=users, retry=RETRY, max_body_bytes=16 << 10))
 
 
 @app.get("/")

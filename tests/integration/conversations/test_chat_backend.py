@@ -116,6 +116,65 @@ async def test_reloaded_page_shows_the_whole_answer_and_can_approve_a_refund(bac
     await eventually(lambda: everything.poll() == 0 and not backend.runtime.peers())
 
 
+async def test_manager_approves_from_his_inbox_after_a_restart_and_the_customers_page_continues(backend, tmp_path):
+    tokens = {"ann": "a" * 32, "bob": "b" * 32}
+    (tmp_path / "tokens").write_text("".join(f"{user} {token} groups=managers\n" for user, token in tokens.items()))
+    backend.environment["CHAT_TOKEN_FILE"] = str(tmp_path / "tokens")
+    backend.provider.gate.set()
+    timeout = 1_000 * DEADLINE_S
+
+    async def start(count):
+        backend.start("zmqagents run examples.chat_backend.agents:setup --workers 1")
+        backend.start_web()
+        await backend.logged("Uvicorn running", count)
+        await backend.logged("is ready", count)
+
+    await start(1)
+    async with async_playwright() as playwright:
+        browser = await playwright.chromium.launch(executable_path=require_tool("chromium"), args=["--no-sandbox"])
+        errors = []
+
+        async def sign_in(user):
+            page = await browser.new_page()
+            page.on("pageerror", lambda error: errors.append(str(error)))
+            await page.goto(backend.url)
+            await page.get_by_label("Token").fill(tokens[user], timeout=timeout)
+            await page.get_by_role("button", name="Sign in").click()
+            await expect(page.get_by_role("button", name="Send")).to_be_enabled(timeout=timeout)
+            return page
+
+        ann = await sign_in("ann")
+        await ann.get_by_label("Message").fill("Refund order 1200")
+        await ann.get_by_role("button", name="Send").click()
+        await expect(ann.locator("#support output")).to_have_text("Waiting for one of the managers.", timeout=timeout)
+
+        # Ann is a manager too, and tries both routes.
+        as_ann, as_bob = ({"authorization": f"Bearer {token}"} for token in tokens.values())
+        [listed] = (await backend.http.get("/api/conversations/support", headers=as_ann)).json()["conversations"]
+        chat = f"/api/conversations/support/{listed['id']}"
+        [request] = (await backend.http.get(chat, headers=as_ann)).json()["requests"]
+        [approval] = (await backend.http.get("/api/approvals", headers=as_bob)).json()["approvals"]
+        answered = await backend.http.put(f"{chat}/turns/own", json={"answers": {request["id"]: True}}, headers=as_ann)
+        decided = await backend.http.post(f"/api/approvals/{approval['id']}", json={"answer": True}, headers=as_ann)
+        assert (answered.status_code, decided.status_code) == (403, 403)
+        await expect(ann.get_by_role("button", name="Approve")).to_have_count(0)
+
+        backend.kill_all()
+        await start(2)
+        bob = await sign_in("bob")
+        await expect(bob.locator("aside span")).to_have_text("ann: Refund €480 for order 1200?", timeout=timeout)
+        await expect(bob.locator("#support p")).to_have_count(0)
+        await bob.screenshot(path="/tmp/agui_bob.png")  # SHOT
+        await bob.get_by_role("button", name="Approve").click()
+        paid = f"Order 1200 is refunded, with receipt 1. {CLOSING}"
+        shown = ["Refund order 1200", "Refund €480 for order 1200?", "Approved", paid]
+        await expect(ann.locator("#support p")).to_have_text(shown, timeout=timeout)
+        await expect(bob.locator("aside span")).to_have_count(0)
+        await ann.screenshot(path="/tmp/agui_ann.png")  # SHOT
+        await browser.close()
+    assert (backend.refunds(), errors) == ([(1200, 1)], [])
+
+
 async def test_context_drops_whole_turns_beyond_its_limit():
     context = RecentContext()
     for turn in map(str, range(CONTEXT_TURNS + 2)):
