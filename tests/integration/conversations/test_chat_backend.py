@@ -164,13 +164,11 @@ async def test_manager_approves_from_his_inbox_after_a_restart_and_the_customers
         bob = await sign_in("bob")
         await expect(bob.locator("aside span")).to_have_text("ann: Refund €480 for order 1200?", timeout=timeout)
         await expect(bob.locator("#support p")).to_have_count(0)
-        await bob.screenshot(path="/tmp/agui_bob.png")  # SHOT
         await bob.get_by_role("button", name="Approve").click()
         paid = f"Order 1200 is refunded, with receipt 1. {CLOSING}"
-        shown = ["Refund order 1200", "Refund €480 for order 1200?", "Approved", paid]
+        shown = ["Refund order 1200", "Refund €480 for order 1200?", "Approved by bob", paid]
         await expect(ann.locator("#support p")).to_have_text(shown, timeout=timeout)
         await expect(bob.locator("aside span")).to_have_count(0)
-        await ann.screenshot(path="/tmp/agui_ann.png")  # SHOT
         await browser.close()
     assert (backend.refunds(), errors) == ([(1200, 1)], [])
 

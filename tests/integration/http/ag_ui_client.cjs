@@ -5,10 +5,11 @@ const report = (what, fields) => console.log(JSON.stringify({what, ...fields}));
 console.error = console.warn = () => {};
 process.on("unhandledRejection", () => {});  // the client cancels the reader of a connection that has broken
 
-async function run(agent, {url, messages, add, until, resume, tools, context, forwardedProps}) {
+async function run(agent, {url, messages, add, until, ignore, resume, tools, context, forwardedProps}) {
   agent.url = url;
   if (messages) agent.setMessages(messages);
   if (until) agent.setMessages(agent.messages.slice(0, agent.messages.findIndex(({id}) => id === until) + 1));
+  if (ignore) agent.pendingInterrupts = [];
   if (add) agent.addMessage({role: "user", ...add});
   let outcome, pending;
   await agent.runAgent({resume, tools, context, forwardedProps}, {

@@ -34,6 +34,7 @@ async def test_user_reaches_nothing_of_another(serve):
     await client.post("/agents/shop/k/calls/Refund", json={"order": 7}, headers={**ASYNC, "idempotency-key": "j"})
     await client.post(ORDER, json=TEA)
     [request] = (await take_turn(client, "m1", text="refund"))["response"]["requests"]
+    await take_turn(client, "m1", "photos", files=[{"media_type": "image/png", "content": "/w=="}])
     for prefix in ("", user_key("ann", "")):
         agent, chat = f"/agents/shop/{prefix}k", f"/conversations/support/{prefix}c"
         for path in (f"{agent}/jobs/j", f"{chat}/turns/m1"):
@@ -45,9 +46,12 @@ async def test_user_reaches_nothing_of_another(serve):
         assert (await client.get(chat, headers=BOB)).json() == {"history": [], "requests": [], "active_turn": None}
         answer = await client.put(f"{chat}/turns/m2", json={"answers": {request["id"]: True}}, headers=BOB)
         assert problem(answer) == (409, "invalid-answer")
+        linked = await client.get(f"/ag-ui/support/threads/{prefix}photos/files/m1/0", headers=BOB)
+        assert problem(linked) == (404, "not-found")
         await client.delete(chat, headers=BOB)
     assert (await client.get("/conversations/support", headers=BOB)).json() == {"conversations": [], "next": None}
     assert (await client.delete("/me", headers=BOB)).status_code == 204
+    assert (await client.get("/ag-ui/support/threads/photos/files/m1/0")).content == b"\xff"
     assert (await client.get("/conversations/support/c")).json()["requests"] == [request]
     assert (await client.get("/approvals", headers=manager)).json()["approvals"] == [approval]
     assert (await client.get("/agents/shop/k/jobs/j")).json()["state"] in ("running", "waiting")

@@ -14,6 +14,7 @@ from sse_starlette.sse import AppStatus
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from tests.integration.http.ag_ui_clients import ag_ui_client, cards, shown, texts
 from tests.integration.http.servers import BOB, all_events, problem, take_turn
+from zmqagents import User
 from zmqagents.conversations import ask, host
 from zmqagents.errors import ConfigError
 from zmqagents.http import jobs
@@ -198,6 +199,8 @@ async def test_thread_has_more_photos_than_fit_into_a_body(poet, run, client):
     assert (served.content, served.headers["content-type"]) == (photo, "image/png")
     for refused in (await client.get(url, headers=BOB), await client.get(url + "1"), await client.get(url + "x")):
         assert problem(refused) == (404, "not-found")
+    links = [{"type": "image", "source": {"type": "url", "value": url}}] * 3
+    assert "too-large" in (await run("poet", add={"id": "m4", "content": links}))["outcome"]
 
 
 @pytest.mark.parametrize(("grace_s", "outcome"), [(60, "success"), (0.01, "unavailable")])
@@ -257,6 +260,21 @@ async def test_frameworks_approval_is_one_card_with_its_result(worker, assistant
         done = ("refund", '{"order":8}', "Refunded 8"), ("refund", '{"order":7}', "The call was rejected.")
         assert cards(result) == [*done[number if is_reloaded else 0 : number + 1]]
         assert json.loads(texts(result)[-1]) == [["refund"], [["Refunded 8", "No"][number]]]
+
+
+async def test_page_continues_once_an_approver_has_decided(worker, assistant, run, serve):
+    await host(worker, assistant, approvers={"refund": "managers"})
+    run = partial(run, "assistant")
+    asked = await run(open="c", add={"id": "m1", "content": "refund"})
+    assert asked["interrupts"][0]["metadata"]["approvers"] == "managers"
+    assert "403" in (await run(resume=approval(asked)))["outcome"]
+    assert (await run(ignore=True))["interrupts"] == asked["interrupts"]
+    bob = await serve(authenticate=lambda _: User("bob", groups={"managers"}))
+    [request] = (await bob.get("/approvals")).json()["approvals"]
+    await bob.post(f"/approvals/{request['id']}", json={"answer": True})
+    result = await run(ignore=True)
+    assert (result["outcome"], json.loads(texts(result)[-1])[1]) == ("success", ["Refunded 7"])
+    assert cards(result) in ([], [("refund", '{"order":7}', "Refunded 7")])  # the latter if the run has joined the turn
 
 
 async def test_frontend_tool_works_for_an_agent_with_an_output_validator(worker, assistant, run):

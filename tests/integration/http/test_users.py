@@ -97,7 +97,9 @@ class Archive(RoutedAgent):
             raise ValueError(message)
         if message.startswith("delegate"):
             await self.runtime.submit(f"wait {message}", AgentId("archive", "other"))
-        return await wait_for_signal("never") if message.startswith("wait") else message
+        if message.startswith("wait"):
+            await wait_for_signal("never", approvers="managers", text=message)
+        return message
 
 
 @type_subscription("notes")
@@ -147,7 +149,7 @@ class TestDeletion:
                     await worker.submit(f"{command} {text}", AgentId("archive", "shared"))
                 await worker.publish_message(Note(text), TopicId("notes", text[-3:]), durable=True)
             if text.startswith("approve"):
-                await ask(text, kind="approval")
+                await ask(text, kind="approval", approvers="managers")
             if text.startswith("hang"):
                 texts.add(text)
                 try:
@@ -187,7 +189,7 @@ class TestDeletion:
             await self.fill(client, worker, user)
 
         def traces(user):
-            words = (f"secret-of-{user}", user_key(user, "")[:-1], f'["{user}"]')
+            words = (f"secret-of-{user}", user_key(user, "")[:-1], f'["{user}"]', rf"\xa3{user}")  # JSON, MessagePack
             return [line for line in dump_of(store) if any(word in line for word in words)]
 
         async def have_settled():
@@ -202,6 +204,7 @@ class TestDeletion:
         await within(settle())
         assert len(traces("ann")) > 20
         assert any("Note" in line for line in traces("ann"))
+        assert sum("managers" in line and "approval/" in line for line in traces("ann")) >= 2
         bobs = [line for line in traces("bob") if "secret-of-bob" in line]
         if way == "route":
             assert (await client.delete("/me")).status_code == 204

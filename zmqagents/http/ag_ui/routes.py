@@ -24,7 +24,7 @@ from zmqagents.conversations import (
 )
 from zmqagents.conversations.messages import CustomEvent, TurnPart
 from zmqagents.http.access import check_id
-from zmqagents.http.ag_ui.runs import RunInput, RunStarter, file_of, is_frontend_call
+from zmqagents.http.ag_ui.runs import RunInput, RunStarter, files_of, is_frontend_call, stored_file
 from zmqagents.http.ag_ui.thread import Card, Message, Thread, response_id
 from zmqagents.http.bodies import encode_json, read_struct
 from zmqagents.http.jobs import document_of, event_stream, follow
@@ -91,7 +91,7 @@ class AgUiRoutes:
         number = request.path_params["number"]
         if not re.fullmatch("[0-9]{1,9}", number):
             raise ProblemError("not-found", "there is no such file")
-        file = await file_of(chat, check_id("turn", request.path_params["turn"]), int(number))
+        file = stored_file(await files_of(chat, check_id("turn", request.path_params["turn"])), int(number))
         media_type = file.media_type if _SHOWN_MEDIA_TYPE.fullmatch(file.media_type) else "application/octet-stream"
         return Response(file.content, headers=_FILE_HEADERS, media_type=media_type)
 
@@ -278,4 +278,6 @@ def _interrupt(request: InputRequest, card: Card | None) -> dict[str, Any]:
         interrupt["responseSchema"] = {"type": "boolean"}
     if request.tool is not None or request.arguments is not None:
         interrupt["metadata"] = {"tool": request.tool, "arguments": request.arguments}
+    if request.approvers is not None:
+        interrupt["metadata"] = {**interrupt.get("metadata", {}), "approvers": request.approvers}
     return interrupt

@@ -12,6 +12,7 @@ from __future__ import annotations
 import base64
 import json
 import re
+from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, Literal, NamedTuple
 from urllib.parse import unquote
@@ -29,6 +30,8 @@ from zmqagents.http.jobs import UNFINISHED
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.turns import ConversationService, history_since, input_of, open_requests
 from zmqagents.runtime.durable.jobs.handle import Job
+
+MAX_LINKED_TURNS = 8  # each costs a query of the history
 
 _VERSION = re.compile(r"~v[0-9a-f]{12}$")
 _RETRIABLE = ("failed", "cancelled")
@@ -109,13 +112,17 @@ def is_frontend_call(request: InputRequest) -> bool:
     return request.kind == "question" and request.text == FRONTEND_CALL
 
 
-async def file_of(chat: Conversation, turn_id: str, number: int) -> File:
-    """An attachment of a turn's message, with its content. Raises ProblemError."""
+async def files_of(chat: Conversation, turn_id: str) -> Sequence[File]:
+    """The attachments of a turn's message."""
     try:
         entries = await history_since(chat, turn_id)
-        files = entries[0].files if entries else (await input_of(await chat.turn(turn_id).job())).files
+        return entries[0].files if entries else (await input_of(await chat.turn(turn_id).job())).files
     except JobNotFoundError:
-        files = ()
+        return ()
+
+
+def stored_file(files: Sequence[File], number: int) -> File:
+    """One that has its content. Raises ProblemError."""
     if number >= len(files) or files[number].content is None:
         raise ProblemError("not-found", "there is no such file; the history may have dropped it")
     return files[number]
@@ -269,15 +276,26 @@ class RunStarter:
         except (ValueError, msgspec.ValidationError) as error:
             raise invalid_field("messages[-1].content", str(error)) from None
         text = "\n".join(part.text for part in content if part.text)
-        return TurnInput(text, tuple([await self._with_content(file) for file in files]))
+        return TurnInput(text, await self._with_contents(files))
 
-    async def _with_content(self, file: File) -> File:
-        """A snapshot may have given the page a link in place of the content, which no model provider could fetch."""
-        match = _FILE_URL.search(file.url or "")
-        if match is None or (unquote(match[1]), unquote(match[2])) != (self._chat.name, self._run.thread_id):
-            return file
-        stored = await file_of(self._chat, check_id("messages[-1].content", unquote(match[3])), int(match[4]))
-        return replace(file, content=stored.content, url=None)
+    async def _with_contents(self, files: list[File]) -> tuple[File, ...]:
+        """A snapshot may have given the page links in place of contents, which no model provider could fetch."""
+        stored: dict[str, Sequence[File]] = {}
+        result = []
+        for file in files:
+            match = _FILE_URL.search(file.url or "")
+            if match is None or (unquote(match[1]), unquote(match[2])) != (self._chat.name, self._run.thread_id):
+                result.append(file)
+                continue
+            turn_id = check_id("messages[-1].content", unquote(match[3]))
+            if turn_id not in stored:
+                if len(stored) == MAX_LINKED_TURNS:
+                    raise invalid_field("messages[-1].content", f"it links to over {MAX_LINKED_TURNS} earlier messages")
+                stored[turn_id] = await files_of(self._chat, turn_id)
+            result.append(replace(file, content=stored_file(stored[turn_id], int(match[4])).content, url=None))
+        if sum(len(file.content or b"") for file in result) > self._service.settings.max_body_bytes:
+            raise ProblemError("too-large", "the message with its linked files is over the size limit")
+        return tuple(result)
 
 
 def _is_over(job: Job) -> bool:

@@ -177,8 +177,11 @@ class Thread:
         inputs: list[tuple[str, TurnInput | HistoryEntry]] = [(one.turn_id, one) for one in entries[::2]]
         inlined = self._inlined([*inputs, *filter(None, [turn])])
         cards: dict[str, list[Message]] = {}
+        waiting = _last_exchange(entries) if entries and entries[-1].requests else set()
         for card in self._cards.values():
-            cards.setdefault(card.turn_id, []).extend(card.messages())
+            # A call whose result the page has missed, as when an approver decided, would seem to run forever.
+            if card.result is not None or card.turn_id in waiting:
+                cards.setdefault(card.turn_id, []).extend(card.messages())
         messages: list[Message] = []
         for entry in entries:
             if entry.role == "user":
