@@ -4,10 +4,11 @@ import asyncio
 import json
 
 import pytest
+from a2a.types.a2a_pb2 import GetTaskRequest
 from a2a.utils import errors
 from typer.testing import CliRunner
 
-from tests.integration.http.a2a_clients import TaskTracker, connect, message
+from tests.integration.http.a2a_clients import STATE, TaskTracker, connect, message
 from tests.integration.http.servers import ASYNC, BOB, all_events, problem, take_turn
 from tests.internals import limit_scheduler
 from zmqagents import User
@@ -51,30 +52,35 @@ async def last_text(client):
     return (await client.get("/conversations/support/c")).json()["history"][-1]["text"]
 
 
-async def test_one_inbox_has_the_requests_of_conversations_and_jobs(client):
-    await take_turn(client, "m1", text="claim my secret")
-    await submit_claim(client)
-    first = await inbox(client, limit=1)
-    second = await inbox(client, after=first["next"])
-    [of_turn], [of_job] = first["approvals"], second["approvals"]
-    assert [(one["user"], one["text"], one["arguments"]) for one in (of_turn, of_job)] == [
-        ("ann", "Pay 9,000 EUR?", {"euros": 9_000}),
-        ("ann", "approval", {"order": 9}),
-    ]
-    assert second["next"] is None
-    assert not any(text in json.dumps(first) for text in ("secret", user_key("ann", "")))
-    for request in (of_turn, of_job):
-        path = f"/approvals/{request['id']}"
-        assert problem(await client.post(path, json={"answer": True})) == (403, "forbidden")
-        assert problem(await client.post(path, json={"answer": True}, headers=DAVE)) == (404, "not-found")
-        assert problem(await client.post(path, json={"answer": True, "user": "bob"})) == (422, "invalid-request")
-        racing = (client.post(path, json={"answer": True}, headers=headers) for headers in (BOB, CAROL))
-        assert sorted(response.status_code for response in await asyncio.gather(*racing)) == [202, 409]
-    assert await last_text(client) == "Paid to ann."
-    assert (await all_events(client, JOB + "/events"))[-1].data["response"] is True
-    assert await inbox(client) == {"approvals": [], "next": None}
-    late = await client.post(f"/approvals/{of_turn['id']}", json={"answer": False}, headers=BOB)
-    assert problem(late) == (409, "already-decided")
+class TestEachStore:
+    @pytest.fixture
+    def store(self, engine_url):
+        return engine_url
+
+    async def test_one_inbox_has_the_requests_of_conversations_and_jobs(self, client):
+        await take_turn(client, "m1", text="claim my secret")
+        await submit_claim(client)
+        first = await inbox(client, limit=1)
+        second = await inbox(client, after=first["next"])
+        [of_turn], [of_job] = first["approvals"], second["approvals"]
+        assert [(one["user"], one["text"], one["arguments"]) for one in (of_turn, of_job)] == [
+            ("ann", "Pay 9,000 EUR?", {"euros": 9_000}),
+            ("ann", "approval", {"order": 9}),
+        ]
+        assert second["next"] is None
+        assert not any(text in json.dumps(first) for text in ("secret", user_key("ann", "")))
+        for request in (of_turn, of_job):
+            path = f"/approvals/{request['id']}"
+            assert problem(await client.post(path, json={"answer": True})) == (403, "forbidden")
+            assert problem(await client.post(path, json={"answer": True}, headers=DAVE)) == (404, "not-found")
+            assert problem(await client.post(path, json={"answer": True, "user": "bob"})) == (422, "invalid-request")
+            racing = (client.post(path, json={"answer": True}, headers=headers) for headers in (BOB, CAROL))
+            assert sorted(response.status_code for response in await asyncio.gather(*racing)) == [202, 409]
+        assert await last_text(client) == "Paid to ann."
+        assert (await all_events(client, JOB + "/events"))[-1].data["response"] is True
+        assert await inbox(client) == {"approvals": [], "next": None}
+        late = await client.post(f"/approvals/{of_turn['id']}", json={"answer": False}, headers=BOB)
+        assert problem(late) == (409, "already-decided")
 
 
 async def test_requester_decides_on_no_route(client):
@@ -134,3 +140,13 @@ async def test_operator_lists_and_answers_and_the_timeline_names_the_approver(cl
     turn_id = (await client.get("/conversations/support/c")).json()["history"][-1]["turn_id"]
     for agent, job_id in ((shop, "j"), (f"support/{user_key('ann', 'c')}", turn_id)):
         assert "decided by olga" in await run("jobs", "show", agent, job_id)
+
+
+async def test_a2a_task_completes_once_an_approver_has_decided(client):
+    agent = await connect(client)
+    task = await TaskTracker().read(agent.send_message(message("claim", context_id="c")))
+    [request] = (await inbox(client))["approvals"]
+    await client.post(f"/approvals/{request['id']}", json={"answer": True}, headers=BOB)
+    await last_text(client)
+    done = await agent.get_task(GetTaskRequest(id=task.id))
+    assert (done.status.state, done.artifacts[-1].parts[0].text) == (STATE["COMPLETED"], "Paid to ann.")

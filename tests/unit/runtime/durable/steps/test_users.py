@@ -56,6 +56,12 @@ async def claim(actor):
     return await wait_for_signal("approval", approvers="managers"), str(current_user())
 
 
+@script
+async def later_claim(actor):
+    await wait_for_signal("go")
+    return await wait_for_signal("approval", approvers="managers"), str(current_user())
+
+
 # -- identity ------------------------------------------------------------------------------------------------------
 
 
@@ -131,16 +137,17 @@ async def test_user_reaches_no_factory_event_reminder_or_task_that_outlives_its_
 
 
 async def test_only_a_member_other_than_the_requester_ends_the_wait(host):
-    job = await host.submit(claim, ACTOR, user=ANN, in_s=0.05)
+    job = await waiting(host, later_claim)
     for user in (ANN, DAVE, None):
         await job.signal("approval", "early", user=user)
+    await job.signal("go")
     await reach(job, "waiting")
     for user in (ANN, DAVE, None, "bob"):
         with pytest.raises(NotApproverError):
             await job.signal("approval", "late", user=user)
     assert await inbox(host, ANN) == await inbox(host, DAVE) == []
     [request] = await inbox(host)
-    assert (request.content.text, request.content.arguments) == ("approval", claim)
+    assert (request.content.text, request.content.arguments) == ("approval", later_claim)
     with pytest.raises(NotApproverError):
         await decide(host, request, True, ANN)
     with pytest.raises(JobNotFoundError):
@@ -151,8 +158,9 @@ async def test_only_a_member_other_than_the_requester_ends_the_wait(host):
 
 
 async def test_early_signal_of_an_approver_counts(host, data):
-    job = await host.submit(claim, ACTOR, user=ANN, in_s=0.05)
+    job = await waiting(host, later_claim)
     await job.signal("approval", True, user=BOB)
+    await job.signal("go")
     assert await within(job.result()) == repr((True, "ann"))
     assert not [key for key in data.records if key.startswith("approval/")]
 
