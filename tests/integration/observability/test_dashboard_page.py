@@ -212,7 +212,7 @@ async def test_job_shows_its_failed_steps_and_its_clean_up(show):
     entries = [
         Entry("step", (("ship", 0),), at_ms + 1_000, at_ms + 9_000, "failed", released=1),
         Entry("cancel", (("cancel", 0),), at_ms + 22_000, at_ms + 22_000, "done"),
-        Entry("step", (("refund", 0),), at_ms + 23_000, at_ms + 30_000, "retrying", at_ms + 600_000, tries=2),
+        Entry("step", (("refund", 0),), at_ms + 23_000, at_ms + 30_000, "retrying", at_ms + 86_400_000, tries=2),
     ]
     history = JobHistory([(entry, failure) for entry in entries], [Signal("typo", "1", failure, at_ms + 10_000)])
     details = JobDetails(**msgspec.structs.asdict(summary_of(job)))

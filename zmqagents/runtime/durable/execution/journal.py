@@ -259,10 +259,13 @@ class Journal:
             return
         cleanup: State | None = "running" if self.is_cancelled else None
         after = replace(job, waits=self.waits, cleanup=cleanup, is_closing=self._is_closing)
-        if any(entry.outcome == "done" and entry.kind in ("step", "job", "result") for entry, _ in self._unwritten):
-            after = after.progressed()
-        applied, _ = await self.write(after)
+        applied, _ = await self.write(self._with_progress(after))
         self.is_lost = not applied
+
+    def _with_progress(self, after: DurableMessage) -> DurableMessage:
+        """Crashes count only since the latest step, child or wait that has ended for the first time."""
+        ended = (entry for entry, _ in self._unwritten if entry.outcome in ("done", "timeout"))
+        return after.progressed() if any(entry.kind != "cancel" for entry in ended) else after
 
     def writes_for(self, after: DurableMessage, *more: Write) -> tuple[list[Write], DurableMessage | None]:
         """What replaces the job's record and applies the changes to the journal, and the job as it then is."""
@@ -324,7 +327,7 @@ class Journal:
         while not applied:
             mailbox = await self.read_mailbox()
             now_ms = self.now_ms()
-            after = self.job.suspended(waits, now_ms)
+            after = self._with_progress(self.job.suspended(waits, now_ms))
             if any(self.next_signal(wait) for wait in waits if wait.kind == "signal"):
                 after = after.woken(now_ms)
             applied, latest = await self.write(after, self._mailbox_guard(mailbox.version))

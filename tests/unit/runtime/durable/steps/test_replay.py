@@ -507,11 +507,11 @@ async def test_named_tuple_comes_back_as_it_was(host, value):
     assert (*await after_a_wait(host, varying), calls["value"]) == (repr(value), repr(value), 1)
 
 
-class Grade(enum.Enum):
+class Ripeness(enum.Enum):
     FINE = 1
 
 
-@pytest.mark.parametrize("value", [[Quote(1)], {"a": (Quote(1), Grade.FINE)}, Priced(Quote(2))], ids=repr)
+@pytest.mark.parametrize("value", [[Quote(1)], {"a": (Quote(1), Ripeness.FINE)}, Priced(Quote(2))], ids=repr)
 async def test_class_that_only_a_container_names_is_found_in_another_process(host, monkeypatch, value):
     def decline():
         raise DeclinedError(value, response=None)
@@ -535,9 +535,9 @@ async def test_results_and_exceptions_survive_a_renamed_module(host, start_host,
     def install(name):
         module = types.ModuleType(name)
         module.Offer = dataclass(type("Offer", (), {"__annotations__": {"cents": int}, "__module__": "builtins"}))
-        module.Pair = namedtuple("Pair", "left right")  # noqa: PYI024
+        module.ShopPair = namedtuple("ShopPair", "left right")  # noqa: PYI024
         module.NoStockError = type("NoStockError", (Exception,), {})
-        for cls in (module.Offer, module.Pair, module.NoStockError):
+        for cls in (module.Offer, module.ShopPair, module.NoStockError):
             cls.__module__ = name
         monkeypatch.setitem(sys.modules, name, module)
         return module
@@ -548,7 +548,7 @@ async def test_results_and_exceptions_survive_a_renamed_module(host, start_host,
 
         with suppress(models.NoStockError):
             await step("order", order)
-        values = await step("offer", models.Offer, calls["shop"]), await step("pair", models.Pair, 1, calls["shop"])
+        values = await step("offer", models.Offer, calls["shop"]), await step("pair", models.ShopPair, 1, calls["shop"])
         await wait_for_signal("go")
         return values, [type(one).__module__ for one in values]
 
@@ -556,13 +556,13 @@ async def test_results_and_exceptions_survive_a_renamed_module(host, start_host,
     job = await host.submit(script(shop), ACTOR)
     await reach(job, "waiting")
     await host.stop()
-    for cls in (models.Offer, models.Pair, models.NoStockError):  # as if this were another process
+    for cls in (models.Offer, models.ShopPair, models.NoStockError):  # as if this were another process
         cls.__name__ = cls.__qualname__ = "Gone"
     monkeypatch.delitem(sys.modules, "shop_models")
     models = install("shop_domain")
     job = (await start_host(Actor)).job(ACTOR, job.id)
     await job.signal("go")
-    assert await job.result() == "((Offer(cents=1), Pair(left=1, right=1)), ['shop_domain', 'shop_domain'])"
+    assert await job.result() == "((Offer(cents=1), ShopPair(left=1, right=1)), ['shop_domain', 'shop_domain'])"
 
 
 # -- deadlines
