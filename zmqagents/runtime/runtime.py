@@ -44,7 +44,7 @@ from zmqagents.runtime.calls.agent_operations import MessageSchemas
 from zmqagents.runtime.calls.client import WARN_AFTER_S
 from zmqagents.runtime.calls.streaming import Stream
 from zmqagents.runtime.cluster.membership import PeerInfo
-from zmqagents.runtime.context import User, acting_as, as_user, check_timeout, running_handler
+from zmqagents.runtime.context import User, as_user, check_timeout, running_handler
 from zmqagents.runtime.durable.execution.outcomes import StoredJournal
 from zmqagents.runtime.durable.jobs.client import JobClient, JobOptions, Retry
 from zmqagents.runtime.durable.jobs.handle import Job, list_jobs
@@ -319,8 +319,7 @@ class ZmqAgentRuntime(AgentRuntime):
         validation.check_message(sender, None, None)
         options = JobOptions.of(in_s=in_s, retry=retry, retention_s=retention_s, attempt_timeout_s=attempt_timeout_s)
         jobs = await self._jobs()
-        with acting_as(as_user(user)):
-            await jobs.submit(message, recipient, job.id, sender, options)
+        await jobs.submit(message, recipient, job.id, sender, options, as_user(user))
         return job
 
     def job(self, agent: AgentId, job_id: str) -> Job:

@@ -324,7 +324,9 @@ class Control:
         """The handler has ended. Waits in tasks that it has left behind are cancelled."""
         self.is_closed = True
         self.waits.close()
+        self.waits.detach()
         self.order.close()
+        self.order.detach()
         self.identities.clear()
         for unfinished in (*self._parked, self._cancelling):
             if unfinished is not None:

@@ -258,31 +258,42 @@ class Journal:
         if self.is_lost or not (self._unwritten or self._amended or self._requests or has_new_header):
             return
         cleanup: State | None = "running" if self.is_cancelled else None
-        after = replace(job, waits=self.waits, cleanup=cleanup, is_closing=self._is_closing)
+        after = job
+        if has_new_header or cleanup != job.cleanup:
+            after = replace(job, waits=self.waits, cleanup=cleanup, is_closing=self._is_closing)
         applied, _ = await self.write(self._with_progress(after))
         self.is_lost = not applied
 
     def _with_progress(self, after: DurableMessage) -> DurableMessage:
         """Crashes count only since the latest step, child or wait that has ended for the first time."""
+        if not (after.crashes or after.lost_runners or after.outages or after.failed_activations):
+            return after
         ended = (entry for entry, _ in self._unwritten if entry.outcome in ("done", "timeout"))
         return after.progressed() if any(entry.kind != "cancel" for entry in ended) else after
 
     def writes_for(self, after: DurableMessage, *more: Write) -> tuple[list[Write], DurableMessage | None]:
         """What replaces the job's record and applies the changes to the journal, and the job as it then is."""
         now_ms = self.now_ms()
-        writes = {write.key: write for write in (*more, *self._requests.values())}
+        writes = dict(self._requests)
+        for write in more:
+            writes.setdefault(write.key, write)
         for token in self._tokens if after.is_pending else ():
             writes[PIN.prefix + token] = owned_write(PIN.prefix + token, after, now_ms, None)
         if self._unwritten and not after.entries:
             mailbox = owned_write(self._prefix + MAILBOX, after, now_ms, None)
             writes.setdefault(mailbox.key, mailbox)
+        entries = [entry_write(self._prefix, entry, body) for entry, body in self._changed_entries()]
+        write, stored = replacement(self.job, self._with_unwritten(after))
+        return [write, *writes.values(), *entries], stored
+
+    def _changed_entries(self) -> Iterable[tuple[Entry, bytes | None]]:
+        if not self._amended:
+            return self._unwritten
         changed: dict[int, tuple[Entry, bytes | None]] = {entry.index: (entry, body) for entry, body in self._unwritten}
         for index, amendment in self._amended.items():
             if amendment[1] is not None or index not in changed:
                 changed[index] = amendment
-        entries = [entry_write(self._prefix, entry, body) for entry, body in changed.values()]
-        write, stored = replacement(self.job, self._with_unwritten(after))
-        return [write, *writes.values(), *entries], stored
+        return changed.values()
 
     def _with_unwritten(self, after: DurableMessage) -> DurableMessage:
         # ``retry()`` cuts the journal at ``first_outcome``. After a clean-up, no step's effect can be relied on.
@@ -318,7 +329,9 @@ class Journal:
         for index, amendment in amended.items():
             if self._amended.get(index) is amendment:  # else it was amended again during the write
                 del self._amended[index]
-        self._requests = {key: write for key, write in self._requests.items() if requests.get(key) is not write}
+        for key, request in requests.items():
+            if self._requests.get(key) is request:  # likewise
+                del self._requests[key]
         return Swap(applied=True, latest=stored)
 
     async def suspend(self, waits: Sequence[Wait]) -> DurableMessage | None:

@@ -50,6 +50,7 @@ from typing import Any, NamedTuple
 from uuid import UUID
 from weakref import WeakKeyDictionary
 
+import msgspec
 from autogen_core import AgentId, TopicId
 from msgspec.structs import replace
 from pydantic import BaseModel
@@ -232,6 +233,10 @@ class Order:
         self._overtaken_from.clear()
         self._unasked.clear()
 
+    def detach(self) -> None:
+        """Drop the callback, whose reference cycle would leave all of the attempt to the garbage collector."""
+        self._on_lost = lambda: None
+
     def _add(self, entry: Entry) -> _Slot:
         slot = _Slot(entry, len(self._slots), entry.index, turn=self._loop.create_future())
         self._slots.append(slot)
@@ -277,6 +282,10 @@ class Order:
             if head.is_over:
                 self._cursor += 1
                 continue
+            if head is slots[-1] and head.position >= self._stored_count:  # the usual case: one new outcome
+                if head.is_written:
+                    self._deliver([head])
+                return
             batch = [slot for slot in self._batch_at(head) if not slot.is_over]
             if any(slot.turn is None for slot in batch):
                 if not self._overtake(head):
@@ -373,6 +382,7 @@ MAX_DIGESTED = 256  # values in a step's arguments; the rest is ignored
 
 _SCALARS = (str, bytes, int, float, NoneType, Enum, UUID, Decimal, dt.date, dt.time, dt.timedelta, PurePath)
 _IDS = (AgentId, TopicId)
+_PLAIN = frozenset([str, bytes, int, float, bool, NoneType])
 
 
 @dataclass(slots=True)
@@ -531,6 +541,12 @@ def _equal_count(use: _Name, stored: dict[int, Entry], digest: bytes) -> int | N
 def digest_of(call: Callable[[], Any]) -> bytes:
     """A hash of the plain data among a call's arguments, or else in its function's closure."""
     digest = hashlib.blake2b(digest_size=8)
+    if isinstance(call, partial) and call.args and not call.keywords and _PLAIN.issuperset(map(type, call.args)):
+        try:  # the usual case, in a fifth of the time
+            digest.update(msgspec.msgpack.encode(call.args))
+            return digest.digest()
+        except (OverflowError, UnicodeEncodeError):  # a huge integer, or a lone surrogate
+            pass
     pending: list[Any] = [call]
     for _ in range(MAX_DIGESTED):
         if not pending:

@@ -105,6 +105,10 @@ class Waits:
         for one in self._open:
             one.end.cancel()
 
+    def detach(self) -> None:
+        """As ``Order.detach``."""
+        self._on_change = self._on_lost = lambda: None
+
     async def _run(self) -> None:
         try:
             while self._open:

@@ -19,7 +19,7 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import REACHES_STORE
 from zmqagents.runtime import validation
 from zmqagents.runtime.cluster.view import ClusterView
-from zmqagents.runtime.context import add_user, current_deadline_s, current_user
+from zmqagents.runtime.context import User, add_user, current_deadline_s
 from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions
 from zmqagents.runtime.durable.execution.attempt import current_steps
 from zmqagents.runtime.durable.jobs.server import (
@@ -150,16 +150,22 @@ class JobClient:
         self._unhosted: set[str] = set()
 
     async def submit(
-        self, message: Any, recipient: AgentId, job_id: str, sender: AgentId | None, options: JobOptions
+        self,
+        message: Any,
+        recipient: AgentId,
+        job_id: str,
+        sender: AgentId | None,
+        options: JobOptions,
+        user: User | None,
     ) -> None:
         """Return once the job is stored."""
         steps = current_steps()
         with self._telemetry.submitting(recipient, message, job_id):
             if steps is None:
-                await self._submit(message, recipient, job_id, sender, options, None)
+                await self._submit(message, recipient, job_id, sender, options, user, parent=None)
                 return
             parent = steps.journal.job.reference
-            request = partial(self._submit, message, recipient, job_id, sender, options, parent)
+            request = partial(self._submit, message, recipient, job_id, sender, options, user, parent=parent)
             await steps.submit(key_of(str(recipient), Kind.JOB, job_id), request)
 
     async def _submit(
@@ -169,6 +175,8 @@ class JobClient:
         job_id: str,
         sender: AgentId | None,
         options: JobOptions,
+        user: User | None,
+        *,
         parent: JobReference | None,
     ) -> None:
         agent = str(recipient)
@@ -179,7 +187,7 @@ class JobClient:
                 raise MessageDroppedException
         payload = self.codec.encode(message, self.view.member(await self._home_of(agent)))
         self._check_hosts(agent, options)
-        context = add_user(self._telemetry.carrier(), current_user())
+        context = add_user(self._telemetry.carrier(), user)
         body = Body(payload, None if sender is None else str(sender), context, self._node.node_id)
         await self.ask(
             SUBMIT_JOB,

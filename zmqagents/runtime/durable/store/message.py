@@ -368,7 +368,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         return self.group_size // 2 if self.group_size > 1 else math.inf
 
     def progressed(self) -> DurableMessage:
-        """The attempt has ended a step, a wait or a child job for the first time, so earlier crashes were not its fault."""
+        """A step, a wait or a child job has ended for the first time, so earlier crashes were not its fault."""
         return replace(self, crashes=0, lost_runners=(), outages=0, failed_activations=0)
 
     def released(self, now_ms: int = 0, outcome: str = "interrupted") -> DurableMessage:
