@@ -80,7 +80,7 @@ async def _list(target: StoreTarget, prefix: str, group: str | None, *, as_json:
     from msgspec import to_builtins
 
     from zmqagents.cli.output import format_time, print_json, print_note, print_table
-    from zmqagents.runtime.durable.store.approvals import read_all
+    from zmqagents.runtime.durable.store.approvals import described, read_all
     from zmqagents.runtime.durable.store.schema import APPROVALS
     from zmqagents.runtime.durable.store.storage import MessageStore
     from zmqagents.runtime.inspection.stored import request_summary_of
@@ -89,8 +89,11 @@ async def _list(target: StoreTarget, prefix: str, group: str | None, *, as_json:
         await store.open()  # reads its clock
         found = await read_all(MessageStore(store), [kind.of_agents(prefix) for kind in APPROVALS])
     requests = [one for one in map(request_summary_of, found) if group in (None, one.approvers)]
+    precedents = {one.approval.id: one.content.precedent for one in found}
+    notes = {one.id: described(precedent) for one in requests if (precedent := precedents[one.id]) is not None}
     if as_json:
-        print_json({"store": name, "approvals": to_builtins(requests)})
+        listed = [{**to_builtins(one), "note": notes.get(one.id)} for one in requests]
+        print_json({"store": name, "approvals": listed})
     elif requests:
         rows = [
             (
@@ -104,6 +107,8 @@ async def _list(target: StoreTarget, prefix: str, group: str | None, *, as_json:
             for one in requests
         ]
         print_table(("ID", "GROUP", "USER", "ASKED", "AGENT", "REQUEST"), rows)
+        for identifier, note in notes.items():
+            print_note(f"{identifier}: {note}")
     else:
         print_note(f"no open approvals in {name}")
 

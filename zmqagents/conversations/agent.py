@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import logging
 import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
@@ -78,8 +79,12 @@ from zmqagents.runtime.limits.concurrency import concurrency, interleave
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.runtime.serialization.state import FrozenState, encode_state
 
+logger = logging.getLogger("zmqagents")
+
 DEFAULT_MAX_HISTORY = 1_000
 MAX_HISTORY_BYTES = 32 << 20  # or a quarter of max_message_bytes, so that a response can carry the whole history
+_FORGETS_TOOLS = "%s forgets the tools that a failed answer to turn %r has finished, and its model may repeat them: %s"
+_LOST_STEPS = "that answer's steps are no longer stored"
 
 OptionsOf: TypeAlias = Callable[[TurnContext], Mapping[str, Any] | Awaitable[Mapping[str, Any]]]
 
@@ -205,7 +210,9 @@ class ConversationAgent(HostedAgent):
         view.requester = None if transcript.requester is None else transcript.requester.id
         if message.replaces:
             try:
-                await check_replaceable(self._cluster, self.id, transcript, message.replaces, force=message.force)
+                await check_replaceable(
+                    self._cluster, self._approvers, transcript, message.replaces, force=message.force
+                )
             except ReplaceRefusedError as error:
                 view.refusal = str(error)
         if message.stopping:
@@ -214,10 +221,17 @@ class ConversationAgent(HostedAgent):
         return view
 
     @rpc
-    async def on_dismissal(self, message: ConversationDismissal, ctx: MessageContext) -> bool:  # noqa: ARG002
-        """Drop the open requests. Returns False if there are none."""
+    async def on_dismissal(self, message: ConversationDismissal, ctx: MessageContext) -> bool:
+        """Drop the open requests, but not the tools that an answer has finished. Returns False if none is open."""
         if not self._waits_after(message.turn_id):
             return False
+        answered = await answering.dismissed(self.runtime, self.id, self._waiting_start())
+        if answered is not None and self._source.first.can_keep:
+            await self._keep_failed_answer(*answered, ctx)
+            return True
+        if answered is not None or await self._approvers.precedents(self._transcript):
+            reason = _LOST_STEPS if answered is None else "its adapter can't keep a turn"
+            logger.warning(_FORGETS_TOOLS, self.id, self._transcript.turns[-1]["id"], reason)
         self._replace_snapshot(self._state_before(), self._transcript.rolled_back())
         return True
 
@@ -296,7 +310,7 @@ class ConversationAgent(HostedAgent):
         transcript = self._transcript
         replaced_id = request.replaces
         if replaced_id and await check_replaceable(
-            self._cluster, self.id, transcript, replaced_id, force=request.force
+            self._cluster, self._approvers, transcript, replaced_id, force=request.force
         ):
             state = self._state_before()
             transcript = transcript.rolled_back()
@@ -334,10 +348,11 @@ class ConversationAgent(HostedAgent):
     async def _run_turn(self, request: TurnRequest, start: TurnStart, ctx: MessageContext) -> Outcome:
         """Run the adapter, and replace the snapshot if it succeeds or asks."""
         revision = self._transcript.revision
-        start, journal = await answering.continued(self.runtime, self.id, start, revision)
+        start, journal, has_earlier_steps = await answering.continued(self.runtime, self.id, start, revision)
         adapter = await self._ready_adapter(start.state)
         turn = self._context(request, request.id or ctx.message_id, start, journal)
         self.hosting.stopped.take(turn.identity, revision)  # that of an earlier attempt is outdated now
+        revocations = await self._approvers.set_precedents(start, has_earlier_steps=has_earlier_steps)
         is_paused = False
         self._is_in_turn = True
         try:
@@ -351,6 +366,8 @@ class ConversationAgent(HostedAgent):
             if isinstance(error, asyncio.CancelledError) and turn.identity.id == self._stopping_id:
                 await self.hosting.stopped.add(adapter, turn, revision, journal)
             self._transcript = answering.after_failure(self._transcript, start, turn, is_job=is_job(ctx))
+            if revocations and not has_earlier_steps and turn.notes_after_failure() is None:
+                await self._approvers.revoke_precedents(revocations)
             cause = turn.token.cause_of(error) if isinstance(error, Exception) and is_job(ctx) else error
             if cause is error:
                 raise
@@ -492,23 +509,35 @@ class ConversationAgent(HostedAgent):
 
     # -- keep=True -----------------------------------------------------------------------------------------------------
 
+    def _waiting_start(self) -> TurnStart:
+        transcript = self._transcript
+        context = (transcript.waiting or {}).get("context", {})
+        return TurnStart(TurnInput(answers={}), transcript, self._state, context, transcript.requester)
+
+    async def _keep_failed_answer(
+        self, failed: answering.FailedAnswer, start: TurnStart, steps: stopping.StoredSteps, ctx: MessageContext
+    ) -> None:
+        """It enters the history as a stopped turn, which shows who has decided."""
+        request = TurnRequest(failed.sent or dump(failed.given))
+        stopped = await self._replay(request, failed.turn_id, start, steps, ctx)
+        result = TurnResult(stopped.state, TurnResponse(usage=stopped.usage))
+        identity = Turn(self._name, self.id.key, failed.turn_id)
+        self._finish(request, start, identity, result, {"stopped": True, "tools": True})
+
     async def _keep_waiting_turn(self, ctx: MessageContext) -> None:
         transcript = self._transcript
-        start = TurnStart(
-            TurnInput(answers={}),
-            transcript,
-            self._state,
-            (transcript.waiting or {}).get("context", {}),
-            transcript.requester,
-        )
+        start = self._waiting_start()
         turn_id = transcript.turns[-1]["id"]
         answered = await answering.stopped(self.runtime, self.id, start)
+        has_lost_steps = answered is None and bool(await self._approvers.precedents(transcript))
+        if has_lost_steps:
+            logger.warning(_FORGETS_TOOLS, self.id, turn_id, _LOST_STEPS)
         start, steps = answered or (start, stopping.StoredSteps(None))
         stopped = await self._replay(TurnRequest({}), turn_id, start, steps, ctx)
         undo = self._undo(start, stopped.state, start.waiting["turns"])
         is_paused = "paused" in start.waiting
         may_share = is_paused and self._all_hosts_are_current()
-        kept = transcript.without_requests(undo, has_tools=answered is not None)
+        kept = transcript.without_requests(undo, has_tools=answered is not None or has_lost_steps)
         self._replace_snapshot(stopped.state, kept, may_share=may_share)
 
     async def _keep_cancelled_turn(self, turn_id: str, ctx: MessageContext) -> bool:

@@ -4,6 +4,8 @@ Such a turn leaves its requests open. The same answers continue it as a retry wo
 
 - A failed job has its journal. The next job starts with a copy of that, and a call reads it.
 - A failed call has no journal, so it stores its notes beside the open requests, as ``waiting["failed"]``.
+
+A journal expires with its job. A request with approvers then still has its ``Precedent``, and refuses every answer.
 """
 
 from __future__ import annotations
@@ -20,14 +22,18 @@ from zmqagents.conversations.admission import TurnStart
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.journal import TurnJournal
 from zmqagents.conversations.messages import ConversationTurn, ExtendedConversationTurn, TurnInput, dump, load
+from zmqagents.conversations.order import UNFINISHED
 from zmqagents.conversations.stopping import StoredSteps, WatchedJournal
 from zmqagents.conversations.transcript import Transcript
 from zmqagents.errors import InvalidAnswerError, JobNotFoundError, StateError, StateStoreError
 from zmqagents.runtime.durable.execution.outcomes import StoredJournal
 from zmqagents.runtime.durable.jobs import steps
+from zmqagents.runtime.durable.store.message import JobState
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 logger = logging.getLogger("zmqagents")
+
+_FAILED: tuple[JobState, ...] = ("failed", "cancelled")
 
 
 @dataclass(frozen=True)
@@ -38,6 +44,8 @@ class FailedAnswer:
     given: TurnInput
     journal: StoredJournal | None = None
     notes: Mapping[str, Any] | None = None
+    sent: Mapping[str, Any] | None = None
+    """The input in a job's message, which may have only the last answers."""
 
     def has_answers_of(self, given: TurnInput) -> bool:
         """Whether the answers and the edited arguments are equal. The reason and who has decided may differ."""
@@ -53,12 +61,14 @@ def _arguments_in(given: TurnInput) -> dict[str, Any]:
     return {name: decision.arguments for name, decision in given.decisions.items() if decision.arguments is not None}
 
 
-async def failed_job(runtime: AgentRuntime, agent: AgentId, request_ids: Collection[str]) -> FailedAnswer | None:
-    """The latest failed or cancelled job that has answered these requests and finished tools."""
+async def failed_job(
+    runtime: AgentRuntime, agent: AgentId, request_ids: Collection[str], states: tuple[JobState, ...] = _FAILED
+) -> FailedAnswer | None:
+    """The latest job in these states that has answered these requests and finished tools."""
     if not request_ids or not isinstance(runtime, ZmqAgentRuntime) or runtime.config.state is None:
         return None
     try:
-        jobs = [job async for job in runtime.jobs(agent, state=("failed", "cancelled"))]
+        jobs = [job async for job in runtime.jobs(agent, state=states)]
     except StateStoreError:
         raise
     except StateError:  # the store has no jobs
@@ -73,14 +83,17 @@ async def failed_job(runtime: AgentRuntime, agent: AgentId, request_ids: Collect
             journal = await runtime._journal_of(job)  # noqa: SLF001
             stored = StoredSteps(journal)
             if stored.has_finished_tools:
-                return FailedAnswer(job.id, load(TurnInput, stored.answered or message.input), journal)
+                given = load(TurnInput, stored.answered or message.input)
+                return FailedAnswer(job.id, given, journal, sent=message.input)
     return None
 
 
-async def _failed_answers(runtime: AgentRuntime, agent: AgentId, start: TurnStart) -> list[FailedAnswer]:
+async def _failed_answers(
+    runtime: AgentRuntime, agent: AgentId, start: TurnStart, states: tuple[JobState, ...] = _FAILED
+) -> list[FailedAnswer]:
     if start.given.answers is None:
         return []
-    job = await failed_job(runtime, agent, start.waiting["ids"])
+    job = await failed_job(runtime, agent, start.waiting["ids"], states)
     failed = [] if job is None else [job]
     if (call := start.waiting.get("failed")) is not None:
         failed.append(FailedAnswer(call["id"], load(TurnInput, call["given"]), notes=call["notes"]))
@@ -96,28 +109,32 @@ def _after(failed: list[FailedAnswer], start: TurnStart) -> tuple[TurnStart, Fai
 
 async def continued(
     runtime: AgentRuntime, agent: AgentId, start: TurnStart, revision: int
-) -> tuple[TurnStart, TurnJournal | None]:
-    """The start and the journal of an admitted turn. A job may run again from the top. Raises InvalidAnswerError."""
+) -> tuple[TurnStart, TurnJournal | None, bool]:
+    """The start and the journal of an admitted turn, and whether it continues a failed one.
+
+    A job may run again from the top. Raises InvalidAnswerError.
+    """
     failed = await _failed_answers(runtime, agent, start)
     for other in (one for one in failed if not one.has_answers_of(start.given)):
         # A tool that calls `ask` finishes after a rejection too, and an approval contradicts nothing that it has done.
         if not (other.has_only_rejected and "paused" in start.waiting):
             raise InvalidAnswerError(
                 f"turn {other.turn_id!r} has answered {other.given.answers!r:.200}, and tools had finished when it"
-                " ended: give the same answers and arguments to continue it, or call dismiss(keep=True), or dismiss()"
-                " if the model may forget those tools"
+                " ended: give the same answers and arguments to continue it, or dismiss the requests"
             )
         logger.warning("%s repeats the tools that followed the rejection in turn %r", agent, other.turn_id)
     start, job = _after(failed, start)
+    has_earlier_steps = job is not None or start.failed_notes is not None
     if not steps.is_recording():
-        return start, None if job is None else _EarlierSteps(job.journal)
+        return start, None if job is None else _EarlierSteps(job.journal), has_earlier_steps
     if job is not None and job.journal is not None:
         await steps.start_from(job.journal)
         if steps.notes()[: len(job.journal.notes)] != job.journal.notes:  # this job was retried after that one
             raise InvalidAnswerError(
                 f"turn {job.turn_id!r} has got further with these answers: retry that, or answer with a new turn_id"
             )
-    return start, WatchedJournal(revision, None if start.given.answers is None else dump(start.given))
+    journal = WatchedJournal(revision, None if start.given.answers is None else dump(start.given))
+    return start, journal, has_earlier_steps
 
 
 def after_failure(transcript: Transcript, start: TurnStart, turn: TurnContext, *, is_job: bool) -> Transcript:
@@ -140,11 +157,21 @@ def after_failure(transcript: Transcript, start: TurnStart, turn: TurnContext, *
 async def stopped(runtime: AgentRuntime, agent: AgentId, start: TurnStart) -> tuple[TurnStart, StoredSteps] | None:
     """What ``keep=True`` has to replay, if an answer to the open requests has finished tools."""
     failed = await _failed_answers(runtime, agent, start)
-    if not failed:
-        return None
+    return _furthest(failed, start)[1:] if failed else None
+
+
+async def dismissed(
+    runtime: AgentRuntime, agent: AgentId, start: TurnStart
+) -> tuple[FailedAnswer, TurnStart, StoredSteps] | None:
+    """As ``stopped``, for a plain dismissal, with the answer itself. That may be waiting for a retry."""
+    failed = await _failed_answers(runtime, agent, start, (*_FAILED, *UNFINISHED))
+    return _furthest(failed, start) if failed else None
+
+
+def _furthest(failed: list[FailedAnswer], start: TurnStart) -> tuple[FailedAnswer, TurnStart, StoredSteps]:
     furthest = min(failed, key=lambda one: one.has_only_rejected)
     start, job = _after(failed, replace(start, given=furthest.given))
-    return start, StoredSteps(None if job is None else job.journal)
+    return furthest, start, StoredSteps(None if job is None else job.journal)
 
 
 class _EarlierSteps(StoredSteps):

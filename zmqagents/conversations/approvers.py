@@ -7,6 +7,7 @@ decisions to its job before any tool runs, so that they end with it.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -22,13 +23,22 @@ from zmqagents.runtime.context import current_user
 from zmqagents.runtime.durable.jobs.handle import time_of
 from zmqagents.runtime.durable.jobs.steps import current_run
 from zmqagents.runtime.durable.store import approvals
-from zmqagents.runtime.durable.store.approvals import Approval, Content, JobRun, OpenRequest, turn_approval_key
+from zmqagents.runtime.durable.store.approvals import (
+    Approval,
+    Content,
+    JobRun,
+    OpenRequest,
+    Precedent,
+    turn_approval_key,
+)
 from zmqagents.runtime.durable.store.journal_records import Guard
 from zmqagents.runtime.durable.store.message import Kind
 from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.state.records import Transaction, Write
+
+logger = logging.getLogger("zmqagents")
 
 
 @dataclass(frozen=True)
@@ -176,10 +186,11 @@ class Approvers:
             approval = request.approval
             # If any record names this job, the inbox or an earlier attempt has stored the answers in its message.
             if approval.name in answers and not own:
-                now_ms = self._records.clock.now_ms()
-                standing.append(approvals.decided(request, current_user(), answers[approval.name], now_ms))
+                approval.guard.check(current_user())
                 if not await self._is_open(approval):
                     raise approvals.already_decided(approval)
+                now_ms = self._records.clock.now_ms()
+                standing.append(approvals.decided(request, current_user(), answers[approval.name], now_ms))
             elif approval.stage == "collected" and request not in own:
                 standing.append(request)
         return standing
@@ -212,6 +223,56 @@ class Approvers:
             collected=collected,
             decided=tuple(one.approval for one in standing),
         )
+
+    # -- precedents ----------------------------------------------------------------------------------------------------
+
+    async def precedents(self, transcript: Transcript) -> list[Precedent]:
+        """The decisions on its open requests under which tools may have finished."""
+        keys = [self._key(request.id) for request in self.guarded_in(transcript)]
+        found = await self._read(keys) if keys else []
+        return [one.content.precedent for one in found if one is not None and one.content.precedent is not None]
+
+    async def set_precedents(self, start: TurnStart, *, has_earlier_steps: bool) -> list[Write]:
+        """The agent is about to act on the turn's decisions. Returns the argument for ``revoke_precedents``.
+
+        Raises:
+            AlreadyDecidedError: An earlier turn has acted on them, and its steps are lost.
+        """
+        has_only_rejected = all(answer is False for answer in (start.given.answers or {}).values())
+        if not start.decided or (has_only_rejected and "paused" in start.waiting):  # see `answering.continued`
+            return []
+        run = current_run()
+        while True:  # until no approver has changed a record in between
+            writes = []
+            revocations = []
+            for request in await self._read([approval.key for approval in start.decided]):
+                if request is None or request.approval.verdict is None:
+                    continue
+                earlier = request.content.precedent
+                if earlier is not None and not has_earlier_steps and not await self._has_job(earlier):
+                    raise approvals.steps_are_lost(earlier)
+                precedent = earlier or Precedent(request.approval.verdict, request.content.answer, run)
+                content = structs.replace(request.content, precedent=structs.replace(precedent, job=run))
+                write = request.approval.write(content)
+                writes.append(write)
+                if earlier is None and write.record is not None:
+                    written = structs.replace(request.approval, version=write.record.version)
+                    revocations.append(written.write(request.content))
+            if await self._write(writes):
+                return revocations
+
+    async def revoke_precedents(self, revocations: Sequence[Write]) -> None:
+        """The turn has failed before any tool had finished, so its requests take any decision again."""
+        try:
+            await self._write(revocations)
+        except StateError as error:  # it must not replace the turn's own exception
+            logger.warning("the requests of %s take only the same decisions again: %s", self.agent, error)
+
+    async def _has_job(self, precedent: Precedent) -> bool:
+        try:
+            return await approvals.job_of(self._records.store, precedent.job) is not None
+        except StoreError as error:
+            raise StateStoreError(f"could not read the approvals of {self.agent}: {error}") from error
 
 
 def _names(approval: Approval, job_key: str, created_us: int | None = None) -> bool:

@@ -285,6 +285,8 @@ class Conversation:
     async def dismiss(self, *, keep: bool = False) -> bool:
         """Drop the open requests, and roll back the turns that have led to them.
 
+        If an answer has finished tools and then failed, they are kept in any case, or a warning is logged.
+
         Args:
             keep: Don't roll them back: the model remembers their message, and the calls that had finished.
 

@@ -14,7 +14,7 @@ import re
 import secrets
 from contextlib import suppress
 from datetime import datetime, timezone
-from typing import cast
+from typing import Final, cast
 
 from autogen_core import AgentId
 
@@ -24,7 +24,7 @@ from zmqagents.runtime.durable.jobs.steps import stand_back
 from zmqagents.runtime.durable.store.journal_records import GO_AHEAD
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
-UNFINISHED = ("queued", "running", "waiting")
+UNFINISHED: Final = ("queued", "running", "waiting")
 
 _STOP_PREFIX = "keep the turn of "
 _STOP_ID = re.compile(_STOP_PREFIX + r"(\d{4}-\d\d-\d\dT[\d:.]{15}\+00:00) [0-9a-f]{8}")

@@ -4,22 +4,24 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from autogen_core import AgentId
-
 from zmqagents.conversations import answering, stopping
+from zmqagents.conversations.approvers import Approvers
 from zmqagents.conversations.transcript import Transcript
 from zmqagents.errors import JobNotFoundError, ReplaceRefusedError
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 
 async def check_replaceable(
-    runtime: ZmqAgentRuntime, agent: AgentId, transcript: Transcript, turn_id: str, *, force: bool
+    runtime: ZmqAgentRuntime, approvers: Approvers, transcript: Transcript, turn_id: str, *, force: bool
 ) -> bool:
     """Whether replacing this turn rolls the conversation back. Raises ReplaceRefusedError."""
+    agent = approvers.agent
     turns = transcript.turns
     if any(turn["id"] == turn_id for turn in turns):
         rolls_back = _check_finished_turn(transcript, turn_id, force=force)
-        if not force and await answering.failed_job(runtime, agent, transcript.request_ids):
+        if not force and (
+            await answering.failed_job(runtime, agent, transcript.request_ids) or await approvers.precedents(transcript)
+        ):
             raise _needs_force(turn_id)
         return rolls_back
     # It may be a job that has failed or was cancelled, and so has changed nothing.

@@ -11,7 +11,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from zmqagents.errors import JobNotFoundError
+from zmqagents.errors import AlreadyDecidedError, JobNotFoundError
 from zmqagents.http.bodies import invalid_field, json_response, read_struct
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import route
@@ -25,6 +25,26 @@ from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 DEFAULT_APPROVALS = 50
 MAX_APPROVALS = 200  # on one page
+
+
+class FailedDecision(Struct):
+    """An earlier decision, whose turn has failed or was cancelled."""
+
+    user: str
+    time: datetime
+    answer: Any
+    """As it was given, with any edited arguments."""
+    binding: bool
+    """Whether tools may have finished under it. Then only the same answer is accepted, which doesn't repeat them."""
+
+    @classmethod
+    def of(cls, request: OpenRequest) -> FailedDecision | None:
+        """That of an open request, if it has one."""
+        if (precedent := request.content.precedent) is not None:
+            return cls(precedent.verdict.user, time_of(precedent.verdict.decided_ms), precedent.answer, binding=True)
+        if (verdict := request.approval.verdict) is not None:
+            return cls(verdict.user, time_of(verdict.decided_ms), request.content.answer, binding=False)
+        return None
 
 
 class ApprovalDocument(Struct):
@@ -44,6 +64,7 @@ class ApprovalDocument(Struct):
     editable: bool
     group: str
     created: datetime
+    failed_decision: FailedDecision | None
 
     @classmethod
     def of(cls, request: OpenRequest) -> ApprovalDocument:
@@ -61,6 +82,7 @@ class ApprovalDocument(Struct):
             editable=approval.is_editable,
             group=approval.guard.group,
             created=time_of(opened_ms(approval.id)),
+            failed_decision=FailedDecision.of(request),
         )
 
 
@@ -118,4 +140,6 @@ class ApprovalRoutes:
             await client.ask_any_store(DECIDE, answer)
         except JobNotFoundError:
             raise not_found from None
+        except AlreadyDecidedError as error:  # only an approver gets this far, and may see who has decided
+            raise ProblemError("already-decided", str(error)) from None
         return Response(status_code=202)

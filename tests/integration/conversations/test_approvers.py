@@ -15,6 +15,7 @@ from zmqagents import (
     JobCancelledError,
     JobNotFoundError,
     NotApproverError,
+    ReplaceRefusedError,
     Retry,
     StateError,
     current_user,
@@ -261,3 +262,72 @@ async def test_approvers_that_nothing_could_enforce_are_refused(cluster, there, 
     await host(without_store, PlainAgent(clerk), adapter=PlainAdapter)
     with pytest.raises(StateError, match="needs a state store"):
         await Conversation(without_store, "plain", "ann").send("1")
+
+
+async def failed_approval(chat, clerk, **options):
+    """Bob approves, the clerk pays, and the turn fails. Returns the request's id and that turn."""
+    [asked] = (await chat.send("1", user=ANN, turn_id="asking")).requests
+    clerk.failures = 1
+    turn = await chat.answer({asked.id: True}, user=BOB, **options)
+    with pytest.raises((ConnectionError, JobNotFoundError)):
+        await within(turn.result())
+    return asked.id, turn
+
+
+async def test_decision_that_contradicts_a_payment_is_refused(here, chat, clerk):
+    request_id, _ = await failed_approval(chat, clerk)
+    [request] = await inbox(here)
+    with pytest.raises(AlreadyDecidedError, match=r"'bob' has answered true.*give the same answer"):
+        await decide(here, request, False, CAROL)
+    with pytest.raises(AlreadyDecidedError, match="give the same answer"):
+        await chat.send(answers={request_id: False}, user=CAROL)
+    await decide(here, request, {"approved": True, "reason": "As Bob"}, CAROL)
+    assert ((await continued(chat)).text, len(clerk.paid)) == ("[True] for ann", 1)
+
+
+async def test_decision_under_which_no_tool_has_finished_can_be_reversed(here, hosted):
+    async def respond(turn):
+        if await ask("Pay?", kind="approval", approvers="managers"):
+            raise ConnectionError
+        return "Declined"
+
+    chat = await hosted(respond)
+    await chat.send("Pay", user=ANN)
+    await decide(here, (await inbox(here))[0], True)
+    with pytest.raises(ConnectionError):
+        await continued(chat)
+    await decide(here, (await inbox(here))[0], False, CAROL)
+    assert (await continued(chat)).text == "Declined"
+
+
+async def test_payment_is_not_repeated_after_its_job_has_expired(here, chat, clerk, caplog):
+    request_id, turn = await failed_approval(chat, clerk, retention_s=0.001)
+    with pytest.raises(JobNotFoundError):
+        while True:
+            await turn.status()
+            await asyncio.sleep(0.02)
+    with pytest.raises(AlreadyDecidedError, match="no longer stored"):
+        await decide(here, (await inbox(here))[0], True, CAROL)
+    with pytest.raises(AlreadyDecidedError, match="no longer stored"):
+        await within((await chat.answer({request_id: True}, user=CAROL)).result())
+    with pytest.raises(AlreadyDecidedError, match="no longer stored"):
+        await chat.send(answers={request_id: True}, user=CAROL)
+    with pytest.raises(ReplaceRefusedError, match="force=True"):
+        await chat.send("1", user=ANN, replaces="asking")
+    assert await chat.dismiss()
+    assert (len(clerk.paid), await inbox(here)) == (1, [])
+    assert "forgets the tools" in caplog.text
+
+
+async def test_dismissal_after_a_payment_shows_who_has_approved_it(here, chat, clerk):
+    request_id, _ = await failed_approval(chat, clerk)
+    assert await chat.dismiss()
+    answer = (await chat.history())[-2]
+    assert (answer.decisions[request_id].user, answer.stopped, await inbox(here)) == ("bob", True, [])
+
+
+async def test_dismissal_warns_of_a_payment_that_the_adapter_can_not_keep(hosted, clerk, caplog):
+    chat = await hosted(clerk)
+    await failed_approval(chat, clerk)
+    assert await chat.dismiss()
+    assert "forgets the tools that a failed answer to turn 'asking' has finished" in caplog.text

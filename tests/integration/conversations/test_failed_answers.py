@@ -154,3 +154,27 @@ async def test_stop_keeps_the_calls_of_an_interrupted_delegate_but_not_of_a_fini
     assert await within(turn.cancel(keep=True))
 
     assert (await chat.send("report")).text == "Got: delegated paid delegated"
+
+
+@pytest.mark.parametrize("how", ["job", "call"])
+@pytest.mark.parametrize("tool", ["confirm", "refund"])
+async def test_plain_dismissal_keeps_the_payment(chat, shop, how, tool):
+    request_id = await failed_answer(how, chat, shop, tool)
+
+    assert await within(chat.dismiss())
+
+    answer = (await chat.history())[-2]
+    assert (answer.answers, answer.stopped, await chat.pending()) == ({request_id: True}, True, [])
+    assert ((await chat.send("report")).text, shop.paid) == ("Got: paid", [1])
+
+
+async def test_plain_dismissal_keeps_the_payment_of_an_answer_that_waits_for_a_retry(chat, shop):
+    [request] = (await chat.send("refund")).requests
+    shop.faults = ["outage"]
+    turn = await chat.answer({request.id: True}, retry=Retry(backoff_s=3_600))
+    await within(anext(turn.parts(after=1 << 60, with_status=True)))
+
+    assert await within(chat.dismiss())
+
+    await turn.cancel()
+    assert ((await within(chat.send("report"))).text, shop.paid) == ("Got: paid", [1])

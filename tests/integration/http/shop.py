@@ -9,7 +9,17 @@ from pydantic import BaseModel, Field, field_validator
 
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from zmqagents import concurrency, send_part, streams, wait_for_signal
-from zmqagents.conversations import CustomEvent, TextDelta, ToolCall, ToolResult, TurnResponse, Usage, ask, host
+from zmqagents.conversations import (
+    CustomEvent,
+    InputRequest,
+    TextDelta,
+    ToolCall,
+    ToolResult,
+    TurnResponse,
+    Usage,
+    ask,
+    host,
+)
 
 SECRET = "/srv/secret/config.yaml"
 
@@ -104,6 +114,13 @@ async def think_until(turn, gate):
         await asyncio.sleep(0.01)
 
 
+async def pay_and_fail(turn):
+    if turn.input.answers is None:
+        return TurnResponse(requests=(InputRequest("r", "approval", tool="pay", approvers="managers"),))
+    await turn.emit(ToolResult("c1", "pay", "Paid."))
+    raise ConnectionError
+
+
 async def respond(turn):  # noqa: C901 - one branch per script
     """The first word of the message is the script."""
     command, _, argument = turn.input.text.partition(" ")
@@ -112,6 +129,8 @@ async def respond(turn):  # noqa: C901 - one branch per script
         text = "Refunded." if await ask("Refund order 7?", kind="approval", tool="refund") else "Declined."
         await turn.emit(ToolResult("c1", "refund", text))
         return text
+    if command == "pay" or turn.input.answers is not None:
+        return await pay_and_fail(turn)
     if command == "claim":
         is_approved = await ask("Pay 9,000 EUR?", kind="approval", arguments={"euros": 9_000}, approvers="managers")
         return f"Paid to {turn.identity.user}." if is_approved else "Declined."

@@ -83,6 +83,24 @@ class TestEachStore:
         assert problem(late) == (409, "already-decided")
 
 
+async def test_inbox_shows_the_edited_approval_of_a_failed_turn_and_takes_no_other(client):
+    await take_turn(client, "m1", text="pay")
+    [request] = (await inbox(client))["approvals"]
+    assert request["failed_decision"] is None
+    path = f"/approvals/{request['id']}"
+    edited = {"approved": True, "arguments": {"euros": 5}}
+    await client.post(path, json={"answer": edited}, headers=BOB)
+    while not (requests := (await inbox(client, CAROL))["approvals"]):  # noqa: ASYNC110
+        await asyncio.sleep(0.02)
+    failed = requests[0]["failed_decision"]
+    assert (failed["user"], failed["answer"], failed["binding"]) == ("bob", edited, True)
+    for answer in (True, False):
+        refused = await client.post(path, json={"answer": answer}, headers=CAROL)
+        assert problem(refused) == (409, "already-decided")
+        assert '{"euros": 5}' in refused.json()["detail"]
+    assert (await client.post(path, json={"answer": edited}, headers=CAROL)).status_code == 202
+
+
 async def test_requester_decides_on_no_route(client):
     [request] = (await take_turn(client, "m1", text="claim"))["response"]["requests"]
     await submit_claim(client)

@@ -129,6 +129,18 @@ class Approval(Struct, frozen=True, omit_defaults=True, gc=False):
         return Write(self.key, self.version, None)
 
 
+class Precedent(Struct, frozen=True):
+    """A decision under which tools may have finished. The request takes no other, and needs that turn's steps.
+
+    It is stored before the agent runs and removed if that fails before any tool has finished, so a crash leaves it.
+    """
+
+    verdict: Verdict
+    answer: Any
+    job: JobRun | None
+    """The latest job that has acted on it; None for a call."""
+
+
 class Content(Struct, frozen=True, omit_defaults=True):
     """The body of a request's record."""
 
@@ -137,6 +149,7 @@ class Content(Struct, frozen=True, omit_defaults=True):
     arguments: Any = None
     answer: Any = None
     """Set once a conversation's request is decided."""
+    precedent: Precedent | None = None
 
     def checked(self) -> Content:
         """Raises MessageTooLargeError."""
@@ -264,19 +277,19 @@ async def _header_of(store: RecordStore, key: str) -> DurableMessage | None:
     return message_of(records[0]) if records and records[0].key == key else None
 
 
-async def _job_of(store: RecordStore, approval: Approval) -> DurableMessage | None:
+async def job_of(store: RecordStore, run: JobRun | None) -> DurableMessage | None:
     """None also if another job has taken its id."""
-    if approval.job is None:
+    if run is None:
         return None
-    job = await _header_of(store, approval.job.key)
-    return job if job is not None and job.created_us == approval.job.created_us else None
+    job = await _header_of(store, run.key)
+    return job if job is not None and job.created_us == run.created_us else None
 
 
 async def is_open(records: MessageStore, approval: Approval) -> bool:
     """Whether it waits for a decision; see the module's docstring."""
     if approval.stage != "inbox":
         return False
-    job = await _job_of(records.store, approval)
+    job = await job_of(records.store, approval.job)
     is_same_run = job is not None and JobRun.of(job) == approval.job
     if approval.kind == "signal":
         is_in_time = records.clock.now_ms() <= approval.deadline_ms
@@ -371,12 +384,41 @@ def already_decided(approval: Approval) -> AlreadyDecidedError:
     return AlreadyDecidedError(f"the request was decided{by} already, and the first decision stands")
 
 
+def steps_are_lost(precedent: Precedent) -> AlreadyDecidedError:
+    """The error for continuing a turn whose record of finished tools is gone."""
+    return AlreadyDecidedError(
+        f"{described(precedent)}. Its steps are no longer stored, so it can't continue without repeating them: check"
+        " their effects, and have the requester dismiss the request"
+    )
+
+
+def described(precedent: Precedent) -> str:
+    """What an approver has to know of it."""
+    return (
+        f"{precedent.verdict.user!r} has answered {json.dumps(precedent.answer):.200}, and tools may have finished"
+        " before that turn failed or was cancelled"
+    )
+
+
+def _effect_of(approval: Approval, answer: Any) -> Any:
+    """An answer without its reason."""
+    if approval.kind != "approval":
+        return answer
+    return (answer, None) if isinstance(answer, bool) else (answer["approved"], answer.get("arguments"))
+
+
 def decided(request: OpenRequest, user: User | None, answer: Any, now_ms: int) -> OpenRequest:
     """A conversation's request with this decision. Raises NotApproverError or InvalidAnswerError."""
     approval = request.approval
     approver = approval.guard.check(user)
     if approval.kind == "approval":
         check_approval(answer, approval.name, is_editable=approval.is_editable)
+    precedent = request.content.precedent
+    if precedent is not None and _effect_of(approval, answer) != _effect_of(approval, precedent.answer):
+        raise AlreadyDecidedError(
+            f"{described(precedent)}: give the same answer and arguments to continue it, or have the requester dismiss"
+            " the request"
+        )
     verdict = Verdict(approver.id, now_ms, digest_of(answer))
     return OpenRequest(replace(approval, verdict=verdict), replace(request.content, answer=answer))
 
@@ -387,7 +429,7 @@ async def decide(records: MessageStore, answer: Answer) -> DurableMessage | None
     Raises:
         JobNotFoundError: The user's groups have no such request.
         NotApproverError: The user has made the request.
-        AlreadyDecidedError: Another decision stands.
+        AlreadyDecidedError: Another decision stands, or the request's ``Precedent`` rules this one out.
         InvalidAnswerError: The answer doesn't fit the request.
     """
     while True:
@@ -433,6 +475,9 @@ async def _decide_turn(records: MessageStore, approval: Approval, answer: Answer
     [request] = await read_requests(records.store, [approval.key])
     if request is None or request.approval.version != approval.version:
         return None
+    precedent = request.content.precedent
+    if precedent is not None and precedent.job is not None and await job_of(records.store, precedent.job) is None:
+        raise steps_are_lost(precedent)
     request = decided(request, answer.user, answer.value, records.clock.now_ms())
     job = versioned(_answering_job(approval, answer, records.clock.now_us()))
     bound = replace(request.approval, job=JobRun.of(job))
