@@ -120,7 +120,8 @@ async def continued(
         if not (other.has_only_rejected and "paused" in start.waiting):
             raise InvalidAnswerError(
                 f"turn {other.turn_id!r} has answered {other.given.answers!r:.200}, and tools had finished when it"
-                " ended: give the same answers and arguments to continue it, or dismiss the requests"
+                " ended: give the same answers and arguments to continue it, or call dismiss(), which keeps those tools"
+                " if the framework can"
             )
         logger.warning("%s repeats the tools that followed the rejection in turn %r", agent, other.turn_id)
     start, job = _after(failed, start)

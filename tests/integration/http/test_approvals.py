@@ -83,7 +83,7 @@ class TestEachStore:
         assert problem(late) == (409, "already-decided")
 
 
-async def test_inbox_shows_the_edited_approval_of_a_failed_turn_and_takes_no_other(client):
+async def test_inbox_shows_the_edited_approval_of_a_failed_turn_and_takes_no_other(client, store):
     await take_turn(client, "m1", text="pay")
     [request] = (await inbox(client))["approvals"]
     assert request["failed_decision"] is None
@@ -94,6 +94,9 @@ async def test_inbox_shows_the_edited_approval_of_a_failed_turn_and_takes_no_oth
         await asyncio.sleep(0.02)
     failed = requests[0]["failed_decision"]
     assert (failed["user"], failed["answer"], failed["binding"]) == ("bob", edited, True)
+    for arguments, exit_code in ((["list"], 0), (["answer", request["id"], "false", "--user", "olga"], 1)):
+        done = await asyncio.to_thread(CliRunner().invoke, app, ["approvals", *arguments, "--state", store])
+        assert (done.exit_code, "'bob' has answered" in done.output) == (exit_code, True)
     for answer in (True, False):
         refused = await client.post(path, json={"answer": answer}, headers=CAROL)
         assert problem(refused) == (409, "already-decided")

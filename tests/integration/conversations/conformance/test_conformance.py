@@ -252,7 +252,7 @@ async def test_answer_after_a_failed_answer_and_a_kill_repeats_no_tool_and_canno
     async def finish(way, chat, request_id):
         log = deployment.log(chat)
         log.add("repaired")
-        with pytest.raises(InvalidAnswerError, match=r"give the same answers.*dismiss\(keep=True\)"):
+        with pytest.raises(InvalidAnswerError, match=r"give the same answers.*dismiss\(\), which keeps"):
             await answer_as(way[-1], chat, {request_id: False})
         with pytest.raises(ReplaceRefusedError, match="force=True"):
             await chat.send(plan("two"), replaces=(await chat.history())[0].turn_id)
