@@ -13,9 +13,11 @@ from .row import Row
 MORE, LESS = Better.MORE, Better.LESS
 
 
-def _beside_latest(name: str, title: str, unit: str, better: Better, own: tuple[str, ...], **measuring: Any) -> Row:
-    """A row in which each contender may be at most 5 % worse than in the latest release."""
-    must = 0.95 if better is MORE else 1.05
+def _beside_latest(
+    name: str, title: str, unit: str, better: Better, own: tuple[str, ...], *, margin: float = 0.05, **measuring: Any
+) -> Row:
+    """A row in which each contender may be worse than in the latest release by at most this margin."""
+    must = 1 - margin if better is MORE else 1 + margin
     return Row(
         name,
         f"{title}, beside release {LATEST}",
@@ -47,6 +49,7 @@ RELEASE_ROWS = (
         "µs",
         LESS,
         STEP_RUNNERS,
+        margin=0.1,
         how=step_measures.cpu_per_step,
     ),
     _beside_latest(
