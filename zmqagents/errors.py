@@ -18,6 +18,8 @@
         │   └── JobFailedError       the job is a dead letter; the text says why
         ├── InputRequiredError       the conversation waits for the answers to its open requests
         ├── InvalidAnswerError       (also ValueError) the answers don't match those requests; nothing has changed
+        │   ├── NotApproverError     the user may not decide this request
+        │   └── AlreadyDecidedError  another decision stands
         ├── ReplaceRefusedError      (also ValueError) the turn is not the last, or tools have finished in it
         ├── UnsupportedError         (also NotImplementedError) the hosted agent or its worker lacks this feature
         ├── DeliveryError            a message failed
