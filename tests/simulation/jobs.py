@@ -21,6 +21,7 @@ import json
 import math
 import random
 import selectors
+import time
 from collections import Counter
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -422,10 +423,10 @@ def simulate(seed, faults=FAULTS, make_run=Run):
     run, selector, entropy = make_run(seed, faults), SkippingSelector(), random.Random(seed).randbytes
     loop = asyncio.SelectorEventLoop(selector)
     loop.time = lambda: selector.now_s
-    wall_clock = SimpleNamespace(time_ns=lambda: int((1e6 + selector.now_s) * 1e9))
+    wall_clock = SimpleNamespace(**{**vars(time), "time_ns": lambda: int((1e6 + selector.now_s) * 1e9)})
     with (
-        mock.patch("zmqagents.runtime.cluster.membership.ZeroMqTransport", run.hub.transport),
-        mock.patch("zmqagents.state.clock.time", wall_clock),
+        mock.patch("zmqagents.runtime.runtime.ZeroMqTransport", run.hub.transport),
+        mock.patch("zmqagents._platform.environment.time", wall_clock),
         mock.patch("random._urandom", entropy),
         mock.patch("os.urandom", entropy),
         pytest.MonkeyPatch.context() as monkeypatch,

@@ -30,6 +30,7 @@ FORWARDER = "The forwarder and what it stands on never reach AutoGen"
 STATE = "Stores know nothing of clusters"
 RELAY = "Of the protocol, a forwarder needs only wire and relay"
 PURE = "The protocol is pure"
+ENVIRONMENT = "Clocks and randomness come from the environment"
 SCHEMA = "The schema of stored records imports nothing of the runtime"
 
 # An import that must not be, as "importer -> imported", and the contract that has to say so.
@@ -55,6 +56,8 @@ OFFENCES = [
     ("zmqagents.runtime.offender33 -> mcp", MCP),
     ("zmqagents.discovery.offender12 -> autogen_core", FORWARDER),
     ("zmqagents.forwarder.offender5 -> zmqagents.runtime.runtime", FORWARDER),  # which imports AutoGen
+    ("zmqagents.runtime.durable.offender34 -> time", ENVIRONMENT),
+    ("zmqagents.conversations.offender35 -> secrets", ENVIRONMENT),
     ("zmqagents.protocol.offender13 -> time", PURE),
     ("zmqagents.protocol.offender14 -> asyncio", PURE),
     ("zmqagents.protocol.offender15 -> os", PURE),

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from datetime import datetime, timezone
 from typing import Any
 
+from zmqagents._platform import environment
 from zmqagents.conversations import history
 from zmqagents.conversations.adapter import TurnResult
 from zmqagents.conversations.context import TurnContext
@@ -27,6 +27,7 @@ from zmqagents.conversations.transcript import Transcript
 from zmqagents.conversations.turn import digest_of
 from zmqagents.errors import InputRequiredError, InvalidAnswerError
 from zmqagents.runtime.context import User
+from zmqagents.runtime.durable.jobs.handle import time_of
 from zmqagents.runtime.durable.store.approvals import Approval, check_approval
 
 
@@ -177,7 +178,7 @@ def stored_turn(
     request: TurnRequest, turn_id: str, given: dict[str, Any], response: dict[str, Any], flags: Mapping[str, bool]
 ) -> history.StoredTurn:
     """What the history has of a turn that ends now. ``given`` is its admitted input."""
-    finished = datetime.now(timezone.utc).isoformat(timespec="milliseconds")
+    finished = time_of(environment.current.wall_us() // 1_000).isoformat(timespec="milliseconds")
     turn: dict[str, Any] = {"id": turn_id, "finished": finished, "input": given, "response": response}
     turn |= {name: True for name, is_set in flags.items() if is_set}
     if request.extras or given != request.input:

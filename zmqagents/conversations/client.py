@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import uuid
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
@@ -11,6 +10,7 @@ from typing import Any, TypeAlias, overload
 from autogen_core import AgentId
 from pydantic_core import to_jsonable_python
 
+from zmqagents._platform import environment
 from zmqagents.conversations.admission import TurnRequest, checked_input
 from zmqagents.conversations.handles import TurnHandle, check_can_keep, is_hosted, needs_upgrade, query
 from zmqagents.conversations.history import entries_of, is_same_request
@@ -221,7 +221,7 @@ class Conversation:
             UnsupportedError: The agent's worker is too old for ``context`` or ``replaces``.
             StateError: The agent's hosts have no store, or the store failed.
         """
-        turn_id = uuid.uuid4().hex if turn_id is None else turn_id
+        turn_id = environment.current.token_hex(16) if turn_id is None else turn_id
         message = _turn(_input(text, files, data, answers), turn_id, context, replaces, force=force)
         agent = await self.agent_id()
         if await is_hosted(self._runtime, agent.type):

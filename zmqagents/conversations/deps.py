@@ -10,13 +10,13 @@ their original order, so the changes add up all the same, unless one that was cu
 from __future__ import annotations
 
 import logging
-import uuid
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Any
 
+from zmqagents._platform import environment
 from zmqagents.conversations.turn import digest_of
 from zmqagents.conversations.values import Packed, fields_of, is_record, pack, unpack
 
@@ -134,7 +134,7 @@ def _changes(before: _Snapshot, after: _Snapshot, path: list[str]) -> Iterator[d
 
 
 def _remember(changed: object) -> str:
-    token = uuid.uuid4().hex
+    token = environment.current.token_hex(16)
     _changed[token] = changed
     if len(_changed) > MAX_CHANGED:
         _changed.popitem(last=False)

@@ -11,13 +11,13 @@ for as long as it lasts, and most turns list nothing.
 from __future__ import annotations
 
 import re
-import secrets
 from contextlib import suppress
-from datetime import datetime, timezone
+from datetime import datetime
 from typing import Final, cast
 
 from autogen_core import AgentId
 
+from zmqagents._platform import environment
 from zmqagents.errors import JobError
 from zmqagents.runtime.durable.jobs.handle import Job, JobStatus
 from zmqagents.runtime.durable.jobs.steps import stand_back
@@ -33,7 +33,7 @@ _MIN_WAIT_S, _MAX_WAIT_S = 0.5, 30.0  # between checks without a signal, as afte
 
 def stop_id(turn: JobStatus) -> str:
     """An id for the job that keeps this turn. It gives that job the turn's place in the order."""
-    return f"{_STOP_PREFIX}{turn.submitted.isoformat(timespec='microseconds')} {secrets.token_hex(4)}"
+    return f"{_STOP_PREFIX}{turn.submitted.isoformat(timespec='microseconds')} {environment.current.token_hex(4)}"
 
 
 def is_turn(job: Job) -> bool:
@@ -89,5 +89,5 @@ class TurnOrder:
             self._is_clear = len(jobs) <= 1
             await wake(jobs[1:])
             return
-        age_s = (datetime.now(timezone.utc) - own.submitted).total_seconds()
+        age_s = environment.current.wall_us() / 1e6 - own.submitted.timestamp()
         await stand_back(min(max(age_s / 2, _MIN_WAIT_S), _MAX_WAIT_S))

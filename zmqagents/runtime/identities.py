@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import re
-import secrets
 from functools import lru_cache
 
 from autogen_core import AgentId, TopicId
 
+from zmqagents._platform import environment
 from zmqagents._text import check_text, printable
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.ids import AgentKey
@@ -75,9 +75,10 @@ class MessageIds:
     """
 
     def __init__(self) -> None:
-        high = secrets.token_hex(6)
-        middle = secrets.randbelow(1 << 12)
-        low = 0x8000 | secrets.randbelow(1 << 14)  # the variant of RFC 9562
+        entropy = environment.current.entropy
+        high = entropy.randbytes(6).hex()
+        middle = entropy.getrandbits(12)
+        low = 0x8000 | entropy.getrandbits(14)  # the variant of RFC 9562
         self._prefix = f"{high[:8]}-{high[8:]}-8{middle:03x}-{low:04x}-"
         self._count = _COUNTER
 

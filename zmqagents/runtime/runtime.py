@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import secrets
 import signal
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Generator, Iterable, Mapping, Sequence
 from datetime import tzinfo
@@ -32,6 +31,7 @@ from autogen_core.exceptions import NotAccessibleError
 from opentelemetry.trace import TracerProvider
 from typing_extensions import Self, Unpack
 
+from zmqagents._platform import environment
 from zmqagents._platform.signals import EXIT_SIGNALS
 from zmqagents._text import check_text
 from zmqagents.config import RuntimeConfig, Settings, make_config
@@ -66,6 +66,8 @@ from zmqagents.runtime.telemetry.stats import Asked, Stats
 from zmqagents.runtime.wiring import Registry, Teams
 from zmqagents.state import default_url
 from zmqagents.state.records import Write
+from zmqagents.transport.base import Transport
+from zmqagents.transport.zeromq import ZeroMqTransport
 
 logger = logging.getLogger("zmqagents")
 
@@ -116,6 +118,7 @@ class ZmqAgentRuntime(AgentRuntime):
             unhandled=self._unhandled,
             config=config,
             payloads=self._make_payloads(),
+            make_transport=self._make_transport,
         )
         self._lifecycle = Lifecycle(config, self._registry, ignore_unhandled=ignore_unhandled_exceptions)
         self._sender = Sender(self._lifecycle, self._registry)
@@ -131,6 +134,10 @@ class ZmqAgentRuntime(AgentRuntime):
     def _make_payloads(self) -> PayloadRegistry:
         """Create the registry that serializes messages."""
         return PayloadRegistry(on_change=self._payloads_changed)
+
+    def _make_transport(self) -> Transport:
+        """Create the sockets of one start. A simulation overrides this."""
+        return ZeroMqTransport()
 
     def _payloads_changed(self) -> None:
         if (running := self._lifecycle.running) is not None:
@@ -316,7 +323,7 @@ class ZmqAgentRuntime(AgentRuntime):
         """
         if job_id is None:
             warn_if_repeated("a submit without a job_id")
-        job = self.job(recipient, secrets.token_hex(16) if job_id is None else job_id)
+        job = self.job(recipient, environment.current.token_hex(16) if job_id is None else job_id)
         validation.check_message(sender, None, None)
         options = JobOptions.of(in_s=in_s, retry=retry, retention_s=retention_s, attempt_timeout_s=attempt_timeout_s)
         jobs = await self._jobs()

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import inspect
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from autogen_core import AgentId, AgentType, CancellationToken
 from opentelemetry.trace import TracerProvider
 
+from zmqagents._platform import environment
 from zmqagents._text import check_text
 
 MAX_DURATION_S = 1_000 * 365 * 86_400  # well within the years that a datetime can hold
@@ -128,5 +128,5 @@ def as_milliseconds(name: str, duration_s: float) -> int:
 def as_delay_ms(in_s: float) -> int:
     """As ``as_milliseconds``, for the argument ``in_s``, which may be negative: a time in the past is due at once."""
     if hasattr(in_s, "__float__") and -MAX_DURATION_S <= in_s < 0:
-        return -min(as_milliseconds("in_s", -in_s), int(time.time()) * 1_000)
+        return -min(as_milliseconds("in_s", -in_s), environment.current.wall_us() // 1_000_000 * 1_000)
     return as_milliseconds("in_s", in_s)

@@ -59,6 +59,7 @@ from zmqagents.runtime.telemetry.counters import Counts
 from zmqagents.runtime.telemetry.event_log import EventLog
 from zmqagents.runtime.telemetry.tracing import Telemetry
 from zmqagents.state import open_store
+from zmqagents.transport.base import Transport
 
 logger = logging.getLogger("zmqagents")
 
@@ -117,8 +118,10 @@ class Registry:
         unhandled: Callable[[BaseException], None],
         config: RuntimeConfig,
         payloads: PayloadRegistry,
+        make_transport: Callable[[], Transport],
     ) -> None:
         self.payloads = payloads
+        self.make_transport = make_transport
         self.log = EventLog(self.payloads)
         self.telemetry = Telemetry(tracer_provider, config.traces)
         self.interventions = Interventions(
@@ -146,7 +149,7 @@ class Services:
         self._ignore_unhandled = ignore_unhandled
         self._config = config
         self._registry = registry
-        self.cluster = Cluster(config, registry.payloads.gather)
+        self.cluster = Cluster(config, registry.payloads.gather, registry.make_transport())
         self.driver = self.cluster.driver
         self.node = self.driver.node
         self.tasks = Tasks(self.driver.changed)

@@ -8,10 +8,9 @@ gives bounds for the offset. The offset changes only as far as those bounds dema
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable
 
-from zmqagents._platform.uptime import uptime_us
+from zmqagents._platform import environment
 
 MAX_AGE_US = 30_000_000  # of a measurement; clocks drift apart by a few milliseconds in that time
 _STEP_US = 1_000_000  # a larger change is a step of a clock, not drift
@@ -19,7 +18,7 @@ _STEP_US = 1_000_000  # a larger change is a step of a clock, not drift
 
 def host_now_us() -> int:
     """This host's clock, in microseconds since 1970."""
-    return time.time_ns() // 1_000
+    return environment.current.wall_us()
 
 
 class SkippedTime:
@@ -58,12 +57,12 @@ class SkippedTime:
 class StoreClock:
     """An estimate of a store's clock. It starts from the host's."""
 
-    def __init__(self, uptime_us: Callable[[], int] = uptime_us, host_now_us: Callable[[], int] = host_now_us) -> None:
-        self.uptime_us = uptime_us
-        self._host_now_us = host_now_us
-        self._offset_us = self._host_offset_us = host_now_us() - uptime_us()
+    def __init__(self) -> None:
+        self.uptime_us = environment.current.uptime_us
+        self._host_now_us = environment.current.wall_us
+        self._offset_us = self._host_offset_us = self._host_now_us() - self.uptime_us()
         self._floor_us = 0
-        self._measured_us = uptime_us() - MAX_AGE_US
+        self._measured_us = self.uptime_us() - MAX_AGE_US
         self.skipped: SkippedTime | None = None
         """Set only in tests."""
 

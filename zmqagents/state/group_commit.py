@@ -8,7 +8,6 @@ method for all kinds of reads.
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from typing import Any, TypeVar, cast
@@ -250,14 +249,14 @@ class GroupCommit(Store, RecordStore):
             await asyncio.sleep(WATCH_S)
             if loop.time() - purged_s >= PURGE_S and not await self._purge_outcomes(engine):
                 purged_s = loop.time()
-            if isinstance(engine, ServerEngine) and engine.has_recent_writes and time.monotonic() >= self._check_due_s:
+            if isinstance(engine, ServerEngine) and engine.has_recent_writes and loop.time() >= self._check_due_s:
                 await self._verify()
             if engine.clock.is_stale:
                 with suppress(StoreError):
                     await self._call_unbatched(engine.measure_clock)
 
     def _postpone_check(self) -> None:
-        now_s = time.monotonic()
+        now_s = asyncio.get_running_loop().time()
         due_s = max(self._check_due_s, now_s - WATCH_S) + _POSTPONEMENT * WATCH_S
         self._check_due_s = min(due_s, now_s + _MAX_POSTPONEMENT * WATCH_S)
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import re
-import secrets
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
@@ -18,6 +17,7 @@ import msgpack
 from redis import exceptions
 
 from zmqagents._logging import get_logger
+from zmqagents._platform import environment
 from zmqagents._platform.forking import close_in_children
 from zmqagents.errors import ConfigError, StoreError
 from zmqagents.state import redis_scripts as scripts
@@ -259,7 +259,7 @@ class RedisStore(ServerEngine):
                 return str(identity, "ascii")
             if not layout and self._topology.has_database_name:
                 raise ConfigError("Redis databases have numbers, not names: write redis://host/0, redis://host/1, ...")
-            await self._evaluate(scripts.MIGRATE % LAYOUTS[layout], [TAG], layout, secrets.token_hex(8))
+            await self._evaluate(scripts.MIGRATE % LAYOUTS[layout], [TAG], layout, environment.current.token_hex(8))
 
     async def _risks(self) -> list[str]:
         info = dict(re.findall(r"(\w+):(\S*)", (await self._optional("INFO") or b"").decode(errors="replace")))

@@ -23,9 +23,7 @@ import asyncio
 import hashlib
 import itertools
 import math
-import secrets
 import sys
-import time
 from abc import abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
@@ -34,6 +32,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, TypeVar
 
 from zmqagents._logging import get_logger
+from zmqagents._platform import environment
 from zmqagents._platform.threads import resolve_tcp
 from zmqagents._text import printable
 from zmqagents.errors import StoreError
@@ -99,7 +98,7 @@ class ServerEngine(Engine):
         self._name = name
         self._is_connected = False
         self._reconnect_deadline_s = math.inf
-        self._session = secrets.randbits(63)
+        self._session = environment.current.entropy.getrandbits(63)
         self._numbers = itertools.count(1)
         self._confirmed = 0
         self._has_reconnected = False
@@ -118,7 +117,7 @@ class ServerEngine(Engine):
     @property
     def has_recent_writes(self) -> bool:
         """Whether a replica may still lack some of this process's writes."""
-        return time.monotonic() - self._written_s < MAX_LAG_S
+        return _now_s() - self._written_s < MAX_LAG_S
 
     @property
     def _is_repairing(self) -> bool:
@@ -183,7 +182,7 @@ class ServerEngine(Engine):
         if not self._confirmed or self._has_reconnected or self._is_repairing or not self._is_connected:
             return
         session = self._session
-        self._session = secrets.randbits(63)
+        self._session = environment.current.entropy.getrandbits(63)
         self._confirmed = 0
         self._written_s = -math.inf
         self._journal = TransactionLog()
@@ -233,7 +232,7 @@ class ServerEngine(Engine):
         committed = itertools.compress(transactions, applied)
         # States alone need no journal: they are repaired from ``ConfirmedRow``.
         if journaled := [one for one in committed if one.writes or any(change.outcomes for change in one.changes)]:
-            self._journal.add(ticket.number, journaled, time.monotonic())
+            self._journal.add(ticket.number, journaled, _now_s())
         return applied
 
     async def _settle(self, ticket: Ticket) -> str:
@@ -252,7 +251,7 @@ class ServerEngine(Engine):
         self._restores.was_replaced = False
         if ticket.number:
             self._confirmed = ticket.number
-            self._written_s = time.monotonic()
+            self._written_s = _now_s()
             self._restores.confirmed(ticket.number, sent_us)
         return result
 
@@ -277,9 +276,9 @@ class ServerEngine(Engine):
                 if not isinstance(error, UnavailableError):
                     raise
                 await self.close()
-                self._reconnect_deadline_s = min(self._reconnect_deadline_s, time.monotonic() + RECONNECT_S)
+                self._reconnect_deadline_s = min(self._reconnect_deadline_s, _now_s() + RECONNECT_S)
                 # A connection that broke always gets one attempt to reconnect, even after the deadline.
-                if time.monotonic() >= self._reconnect_deadline_s and not was_connected:
+                if _now_s() >= self._reconnect_deadline_s and not was_connected:
                     raise
                 await asyncio.sleep(0 if was_connected else _RECONNECT_PAUSE_S)
             else:
@@ -348,7 +347,7 @@ class ServerEngine(Engine):
             row.is_claim_lost = row.is_claim_lost or row.claimed > loss.number
             self._lost_rows[row.key] = row
             self.chunks.invalidate(row.key)
-        requests = self._journal.take_after(loss.number, time.monotonic())
+        requests = self._journal.take_after(loss.number, _now_s())
         # These are older than any that an interrupted repair has yet to replay.
         self._lost_requests.extendleft(reversed(requests or []))
         self._rewind(loss.number)
@@ -472,6 +471,10 @@ async def resolve_addresses(host: str) -> list[str]:
     except UnicodeError as error:
         raise OSError(f"invalid host name: {error}") from None
     return list(dict.fromkeys(f"{one[0]}%{one[3]}" if any(one[3:]) else one[0] for one in found))
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()
 
 
 def _alias(key: str) -> str:

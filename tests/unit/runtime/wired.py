@@ -89,7 +89,7 @@ async def wired_cluster() -> AsyncIterator[WiredCluster]:
     """A cluster on a memory network. It fails a test in which a runtime writes a record that the schema lacks."""
     cluster = WiredCluster()
     with (
-        mock.patch("zmqagents.runtime.cluster.membership.ZeroMqTransport", cluster.hub.transport),
+        mock.patch.object(ZmqAgentRuntime, "_make_transport", side_effect=cluster.hub.transport),
         written_records() as cluster.written,
     ):
         try:

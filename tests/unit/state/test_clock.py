@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+from unittest import mock
+
 import pytest
 
+from zmqagents._platform import environment
 from zmqagents.state.clock import MAX_AGE_US, StoreClock
 
 SECOND = 1_000_000
@@ -13,7 +17,9 @@ HOST = 1_000 * SECOND
 class Machine:
     def __init__(self):
         self.uptime_us, self.offset_us = 0, HOST
-        self.clock = StoreClock(lambda: self.uptime_us, lambda: self.uptime_us + self.offset_us)
+        clocks = SimpleNamespace(uptime_us=lambda: self.uptime_us, wall_us=lambda: self.uptime_us + self.offset_us)
+        with mock.patch.object(environment, "current", clocks):
+            self.clock = StoreClock()
 
     def measure(self, store_offset_us, *, outbound_us=0, inbound_us=0):
         sent_us = self.uptime_us

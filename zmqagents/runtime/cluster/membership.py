@@ -6,9 +6,7 @@ import asyncio
 import logging
 import math
 import os
-import secrets
 import sys
-import time
 from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -16,6 +14,7 @@ from functools import cache
 
 from msgspec.structs import replace
 
+from zmqagents._platform import environment
 from zmqagents._text import closest_first, printable
 from zmqagents.config import RuntimeConfig
 from zmqagents.discovery import CombinedDiscovery, DiscoveredPeer, Discovery, StaticDiscovery
@@ -50,7 +49,6 @@ from zmqagents.protocol.wire.records import (
 )
 from zmqagents.runtime.cluster.presence import Presence, advertisement_of
 from zmqagents.transport.base import Bound, Transport, TransportOptions
-from zmqagents.transport.zeromq import ZeroMqTransport
 
 logger = logging.getLogger("zmqagents")
 
@@ -174,11 +172,11 @@ _PEOPLE = range(1_000, 60_001)  # user ids that Linux gives to people (login.def
 class Cluster:
     """The membership of one runtime, from start to stop."""
 
-    def __init__(self, config: RuntimeConfig, gather: BufferFactory, transport: Transport | None = None) -> None:
+    def __init__(self, config: RuntimeConfig, gather: BufferFactory, transport: Transport) -> None:
         """``gather`` chooses how large payloads are assembled."""
         self._config = config
         self._gather = gather
-        self._transport = transport or ZeroMqTransport()
+        self._transport = transport
         self.refuses = self._transport.refuses
         self._seeds: Discovery = CombinedDiscovery(())
         self._forwarders: Discovery = CombinedDiscovery(())
@@ -188,8 +186,8 @@ class Cluster:
         """By node id: the discovery that has shown the process."""
         self._absent: dict[str, float] = {}
         """When the last warning about each type without a host was logged."""
-        self._node_id = make_node_id(secrets.token_bytes(16))
-        self._started_ms = int(time.time() * 1_000)
+        self._node_id = make_node_id(environment.current.entropy.randbytes(16))
+        self._started_ms = environment.current.wall_us() // 1_000
         self._presence = Presence(config, self._transport)
         self.driver = Driver(self._transport, self._open)
 

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-import secrets
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from datetime import datetime, timezone, tzinfo
@@ -18,6 +17,7 @@ from typing import Any, NamedTuple, NoReturn, Protocol, TypeVar
 from msgspec import DecodeError, Struct
 from msgspec.structs import replace
 
+from zmqagents._platform import environment
 from zmqagents._text import check_text
 from zmqagents.config import RuntimeConfig
 from zmqagents.errors import StateError, StateStoreError, StoreError, UnsupportedError
@@ -184,7 +184,7 @@ class ReminderClient:
     async def add(self, agent: AgentKey, message: Any, timing: Timing, name: str | None) -> str:
         """Have ``message`` sent to the agent; returns the reminder's name."""
         name = check_text("the reminder's name", self._default_name(message, timing) if name is None else name)
-        request_id = secrets.token_bytes(8)
+        request_id = environment.current.entropy.randbytes(8)
         planned_ms: int | None = None
 
         async def send(host: NodeId) -> None:
@@ -206,7 +206,7 @@ class ReminderClient:
     def _default_name(self, message: Any, timing: Timing) -> str:
         """That of a cron reminder is derived, or every start of a worker would add one more."""
         if timing.cron is None:
-            return secrets.token_hex(8)
+            return environment.current.token_hex(8)
         return hashlib.blake2b(encode((timing.cron, self._payloads.fingerprint(message))), digest_size=8).hexdigest()
 
     def _request(self, host: NodeId, agent: AgentKey, name: str, message: Any, timing: Timing) -> RemindRequest:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import secrets
 from collections import Counter
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -12,6 +11,7 @@ from contextvars import ContextVar
 from functools import cache
 from typing import Any, NamedTuple, Protocol
 
+from zmqagents._platform import environment
 from zmqagents.errors import SerializationError, StateVersionError
 from zmqagents.protocol.members.membership import MemberChange
 from zmqagents.protocol.wire.frames import Event
@@ -120,12 +120,12 @@ class EventHistory(NamedTuple):
     def token(self, earlier: str) -> str:
         """The token of the next delivery. It has the same receipt, but is no duplicate of the earlier one."""
         count = "b" if self.was_blocked else self.failures
-        return f"{base_of(earlier)}#{self.first_us:x}.{count}.{secrets.token_hex(4)}"
+        return f"{base_of(earlier)}#{self.first_us:x}.{count}.{environment.current.token_hex(4)}"
 
 
 def new_token() -> str:
     """A token that no other event has."""
-    return secrets.token_hex(16)
+    return environment.current.token_hex(16)
 
 
 def named_token(event: Event) -> str:
@@ -147,7 +147,7 @@ def derived_token(handler: RunningHandler, event: Event, cls: type[Any] | None, 
 
 def revived(token: str) -> str:
     """The token of a retried dead letter. It has the same receipt, but is no duplicate of the failed delivery."""
-    return f"{base_of(token)}#{secrets.token_hex(4)}"
+    return f"{base_of(token)}#{environment.current.token_hex(4)}"
 
 
 def message_id_of(token: str) -> str:

@@ -20,7 +20,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-import secrets
 import zlib
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Hashable, Iterator
@@ -30,6 +29,7 @@ from typing import TypeAlias
 
 from msgspec import Struct, field
 
+from zmqagents._platform import environment
 from zmqagents.config import Concurrency
 from zmqagents.protocol.wire.ids import AgentKey, ChainId, NodeId
 from zmqagents.runtime.context import Lineage
@@ -221,12 +221,13 @@ class Pool:
         self.limits = limits
         self._slots: float = limits.per_process or math.inf
         self._tag = zlib.crc32(agent_type.encode()) & _TYPE_MASK
-        self.next_id = count((self._tag << _SERIAL_BITS) + secrets.randbits(_SERIAL_BITS - 1) + 1).__next__
+        first_serial = environment.current.entropy.getrandbits(_SERIAL_BITS - 1) + 1
+        self.next_id = count((self._tag << _SERIAL_BITS) + first_serial).__next__
         self._agents: dict[AgentKey, _Agent] = {}
         self.queued: _Queue = OrderedDict()
         """The messages that have not started, in order of arrival."""
-        self._holders: set[Turn] = set()
-        """The messages that have a slot."""
+        self._holders: dict[Turn, None] = {}
+        """The messages that have a slot, in the order in which they got it."""
         self._active: set[Turn] = set()
         """The holders that use their slot, rather than await a call."""
         self._resuming: _Queue = OrderedDict()
@@ -297,7 +298,7 @@ class Pool:
         agent.turns -= 1
         if not agent.turns:
             del self._agents[turn.key]
-        self._holders.discard(turn)
+        self._holders.pop(turn, None)
         self._active.discard(turn)
         if turn.granted is not None:
             _grant(turn)  # a background task of the handler may wait to resume
@@ -382,7 +383,7 @@ class Pool:
             self.needs_permits.set()
 
     def _give_slot(self, turn: Turn) -> None:
-        self._holders.add(turn)
+        self._holders[turn] = None
         self._active.add(turn)
         if turn.granted is None:
             self._immediate += not turn.started
@@ -417,7 +418,7 @@ class Pool:
             del self._resuming[turn]
             _grant(turn)
         if give_up_slot:
-            self._holders.discard(turn)
+            self._holders.pop(turn, None)
         self._serve_slots()
         return True
 

@@ -232,7 +232,7 @@ class WaitEdge(msgspec.Struct, frozen=True, array_like=True):
     holders: frozenset[int]
 
 
-WAITS = OperationSpec[None, set[WaitEdge]](Operation.WAITS, NoneType, set[WaitEdge])
+WAITS = OperationSpec[None, list[WaitEdge]](Operation.WAITS, NoneType, list[WaitEdge])
 
 
 class DeadlockDetector:
@@ -278,12 +278,12 @@ class DeadlockDetector:
                 waits.add(WaitEdge("slot" if for_slot else "turn", (*turn.lineage, turn.id), holder_ids))
         return waits
 
-    async def _report(self, _argument: None) -> set[WaitEdge]:
-        return self._own_waits()
+    async def _report(self, _argument: None) -> list[WaitEdge]:
+        return sorted(self._own_waits(), key=lambda wait: (wait.lineage, wait.kind, sorted(wait.holders)))
 
-    async def _waits_of(self, peer: NodeId) -> set[WaitEdge]:
+    async def _waits_of(self, peer: NodeId) -> list[WaitEdge]:
         waits = await self._operations.try_ask(peer, WAITS, None, timeout_s=RESPONSE_S)
-        return set() if isinstance(waits, NoResponse) else waits
+        return [] if isinstance(waits, NoResponse) else waits
 
     def _resolve(self, turn_ids: set[int]) -> None:
         label = self._node.label(self._node.node_id)

@@ -13,7 +13,6 @@ The operations must be idempotent: release 0.3.0 reports only that one has faile
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextvars import Context
@@ -24,6 +23,7 @@ from typing import Any, TypeAlias
 from autogen_core.exceptions import UndeliverableException
 from msgspec import Raw, Struct, field
 
+from zmqagents._platform import environment
 from zmqagents.errors import PeerLost, RuntimeNotStartedError
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire import frames as f
@@ -89,7 +89,7 @@ class _Caller(Struct):
 
     node_id: NodeId
     max_bytes: int
-    session: str = field(default_factory=lambda: secrets.token_hex(8))
+    session: str = field(default_factory=lambda: environment.current.token_hex(8))
     pending: Counter[int] = field(default_factory=Counter)
     """By wire code, including those that were sent as ordinary requests."""
     waiting: dict[int, asyncio.Future[_Outcome]] = field(default_factory=dict)
@@ -215,7 +215,7 @@ class LongPolls:
     def _end_session(self, caller: _Caller, error: BaseException) -> None:
         waiting = caller.waiting
         caller.waiting = {}
-        caller.session = secrets.token_hex(8)
+        caller.session = environment.current.token_hex(8)
         caller.next_poll = None
         # Each gets an exception of its own, since a shared one would collect all tracebacks.
         cls = type(error) if type(error) in (RuntimeNotStartedError, PeerLost) else UndeliverableException

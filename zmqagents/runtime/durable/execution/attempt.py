@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from contextvars import ContextVar
@@ -17,6 +16,7 @@ from autogen_core import MessageContext
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from zmqagents._platform import environment
 from zmqagents.errors import RemoteCallError, StateError, StateVersionError, StoreError
 from zmqagents.protocol.causality.ancestry import DETACHED
 from zmqagents.protocol.wire.ids import agent_type_of
@@ -57,7 +57,6 @@ current_attempt: ContextVar[Attempt | None] = ContextVar("zmqagents_attempt", de
 CLEANUP_S = 300.0  # for one attempt at the clean-up of a cancelled job
 _ROLLED_BACK = "a job has ended early, and its changes were rolled back"
 _NOTHING = nullcontext()
-_jitter = random.SystemRandom().random
 
 
 class Interruption(Enum):
@@ -715,6 +714,10 @@ class Attempt:
             self._services.dead_letters.add_stored(
                 after.agent, after.kind.value, after.id, after.type_name, after.error, payload
             )
+
+
+def _jitter() -> float:
+    return environment.current.random.random()
 
 
 def current_steps() -> StepRunner | None:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import random
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 
+from zmqagents._platform import environment
 from zmqagents._tasks import catch_exit, create_task, result_or_exit
 from zmqagents.errors import MessageTooLargeError, SerializationError
 from zmqagents.runtime.dispatch.failures import Action, Cause, History, Policy, Work, decide
@@ -18,8 +18,6 @@ from zmqagents.runtime.serialization import json_text
 from zmqagents.runtime.serialization.content_types import JSON
 from zmqagents.runtime.serialization.exceptions import ancestry_of
 from zmqagents.runtime.serialization.failures import dump_failure, load_failure, members_of
-
-_jitter = random.SystemRandom().random
 
 
 class StepPolicy(NamedTuple):
@@ -58,7 +56,7 @@ class StepPolicy(NamedTuple):
         decision = decide(Work.JOB, Cause.RAISED, History(earlier_tries, policy=policy))
         if decision.action is not Action.RETRY:
             return None
-        return round((decision.pause_ms or 0) * (1 + _jitter() / 4))
+        return round((decision.pause_ms or 0) * (1 + environment.current.random.random() / 4))
 
 
 NO_POLICY = StepPolicy()

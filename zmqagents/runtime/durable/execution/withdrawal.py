@@ -12,10 +12,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import random
 from contextlib import suppress
 from types import NoneType
 
+from zmqagents._platform import environment
 from zmqagents.driver import Driver
 from zmqagents.errors import LocalProtocolError, StoreError
 from zmqagents.protocol.wire.frames import Operation
@@ -160,7 +160,7 @@ class Withdrawal:
         asked: set[NodeId] = set()
         for agent_type in [*self._node.record.types.keys() - self._types, *([] if self._is_withdrawn else [None])]:
             if (peers := self._peers(agent_type)) and asked.isdisjoint(peers):
-                asked.add(random.choice(peers))
+                asked.add(environment.current.random.choice(peers))
         return set(filter(None, await asyncio.gather(*map(self._confirm, asked))))
 
     async def _confirm(self, node_id: NodeId) -> NodeId | None:

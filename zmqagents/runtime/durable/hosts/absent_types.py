@@ -235,6 +235,11 @@ Entries: TypeAlias = frozenset[SubscriptionEntry]
 _decode = msgspec.msgpack.Decoder(Entries).decode
 
 
+def _encode(entries: Entries) -> bytes:
+    """Equal sets get equal bytes."""
+    return encode(sorted(entries, key=encode))
+
+
 class _Known(NamedTuple):
     entries: Entries
     until_ms: int
@@ -255,7 +260,7 @@ class Subscribers:
         self._retention_ms = retention_ms
         self.known: dict[str, _Known] = {}
         """By agent type."""
-        self._records = RenewedRecords[Entries](SUBSCRIPTIONS, encode, clock, retention_ms)
+        self._records = RenewedRecords[Entries](SUBSCRIPTIONS, _encode, clock, retention_ms)
         self._saved_version = -1
         self.recipients: set[str] = set()
         """The types for which events were stored. Each needs a record, or nobody would expire them."""

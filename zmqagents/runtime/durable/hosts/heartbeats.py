@@ -20,7 +20,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-import socket
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager, suppress
@@ -30,6 +29,7 @@ import msgspec
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from zmqagents._platform import environment
 from zmqagents._text import printable
 from zmqagents.endpoints import parse_address, parse_numeric
 from zmqagents.errors import StateError, StoreError
@@ -131,7 +131,7 @@ class Liveness:
         self._tasks = tasks
         self._store = store
         self._now_s = asyncio.get_running_loop().time
-        self._machine = socket.gethostname()
+        self._machine = environment.current.host_name()
         self._lease_s = LEASE_S
         self._writing = asyncio.Lock()
         self._scanning = asyncio.Lock()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterator
 from contextlib import aclosing, nullcontext, suppress
 from dataclasses import dataclass
@@ -14,6 +13,7 @@ from typing import Any, Literal, TypeVar, get_args, overload
 from autogen_core import AgentId, UnknownPayload
 
 from zmqagents._awaiting import must_be_awaited
+from zmqagents._platform import environment
 from zmqagents._text import check_text
 from zmqagents.errors import (
     CallTimeoutError,
@@ -245,7 +245,7 @@ class Job:
             MessageTooLargeError: The value is over half of ``max_message_bytes``.
         """
         check_name(name)
-        signal_id = secrets.token_hex(8) if signal_id is None else signal_id
+        signal_id = environment.current.token_hex(8) if signal_id is None else signal_id
         validation.check("signal_id", signal_id, str, "a string, or leave it out")
         if not check_text("the signal id", signal_id):
             raise ValueError("signal_id is empty: write a string, or leave it out")

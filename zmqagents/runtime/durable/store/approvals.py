@@ -22,7 +22,6 @@ import asyncio
 import hashlib
 import json
 import re
-import secrets
 from collections.abc import Iterable, Sequence
 from typing import Any, Literal
 
@@ -31,6 +30,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 from pydantic_core import to_jsonable_python
 
+from zmqagents._platform import environment
 from zmqagents.errors import (
     AlreadyDecidedError,
     InvalidAnswerError,
@@ -443,7 +443,7 @@ async def decide(records: MessageStore, answer: Answer) -> DurableMessage | None
                 raise already_decided(approval)
             return None
         if approval.kind == "signal":
-            signal = Signal(approval.name, secrets.token_hex(8), answer.payload, user=answer.user)
+            signal = Signal(approval.name, environment.current.token_hex(8), answer.payload, user=answer.user)
             try:
                 job = await _decide_wait(records, approval, signal, digest_of(answer.value))
             except JobFinishedError:  # since it was read; the next round finds out why
@@ -486,7 +486,7 @@ async def _decide_turn(records: MessageStore, approval: Approval, answer: Answer
 
 def _answering_job(approval: Approval, answer: Answer, now_us: int) -> DurableMessage:
     """An ordinary turn of the requester, which a page can follow. The host takes the decision from the record."""
-    turn_id = f"decision-{secrets.token_hex(12)}"
+    turn_id = f"decision-{environment.current.token_hex(12)}"
     turn = msgspec.json.encode({"input": {"answers": {approval.name: answer.value}}, "id": turn_id})
     body = Body((_TURN_MESSAGE, "application/json", turn), trace=add_user(None, approval.guard.requester))
     return DurableMessage(

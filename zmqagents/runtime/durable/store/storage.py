@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
-import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -15,6 +13,7 @@ import msgspec
 from autogen_core import UnknownPayload
 from msgspec.structs import replace
 
+from zmqagents._platform import environment
 from zmqagents.errors import MessageTooLargeError, SerializationError, StoreError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.protocol.wire.records import Record
@@ -40,11 +39,6 @@ FIRST_PAUSE_S = 0.05  # before a failed read is repeated; it doubles
 MAX_PAUSE_S = 2.0
 USUAL_RUN_MS = 600_000
 MAX_TIED = 10_000  # records of one due time on one page, about 5 MiB; beyond that, their order is that of their keys
-
-
-_random = random.Random()
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_random.seed)
 
 Position: TypeAlias = tuple[int, str]
 """A place in a queue: due time and key."""
@@ -263,7 +257,7 @@ class MessageStore:
 
 def new_version() -> int:
     """A random version, so that a message that was deleted and submitted again has another one."""
-    return _random.getrandbits(52) + 1
+    return environment.current.random.getrandbits(52) + 1
 
 
 def versioned(message: DurableMessage) -> DurableMessage:

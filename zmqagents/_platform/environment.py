@@ -1,0 +1,52 @@
+"""The clocks, the randomness and the host name on which a runtime's decisions depend.
+
+The runtime, its stores and its conversations read these only here, and intervals only from their event loop. So a test
+can run them unchanged in virtual time, and repeat a run bit for bit: it assigns its own ``Environment`` to ``current``.
+Statistics read the real clocks, since they decide nothing. An import contract in ``setup.cfg`` lists them.
+"""
+
+from __future__ import annotations
+
+import os
+import socket
+import sys
+import time
+from random import Random, SystemRandom
+
+
+class Environment:
+    """That of the operating system."""
+
+    def __init__(self) -> None:
+        self.entropy: Random = SystemRandom()
+        """For ids, which nobody may guess."""
+        self.random = Random()
+        """For jitter and versions. It makes no system call."""
+
+    def token_hex(self, size_bytes: int) -> str:
+        """A random id."""
+        return self.entropy.randbytes(size_bytes).hex()
+
+    def wall_us(self) -> int:
+        """This host's clock, in microseconds since 1970."""
+        return time.time_ns() // 1_000
+
+    def uptime_us(self) -> int:
+        """A monotonic clock that also advances while the machine is suspended, which ``time.monotonic`` need not do."""
+        if sys.platform == "win32":
+            uptime_ns = time.perf_counter_ns()
+        elif sys.platform == "linux":
+            uptime_ns = time.clock_gettime_ns(time.CLOCK_BOOTTIME)
+        else:
+            uptime_ns = time.clock_gettime_ns(time.CLOCK_MONOTONIC)
+        return uptime_ns // 1_000
+
+    def host_name(self) -> str:
+        """The name of this machine."""
+        return socket.gethostname()
+
+
+current = Environment()
+
+if hasattr(os, "register_at_fork"):  # or a child would draw the versions that its parent draws
+    os.register_at_fork(after_in_child=current.random.seed)
