@@ -1,0 +1,29 @@
+"""Whole clusters of unchanged runtimes on one virtual clock, under faults from a seed. ``tools/simulate`` runs them.
+
+A seed becomes a *plan*: settings, the stories of some users, and faults. The plan runs twice, with its faults and
+without. Both runs must satisfy the oracle, finish all their work, and show the users the same results.
+
+===============  ====================================================================================================
+``kernel``       The clock, and an event loop for each process. A killed process is never run again.
+``network``      TCP and ZMTP: latency, partitions, heartbeat timeouts and refusals.
+``store``        The product's SQL in memory, behind both kinds of engine, with outages and late writes.
+``plan``         What a seed stands for, and the simpler plans that shrinking tries.
+``fleet``        Workers under a supervisor, and clients.
+``faults``       Injects a plan's faults, mostly between a chosen write and its response.
+``agents``       The application, in two releases. ``stories/`` has its users. Both use only the public API.
+``oracle``       The rules, and the sentences of the manual that waive them.
+``world``        One run.
+``runner``       Runs plans in forks of an interpreter with a fixed hash seed, and shrinks them.
+``mutants``      Planted bugs, which the simulation must find.
+===============  ====================================================================================================
+
+The product has two seams for this: ``_platform/environment.py`` and ``ZmqAgentRuntime._make_transport``. A run is
+reproducible bit for bit. Each link and each process has its own random stream, so that removing one fault from a plan
+leaves the rest of its run nearly as it was.
+
+Not simulated: libzmq, Lua and PostgreSQL's statements, failovers of the store, earlier releases of zmqagents, and agent
+frameworks. ``tools/chaos`` and the integration tests cover those on real processes.
+
+*Rejected:* existing virtual event loops. They share one loop between all nodes, so that a crash has to cancel tasks,
+which runs their clean-up, or they shuffle ready callbacks, whose order asyncio guarantees and the scheduler relies on.
+"""

@@ -1,0 +1,100 @@
+"""The part of ``tools/simulate`` that runs whole clusters."""
+
+# ruff: noqa: T201
+
+from __future__ import annotations
+
+import argparse
+import sys
+import time
+from collections import Counter
+
+import msgspec
+
+from tests.simulation.cluster.plan import FAULTS, STORIES, Plan, plan_of
+from tests.simulation.cluster.runner import Simulator
+
+EXAMPLE_CHARS = 200
+
+
+def add_arguments(group):
+    group.add_argument("--plan", type=_plan_in, metavar="FILE", help="run a saved plan instead of a seed")
+    group.add_argument("--shrink", action="store_true", help="print the simplest plan that breaks the same rule")
+    group.add_argument("--stories", type=_some_of(STORIES), default=STORIES, metavar="LIST", help=", ".join(STORIES))
+    group.add_argument("--inject", type=_some_of(FAULTS), default=FAULTS, metavar="LIST", help=", ".join(FAULTS))
+    group.add_argument("--mutant", metavar="NAME", help="plant a bug of tests/simulation/cluster/mutants.py")
+
+
+def is_asked_for(options):
+    """Whether any of those arguments was given."""
+    is_focused = (options.stories, options.inject) != (STORIES, FAULTS)
+    return bool(is_focused or options.plan or options.shrink or options.mutant)
+
+
+def _plan_in(path):
+    try:
+        return Plan.load(path)
+    except (OSError, msgspec.DecodeError) as error:
+        raise argparse.ArgumentTypeError(f"{path} is no plan: {error}") from None
+
+
+def _some_of(known):
+    def parse(text):
+        names = tuple(filter(None, text.split(",")))
+        if unknown := [name for name in names if name not in known]:
+            raise argparse.ArgumentTypeError(f"{', '.join(unknown)}: choose from {', '.join(known)}")
+        return names
+
+    return parse
+
+
+def run(options, seeds):
+    """Returns the exit status."""
+    plans = [options.plan] if options.plan else [plan_of(seed, options.stories, options.inject) for seed in seeds]
+    with Simulator(min(options.jobs, len(plans))) as simulator:
+        if options.shrink:
+            return _shrink(simulator, plans[0], options.mutant)
+        if options.trace:
+            report = simulator.run(plans[0], options.mutant, is_traced=True)
+            print(plans[0].as_json(), *report.trace, sep="\n")
+            return _summarize(plans, [report], fingerprints=True)
+        return _summarize(plans, simulator.run_all(plans, options.mutant), fingerprints=options.fingerprints)
+
+
+def _shrink(simulator, plan, mutant):
+    """Only the plan goes to the standard output, so that it can be saved."""
+    violations = simulator.run(plan, mutant).violations
+    if not violations:
+        print(f"seed {plan.seed} breaks no rule: there is nothing to shrink", file=sys.stderr)
+        return 0
+    rule = next(iter(violations))
+    print(f"shrinking seed {plan.seed}: {rule}", file=sys.stderr)
+    print(simulator.shrink(plan, rule, mutant).as_json())
+    return 1
+
+
+def _summarize(plans, reports, *, fingerprints):
+    """A line for each broken rule as it is found, and a closing line."""
+    failed, waived, simulated_s, started_s = [], Counter(), 0.0, time.monotonic()
+    for number, (plan, report) in enumerate(zip(plans, reports, strict=True), 1):
+        _show_progress("")
+        for rule, example in report.violations.items():
+            print(f"seed {plan.seed}: {rule}: {example:.{EXAMPLE_CHARS}}", flush=True)
+        if fingerprints:
+            print(f"seed {plan.seed} has the fingerprint {report.fingerprint}", flush=True)
+        failed += [plan.seed] * bool(report.violations)
+        waived.update(report.waived.keys())
+        simulated_s += report.simulated_s
+        _show_progress(f"{number:,} of {len(plans):,} runs, {len(failed):,} failed")
+    _show_progress("")
+    verdict = (
+        f"{len(failed):,} FAILED; see one with --seed {failed[0]} --trace, or --shrink" if failed else "none failed"
+    )
+    took = f"{simulated_s:,.0f} simulated seconds in {time.monotonic() - started_s:,.0f} s"
+    print(f"{len(plans):,} runs, {took}, {waived.total():,} waivers used: {verdict}")
+    return 1 if failed else 0
+
+
+def _show_progress(text):
+    if sys.stderr.isatty():
+        print(f"\r\x1b[K{text}", end="", file=sys.stderr, flush=True)

@@ -1,0 +1,160 @@
+"""Injects the faults of a plan. Each method that is named after a kind of fault causes it."""
+
+from __future__ import annotations
+
+import math
+import re
+
+from tests.simulation.cluster.oracle import Waiver
+from tests.simulation.cluster.store import Outage, Trouble, text_of
+
+AIM_S = 2.0  # then an aimed fault strikes without its write
+
+
+class Injector:
+    def __init__(self, world):
+        self._world = world
+        self._kernel = world.kernel
+        self._network = world.network
+        self._fleet = world.fleet
+
+    def arm(self, fault):
+        """Strike now, or at the next write of a worker that the fault aims at."""
+        watchers = self._world.database.on_commit
+
+        def on_commit(process, transaction):
+            writer = next((one for one in self._fleet.workers if one.process is process), None)
+            if writer is not None and re.search(fault.aim, text_of(transaction)):
+                strike(writer)
+
+        def strike(worker=None):
+            if on_commit in watchers:
+                watchers.remove(on_commit)
+                self._inject(fault, worker or _chosen(self._fleet.workers, fault))
+
+        watchers.append(on_commit)
+        if fault.aim is None:
+            strike()
+        self._kernel.after(AIM_S, strike)
+
+    def _inject(self, fault, worker):
+        self._kernel.note(f"FAULT {fault.kind} of {worker.process.name} for {fault.for_s} s")
+        self._world.disturb_for(fault.for_s)
+        getattr(self, fault.kind)(fault, worker)
+
+    # -- processes ---------------------------------------------------------------------------------------------
+
+    def kill(self, fault, worker):
+        self._fleet.kill(worker, fault.for_s)
+
+    def kill_all(self, fault, _worker):
+        for worker in list(self._fleet.workers):
+            self.kill(fault, worker)
+
+    def power_off(self, fault, worker):
+        """Unlike after a kill, nobody refuses connections."""
+        is_replaced = self._world.plan.settings.new_address
+        self._network.partition({worker.machine}, math.inf if is_replaced else fault.for_s)
+        self.kill(fault, worker)
+
+    def stop(self, fault, worker):
+        self._fleet.stop(worker, fault.for_s)
+
+    def stop_then_kill(self, fault, worker):
+        process = worker.process
+        self.stop(fault, worker)
+        self._kernel.after(fault.for_s / 10, lambda: worker.process is process and self._fleet.kill(worker, 1))
+
+    def freeze(self, fault, worker):
+        self._world.oracle.excuses[worker.process] = Waiver.TAKEN_FOR_LOST
+        self._network.freeze(worker.process, fault.for_s)
+
+    def block(self, fault, worker):
+        worker.process.blocked_until_s = max(worker.process.blocked_until_s, self._kernel.now_s + fault.for_s)
+
+    def clock_step(self, fault, worker):
+        worker.machine.skew_s += _chosen((100, -100), fault) * fault.for_s
+
+    def scale_up(self, _fault, _worker):
+        if not self._has_grown:
+            self._fleet.add_worker()
+
+    def deploy(self, fault, _worker):
+        if not self._has_grown:
+            self._fleet.deploy(list(self._fleet.workers), min(fault.for_s, 2))
+
+    def upgrade(self, fault, worker):
+        """A deploy of changed code."""
+        if not self._has_grown:
+            self._fleet.release = 2
+            self.deploy(fault, worker)
+
+    @property
+    def _has_grown(self):
+        """Larger clusters would cost more time than they find faults."""
+        return len(self._fleet.workers) > self._world.plan.settings.workers
+
+    @property
+    def _has_spare_worker(self):
+        return self._world.plan.settings.workers > 1
+
+    # -- the network -------------------------------------------------------------------------------------------
+
+    def isolate(self, fault, worker):
+        self._network.partition({worker.machine}, fault.for_s)
+
+    def isolate_for_good(self, _fault, worker):
+        if self._has_spare_worker:
+            self._network.partition({worker.machine}, math.inf)
+
+    def isolate_client(self, fault, _worker):
+        self._network.partition({_chosen(self._fleet.clients, fault).machine}, fault.for_s)
+
+    def split(self, fault, worker):
+        """With two clients, each side has one."""
+        self._network.partition({worker.machine, self._fleet.clients[-1].machine}, fault.for_s)
+
+    def cut_pair(self, fault, worker):
+        other = self._other_machine(fault, worker)
+        self._network.cut_one_way(worker.machine, other, fault.for_s)
+        self._network.cut_one_way(other, worker.machine, fault.for_s)
+
+    def cut_one_way(self, fault, worker):
+        self._network.cut_one_way(worker.machine, self._other_machine(fault, worker), fault.for_s)
+
+    def reset(self, _fault, worker):
+        self._network.reset(worker.machine)
+
+    def _other_machine(self, fault, worker):
+        other = _chosen([one for one in (*self._fleet.workers, *self._fleet.clients) if one is not worker], fault)
+        self._kernel.note(f"the other end is {other.process.name}")
+        return other.machine
+
+    # -- the store ---------------------------------------------------------------------------------------------
+
+    def store_down(self, fault, _worker):
+        self._outage(Trouble.DOWN, None, fault.for_s)
+
+    def store_full(self, fault, _worker):
+        self._outage(Trouble.FULL, None, fault.for_s)
+
+    def store_lost(self, fault, worker):
+        self._outage(Trouble.DOWN, worker.machine, fault.for_s)
+
+    def store_lost_for_good(self, _fault, worker):
+        if self._has_spare_worker:
+            self._outage(Trouble.DOWN, worker.process, math.inf)
+
+    def store_hangs(self, fault, worker):
+        self._outage(Trouble.HUNG, _chosen((None, worker.machine), fault), fault.for_s)
+
+    def store_slow(self, fault, worker):
+        self._outage(Trouble.SLOW, _chosen((None, worker.machine), fault), fault.for_s)
+
+    def _outage(self, trouble, victim, duration_s):
+        self._kernel.note(f"the store is {trouble.name} for {'all' if victim is None else 'that worker'}")
+        self._world.database.outages.append(Outage(trouble, victim, self._kernel.now_s + duration_s))
+
+
+def _chosen(options, fault):
+    return options[fault.target % len(options)]

@@ -1,0 +1,163 @@
+"""The processes of a run: workers under a supervisor, clients, and scripts that come and go."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from dataclasses import dataclass
+from functools import partial
+
+from tests.internals import registry_of
+from tests.simulation.cluster import agents
+from tests.simulation.cluster.kernel import Machine, Process
+from tests.simulation.cluster.network import SimulatedTransport, endpoint_of
+from tests.simulation.cluster.oracle import Waiver
+from tests.simulation.cluster.store import ENGINES
+from zmqagents import ZmqAgentRuntime, ZmqAgentsError
+
+RESTART_S = 1.0  # after a start that has failed
+
+
+class SimulatedRuntime(ZmqAgentRuntime):
+    def __init__(self, network, **settings):
+        super().__init__(cluster="simulated", discovery="none", insecure_lan=True, **settings)
+        self._network = network
+        registry_of(self).counts.watchdog.wants_wake = False  # its thread would watch the real clock
+
+    def _make_transport(self):
+        return SimulatedTransport(self._network)
+
+
+@dataclass(eq=False)
+class Node:
+    """A place for one process at a time."""
+
+    machine: Machine
+    process: Process | None = None
+    runtime: ZmqAgentRuntime | None = None
+    """Set once it has started."""
+    release: int = 1
+    is_stopping: bool = False
+
+
+class Fleet:
+    def __init__(self, world):
+        self._world = world
+        self._kernel = world.kernel
+        self._settings = world.plan.settings
+        self.workers = []
+        self.clients = []
+        self.release = 1
+        """That of the application in new workers."""
+
+    def start(self):
+        for _ in range(self._settings.workers):
+            self.add_worker()
+        self.clients = [self.new_client(f"client{number}") for number in range(self._settings.clients)]
+
+    def _new_machine(self):
+        return self._world.network.add_machine(self._settings.lag_ms / 1_000)
+
+    def _runtime(self, *, has_store, **settings):
+        """For the running process. Its seeds are all machines that are in use."""
+        machines = [one.machine for one in (*self.workers, *(one for one in self._kernel.processes if one.is_alive))]
+        return SimulatedRuntime(
+            self._world.network,
+            instance_id=self._kernel.current.name,
+            seeds=list(dict.fromkeys(map(endpoint_of, machines))),
+            state=ENGINES[self._settings.engine](self._world.database) if has_store else None,
+            **settings,
+        )
+
+    # -- clients -----------------------------------------------------------------------------------------------
+
+    def new_client(self, name):
+        machine = self._new_machine()
+        return Node(machine, Process(self._kernel, name, machine))
+
+    async def start_client(self, client):
+        """Must run in the client's process."""
+        while client.runtime is None:
+            runtime = self._runtime(has_store=self._settings.client_store)
+            try:
+                await runtime.start()
+            except ZmqAgentsError:
+                await asyncio.sleep(RESTART_S)
+            else:
+                await runtime.wait_for_agents("billing", timeout_s=math.inf)
+                client.runtime = runtime
+
+    # -- workers -----------------------------------------------------------------------------------------------
+
+    def add_worker(self):
+        self.workers.append(worker := Node(self._new_machine(), release=self.release))
+        self._boot(worker)
+
+    def _boot(self, worker):
+        name = f"w{self.workers.index(worker)}.{len(self._kernel.processes)}"
+        worker.process, worker.runtime, worker.is_stopping = Process(self._kernel, name, worker.machine), None, False
+        worker.process.spawn(self._serve(worker))
+
+    def _restart(self, worker):
+        if self._settings.new_address:
+            worker.machine = self._new_machine()
+        worker.release = self.release
+        self._boot(worker)
+
+    async def _serve(self, worker):
+        settings = self._settings
+        runtime = self._runtime(
+            has_store=True,
+            drain_timeout_s=settings.drain_s,
+            idle_s=settings.idle_s,
+            placements=dict.fromkeys(agents.TYPES, "rebalance") if settings.rebalance else {},
+            concurrency={name: {settings.limit: 3} for name in agents.TYPES} if settings.limit else {},
+        )
+        await agents.register(runtime, self._world, worker.release)
+        try:
+            await runtime.start()
+        except ZmqAgentsError as error:
+            self._kernel.note(f"can't start: {error}")
+            self._end(worker, RESTART_S)
+        else:
+            worker.runtime = runtime
+
+    def kill(self, worker, down_s):
+        self._world.oracle.excuses[worker.process] = Waiver.CUT_OFF
+        self._end(worker, down_s)
+
+    def _end(self, worker, down_s):
+        """The supervisor starts another process after ``down_s``; never if that is None."""
+        if not worker.process.is_alive:
+            return
+        self._kernel.note(f"{worker.process.name} ends")
+        worker.process.kill()
+        if down_s is None:
+            self.workers.remove(worker)
+        else:
+            self._world.disturb_for(down_s)
+            self._kernel.after(down_s, self._restart, worker)
+
+    def stop(self, worker, down_s, then=lambda: None):
+        """Stop a worker gracefully, unless it is starting, stopping or down. ``then`` follows its end."""
+        if worker.runtime is None or worker.is_stopping or not worker.process.is_alive:
+            then()
+            return
+
+        async def stop():
+            await worker.runtime.stop()
+            self._end(worker, down_s)
+
+        name = f"stop of {worker.process.name}"
+        self._kernel.note(name)
+        self._world.unfinished[name] = None
+        worker.is_stopping = True
+        worker.process.on_death += [partial(self._world.unfinished.pop, name), partial(self._kernel.after, 0, then)]
+        worker.process.spawn(stop())
+
+    def deploy(self, old, pause_s):
+        """Start a new worker, stop an old one, and so on."""
+        if old:
+            self._world.disturb_for(pause_s + 1)
+            self.add_worker()
+            self._kernel.after(pause_s, self.stop, old[0], None, partial(self.deploy, old[1:], pause_s))

@@ -1,0 +1,250 @@
+"""What a seed stands for: settings, stories and faults, as data that can be shrunk and saved as JSON.
+
+Each seed enables only a few kinds of story and of fault, so that they don't mask each other (swarm testing). Every
+default is the plainest choice: shrinking resets fields to their defaults, and a saved plan omits those.
+"""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import msgspec
+from msgspec import Struct
+from msgspec.structs import fields, replace
+
+ACTIVE_S = 8  # stories begin within this time, and faults within two seconds more
+
+STORIES = ("calls", "jobs", "saga", "repair", "events", "reminders", "schedule", "turns")
+SAGA_MOVES = (
+    *("step", "gather", "race", "caught", "flaky"),
+    *("signal", "approval", "timeout", "sleep"),
+    *("child", "await", "fanout", "call", "publish"),
+)
+TURN_MOVES = ("submit", "submit", "submit", "send", "ask", "approve", "stop", "cancel", "replace")
+
+CRASHES = ("kill", "kill_all", "power_off", "freeze", "stop_then_kill")
+"""A third crash makes a dead letter by design, so a plan has at most two."""
+PERMANENT = ("store_lost_for_good", "isolate_for_good")
+"""The other workers must suffice, so a plan has at most one."""
+FAULTS = (
+    *CRASHES,
+    *PERMANENT,
+    *("stop", "deploy", "upgrade", "scale_up", "block", "clock_step"),
+    *("isolate", "isolate_client", "split", "cut_pair", "cut_one_way", "reset"),
+    *("store_down", "store_lost", "store_hangs", "store_slow", "store_full"),
+)
+AIMS = (
+    None,
+    None,
+    "",
+    "",
+    " running ",
+    " succeeded ",
+    " waiting ",
+    " cancelled ",
+    r"event .* starts=[2-9]|#.*runner=\w",
+)
+
+
+class _Data(Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    pass
+
+
+class Settings(_Data):
+    workers: int = 2
+    clients: int = 1
+    engine: str = "server"
+    client_store: bool = False
+    """Whether clients have the store too, as web servers often do."""
+    store_ms: float = 3
+    network_ms: float = 0.1
+    lag_ms: float = 0.05
+    drain_s: float = 10
+    new_address: bool = False
+    """Whether a worker restarts on another machine, as a pod does."""
+    rebalance: bool = False
+    idle_s: float | None = None
+    limit: str | None = None
+    small_queues: bool = False
+    """Whether a few jobs suffice for several pages and a backlog."""
+
+
+class Story(_Data):
+    """What one user does. ``stories/`` says what the fields mean for each kind."""
+
+    kind: str
+    id: str
+    at_s: float = 0.2
+    key: str = "a"
+    count: int = 1
+    gap_s: float = 0
+    work_s: float = 0.05
+    shared: bool = False
+    """Whether its agent has no ``per_agent=1``."""
+    flaky: bool = False
+    roams: bool = False
+    """Whether its requests go through each client in turn."""
+    cancel_s: float | None = None
+    variant: str = ""
+    moves: tuple[str, ...] = ()
+
+
+class Fault(_Data):
+    kind: str
+    at_s: float
+    for_s: float = 12
+    target: int = 0
+    aim: str | None = None
+    """A pattern for a write's line in the trace. The fault strikes its writer, before the response arrives."""
+
+
+class Plan(_Data):
+    seed: int
+    stories: tuple[Story, ...]
+    faults: tuple[Fault, ...] = ()
+    settings: Settings = Settings()
+    about: str = ""
+    """For a saved plan: the fault that it has shown."""
+
+    @classmethod
+    def load(cls, path):
+        return msgspec.json.decode(Path(path).read_bytes(), type=cls)
+
+    def as_json(self):
+        """With a line for each story and fault."""
+
+        def text_of(value):
+            if isinstance(value, tuple):
+                return "[\n" + ",\n".join(f"    {text_of(one)}" for one in value) + "\n  ]"
+            return msgspec.json.format(msgspec.json.encode(value), indent=0).decode()
+
+        names = [
+            name for name in ("about", "seed", "settings", "stories", "faults") if name in msgspec.to_builtins(self)
+        ]
+        return "{\n" + ",\n".join(f'  "{name}": {text_of(getattr(self, name))}' for name in names) + "\n}"
+
+
+class Report(Struct):
+    """What became of a plan."""
+
+    violations: dict[str, str]
+    """The first example for each rule that was broken."""
+    waived: dict[str, int] = {}
+    fingerprint: str = ""
+    simulated_s: float = 0.0
+    trace: list[str] = []
+
+
+# -- drawing -------------------------------------------------------------------------------------------------------
+
+
+def plan_of(seed, stories=STORIES, faults=FAULTS):
+    """The seed's plan, with some of these kinds."""
+    draw = random.Random(seed)
+    story_kinds = draw.sample(stories, min(draw.randint(1, 3), len(stories)))
+    fault_kinds = draw.sample(faults, min(draw.randint(1, 4), len(faults)))
+    settings = _settings(draw)
+    drawn = tuple(_story(draw, draw.choice(story_kinds), number) for number in range(draw.randint(4, 9)))
+    return Plan(seed, drawn, _faults(draw, fault_kinds), settings)
+
+
+def _settings(draw):
+    return Settings(
+        workers=draw.choice([1, 2, 2, 2, 3]),
+        clients=draw.choice([1, 1, 2]),
+        engine=draw.choice(["file", "server"]),
+        client_store=draw.random() < 0.3,
+        store_ms=draw.choice([0.5, 3, 20]),
+        network_ms=draw.choice([0.1, 1, 10]),
+        lag_ms=draw.choice([0.05, 0.05, 2]),
+        drain_s=draw.choice([10, 10, 1]),
+        new_address=draw.random() < 0.5,
+        rebalance=draw.random() < 0.15,
+        idle_s=draw.choice([None, None, None, 1]),
+        limit=draw.choice([None] * 6 + ["per_process", "per_cluster"]),
+        small_queues=draw.random() < 0.15,
+    )
+
+
+def _story(draw, kind, number):
+    story = Story(
+        kind,
+        f"{kind}{number}",
+        at_s=round(draw.uniform(0, ACTIVE_S), 2),
+        key=draw.choice("abcd"),
+        count=draw.choice([1, 3, 6]),
+        gap_s=draw.choice([0, 0.2, 1]),
+        work_s=draw.choice([0, 0.05, 0.5, 2]),
+        shared=draw.random() < 0.3,
+        flaky=draw.random() < 0.2,
+        roams=draw.random() < 0.5,
+        cancel_s=round(draw.uniform(0, 6), 2) if draw.random() < 0.25 else None,
+    )
+    match kind:
+        case "jobs" if draw.random() < 0.15:  # a backlog
+            return replace(story, count=20, gap_s=draw.choice([0, 0.2]), work_s=min(story.work_s, 0.5))
+        case "saga" | "repair":
+            moves = tuple(draw.choices(SAGA_MOVES, k=draw.randint(1, 4)))
+            return replace(story, moves=moves, variant=draw.choice(["", "family"]))
+        case "turns":
+            return replace(story, moves=tuple(draw.choices(TURN_MOVES, k=draw.randint(2, 5))))
+        case "events":
+            return replace(story, variant=draw.choice(["", "", "script stops", "script is killed"]))
+        case "calls":
+            return replace(story, variant=draw.choice(["", "", "idempotent"]))
+        case "schedule":
+            return replace(story, variant=draw.choice(["", "cron"]))
+    return story
+
+
+def _faults(draw, kinds):
+    faults = []
+    for _ in range(draw.randint(2, 6) if kinds else 0):
+        fault = Fault(
+            draw.choice(kinds),
+            at_s=round(draw.uniform(0, ACTIVE_S + 2), 2),
+            for_s=draw.choice([0.3, 2, 4, 8, 12, 12, 22]),
+            target=draw.randrange(12),
+            aim=draw.choice(AIMS),
+        )
+        so_far = [one.kind for one in (*faults, fault)]
+        if sum(kind in CRASHES for kind in so_far) <= 2 and sum(kind in PERMANENT for kind in so_far) <= 1:
+            faults.append(fault)
+    return tuple(sorted(faults, key=lambda fault: fault.at_s))
+
+
+# -- shrinking -----------------------------------------------------------------------------------------------------
+
+
+def simpler_plans(plan):
+    """The plan with one thing less, or one thing plainer; the largest reductions first."""
+
+    def with_item(part, number, *replacement):
+        items = getattr(plan, part)
+        return replace(plan, **{part: (*items[:number], *replacement, *items[number + 1 :])})
+
+    for part in ("stories", "faults"):
+        for number in range(len(getattr(plan, part))):
+            yield with_item(part, number)
+    for settings in _plainer(plan.settings):
+        yield replace(plan, settings=settings)
+    for number, story in enumerate(plan.stories):
+        for simpler in (*_plainer(story), *_shorter(story)):
+            yield with_item("stories", number, simpler)
+    for number, fault in enumerate(plan.faults):
+        for simpler in _plainer(fault):
+            yield with_item("faults", number, simpler)
+
+
+def _plainer(data):
+    for field in fields(data):
+        if not field.required and getattr(data, field.name) != field.default:
+            yield replace(data, **{field.name: field.default})
+
+
+def _shorter(story):
+    if story.count > 2:
+        yield replace(story, count=(story.count + 1) // 2)
+    for index in range(len(story.moves)):
+        yield replace(story, moves=story.moves[:index] + story.moves[index + 1 :])

@@ -1,0 +1,132 @@
+"""Runs each plan in a fork of a dedicated interpreter, which this module also is the program of.
+
+The order of a set of strings depends on the hash seed, which only a new interpreter can fix. A fork gives every run the
+same state of all modules, and ends without finalizing the tasks of killed processes.
+"""
+
+from __future__ import annotations
+
+import gc
+import os
+import signal
+import subprocess
+import sys
+import threading
+import traceback
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from queue import SimpleQueue
+
+import msgspec
+from msgspec import Struct
+
+from tests.simulation.cluster.plan import Plan, Report, plan_of, simpler_plans
+
+ROOT = Path(__file__).resolve().parents[3]
+MAX_CPU_S = 120  # of one plan, which needs under a second unless it spins
+
+
+class Request(Struct):
+    plan: Plan
+    mutant: str | None = None
+    is_traced: bool = False
+
+
+class Simulator:
+    """Up to ``jobs`` interpreters. They end when it is closed, or when this process does."""
+
+    def __init__(self, jobs=1):
+        command = [sys.executable, "-m", "tests.simulation.cluster.runner"]
+        environ = {name: value for name, value in os.environ.items() if not name.startswith("ZMQAGENTS_")}
+        options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "cwd": ROOT, "start_new_session": True}
+        self._children = [
+            subprocess.Popen(command, env={**environ, "PYTHONHASHSEED": "0"}, **options) for _ in range(jobs)
+        ]
+        self._idle = SimpleQueue()
+        for child in self._children:
+            self._idle.put(child)
+        self._threads = ThreadPoolExecutor(jobs)
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        self._threads.shutdown(wait=False, cancel_futures=True)
+        for child in self._children:
+            os.killpg(child.pid, signal.SIGKILL)  # with its fork
+        self._threads.shutdown()
+        for child in self._children:
+            child.communicate()
+
+    def run(self, plan, mutant=None, *, is_traced=False):
+        child = self._idle.get()
+        try:
+            os.write(child.stdin.fileno(), msgspec.json.encode(Request(plan, mutant, is_traced)) + b"\n")
+            line = child.stdout.readline()
+        finally:
+            self._idle.put(child)
+        if not line:
+            raise RuntimeError("the simulator has ended; its error is above")
+        return msgspec.json.decode(line, type=Report)
+
+    def run_all(self, plans, mutant=None):
+        """Yields the reports in the order of the plans."""
+        return self._threads.map(lambda plan: self.run(plan, mutant), plans)
+
+    def shrink(self, plan, rule, mutant=None):
+        """The simplest plan that still breaks the rule, as far as a greedy search finds it."""
+        skipped = 0
+        while candidates := list(simpler_plans(plan))[skipped:]:
+            if rule in self.run(candidates[0], mutant).violations:
+                plan = candidates[0]
+            else:
+                skipped += 1
+        return plan
+
+
+# -- the dedicated interpreter -------------------------------------------------------------------------------------
+
+
+def serve():
+    from tests.simulation.cluster import mutants, world
+
+    def report_of(request):
+        if request.mutant is not None:
+            mutants.MUTANTS[request.mutant].plant()
+        trace = []
+        report = world.simulate(request.plan, trace.append if request.is_traced else None)
+        if threading.active_count() > 1:
+            report.violations["a thread has leaked into the simulation"] = str(threading.enumerate())
+        report.trace = trace
+        return report
+
+    gc.disable()
+    sys.addaudithook(_refuse_sockets)
+    # So that no fork has to import, compile or cache anything. Their tasks must stay referenced.
+    _warmed_up = [world.World(plan_of(seed, faults=("upgrade",)), None).run() for seed in range(2)]
+    for line in sys.stdin.buffer:
+        if (fork := os.fork()) == 0:
+            try:
+                signal.setitimer(signal.ITIMER_PROF, MAX_CPU_S)
+                _respond(report_of(msgspec.json.decode(line, type=Request)))
+                os._exit(0)
+            except BaseException:  # noqa: BLE001 - a fork must not return
+                traceback.print_exc()
+                os._exit(1)
+        if status := os.waitpid(fork, 0)[1]:
+            _respond(Report({"the simulation crashes or spins": f"exit status {os.waitstatus_to_exitcode(status)}"}))
+    os._exit(0)
+
+
+def _respond(report):
+    sys.stdout.buffer.write(msgspec.json.encode(report) + b"\n")
+    sys.stdout.buffer.flush()
+
+
+def _refuse_sockets(event, _arguments):
+    if event == "socket.__new__":
+        raise AssertionError("a socket has leaked into the simulation")
+
+
+if __name__ == "__main__":
+    serve()

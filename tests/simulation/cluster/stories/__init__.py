@@ -1,0 +1,7 @@
+"""What users do, and what they expect. Each function plays the kind of story that it is named after."""
+
+from tests.simulation.cluster.stories.conversations import turns
+from tests.simulation.cluster.stories.messages import calls, events, jobs, reminders, schedule
+from tests.simulation.cluster.stories.workflows import repair, saga
+
+PLAYS = {play.__name__: play for play in (calls, jobs, saga, repair, events, reminders, schedule, turns)}

@@ -1,0 +1,135 @@
+"""A conversation with ``Parrot``, whose every response shows all turns that it remembers, in their order."""
+
+from __future__ import annotations
+
+import asyncio
+
+from tests.simulation.cluster.stories.user import ANN, MANAGER, RETRY
+from zmqagents import AlreadyDecidedError
+from zmqagents.conversations import Conversation
+
+
+async def turns(user):
+    """Each move is a turn. Plain submissions queue up without waiting for their responses."""
+    chat = Chat(user)
+    for number, move in enumerate(user.story.moves):
+        await getattr(chat, move)(f"{user.story.id}.{number}")
+        await user.pause()
+    await chat.submit(f"{user.story.id}.last")
+    await chat.check_responses()
+    history = await user.persevere(chat.conversation.history)
+    user.observations["history"] = [(one.role, one.text, one.stopped, one.cancelled) for one in history]
+
+
+class Chat:
+    """Each public method that takes a text is a move."""
+
+    def __init__(self, user):
+        self._user = user
+        self.conversation = self._conversation_in(user.runtime)
+        self._words = []
+        """What the agent must remember."""
+        self._unchecked = []
+        """Turns, each with the words of its response."""
+        self._last_exchange = None
+        """The id of its last turn, and the words before it."""
+
+    def _conversation_in(self, runtime):
+        return Conversation(runtime, "parrot", self._user.story.id)
+
+    def _data(self, move):
+        story = self._user.story
+        return {"move": move, "work_s": story.work_s, "flaky": story.flaky and move != "send"}
+
+    def _remember(self, turn_id, *words):
+        self._last_exchange = turn_id, self._words
+        self._words = [*self._words, *words]
+
+    async def _submit(self, text, move, **options):
+        def submit(runtime):
+            data = self._data(move)
+            return self._conversation_in(runtime).submit(
+                text, data=data, turn_id=text, retry=RETRY, user=ANN, **options
+            )
+
+        await self._user.through_next_client(submit)
+        self._user.note(f"has submitted {text}")
+        return self.conversation.turn(text)
+
+    def _check(self, response, expected):
+        said = response.text.split()
+        rule = "turns out of order" if set(said) <= set(self._words) | set(expected) else "turn is not rolled back"
+        self._user.oracle.check(said == expected, rule, f"{said} instead of {expected}")
+
+    async def check_responses(self):
+        while self._unchecked:
+            turn, expected = self._unchecked.pop(0)
+            self._check(await self._user.persevere(turn.result), expected)
+
+    async def submit(self, text, **options):
+        turn = await self._submit(text, "submit", **options)
+        self._remember(text, text)
+        self._unchecked.append((turn, self._words))
+
+    async def send(self, text):
+        await self.check_responses()  # a call may overtake queued jobs
+        self._remember(text, text)
+        send = self.conversation.send
+        self._check(await self._user.persevere(send, text, data=self._data("send"), turn_id=text), self._words)
+
+    async def replace(self, text):
+        if self._last_exchange is None:
+            await self.submit(text)
+            return
+        await self.check_responses()
+        replaced_id, self._words = self._last_exchange
+        await self.submit(text, replaces=replaced_id, force=True)
+
+    async def ask(self, text, move="ask", decider=ANN):
+        user = self._user
+        turn = await self._submit(text, move)
+        await self.check_responses()
+        [request] = (await user.persevere(turn.result)).requests
+        answer_id = f"{text}!"
+        answer = self.conversation.answer
+        try:
+            turn = await user.persevere(answer, {request.id: True}, turn_id=answer_id, retry=RETRY, user=decider)
+        except AlreadyDecidedError as error:
+            user.oracle.check(False, "repeated answer is refused", f"{answer_id}: {error}")
+        self._remember(answer_id, text)
+        self._unchecked.append((turn, self._words))
+
+    async def approve(self, text):
+        await self.ask(text, "approve", MANAGER)
+
+    async def stop(self, text, *, keep=True):
+        """The turn never ends by itself. With ``cancel_s``, Stop may come before its tool has finished."""
+        user = self._user
+        turn = await self._submit(text, "stop" if keep else "cancel")
+        await self.check_responses()
+        returned = user.world.returned[text]
+        if user.story.cancel_s is None:
+            await user.until(lambda: "pay" in returned)
+        else:
+            await asyncio.sleep(user.story.cancel_s)
+        had_paid = "pay" in returned
+        user.note(f"stops {text}")
+        user.oracle.check(await user.persevere(turn.cancel, keep=keep), "running turn is not stopped", text)
+        if not keep:
+            self._last_exchange = None
+        elif had_paid:
+            self._remember(text, text, "paid")
+        else:
+            await self._see_what_was_kept(text)
+
+    async def cancel(self, text):
+        await self.stop(text, keep=False)
+
+    async def _see_what_was_kept(self, text):
+        """A tool whose result the handler has seen by the time of the cancellation must be kept."""
+        user, probe = self._user, f"{text}?"
+        response = await user.persevere((await self._submit(probe, "submit")).result)
+        is_paid = user.races[text] = "pay" in user.world.returned[text]
+        self._remember(text, text, *["paid"] * is_paid)
+        self._remember(probe, probe)
+        self._check(response, self._words)

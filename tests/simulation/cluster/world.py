@@ -1,0 +1,129 @@
+"""One run of a plan, and the comparison with the same plan without its faults."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import defaultdict
+
+from msgspec.structs import replace
+
+from tests.simulation.cluster.faults import AIM_S, Injector
+from tests.simulation.cluster.fleet import Fleet
+from tests.simulation.cluster.kernel import Kernel
+from tests.simulation.cluster.network import Network
+from tests.simulation.cluster.oracle import Oracle
+from tests.simulation.cluster.plan import Report
+from tests.simulation.cluster.store import Database
+from tests.simulation.cluster.stories import PLAYS
+from tests.simulation.cluster.stories.user import Visitor
+from zmqagents.runtime.durable.scheduler import scheduler
+from zmqagents.runtime.durable.scheduler.reader import SchedulerLimits
+
+CLIENTS_START_S = 0.3
+WARM_S = 1.0  # a plan's times count from here
+STALL_S = 90.0  # without any progress, after the last fault has ended
+MAX_CALLBACKS = 500_000  # about thirty times those of a usual run
+SMALL_QUEUES = SchedulerLimits(page_size=2, max_waiting_per_agent=4, max_in_flight_per_agent=2)
+
+
+def simulate(plan, trace=None):
+    """Run the plan, and then without its faults. It leaves the interpreter unfit for other work; see ``runner.py``."""
+    world = World(plan, trace).run()
+    oracle = world.oracle
+    if plan.faults and not oracle.violations:
+        world.kernel.show("-- the same without faults --")
+        undisturbed = World(replace(plan, faults=()), trace).run()
+        for rule, example in undisturbed.oracle.violations.items():
+            oracle.check(False, rule, f"without faults: {example}")
+        for user, twin in zip(world.users, undisturbed.users, strict=True):
+            if user.races == twin.races:
+                for name, seen in user.observations.items():
+                    example = f"{user.story.id}: {seen} instead of {twin.observations.get(name)}"
+                    oracle.check(seen == twin.observations.get(name), f"{name} differs from undisturbed run", example)
+    return Report(oracle.violations, oracle.waived, world.kernel.fingerprint.hexdigest(), world.kernel.now_s)
+
+
+class World:
+    def __init__(self, plan, trace):
+        settings = plan.settings
+        self.plan = plan
+        self.kernel = Kernel(plan.seed, trace)
+        self.network = Network(self.kernel, settings.network_ms / 1_000)
+        self.database = Database(self.kernel, settings.store_ms / 1_000)
+        self.oracle = Oracle(self.kernel)
+        self.fleet = Fleet(self)
+        self.users = []
+        self.unfinished = dict.fromkeys(story.id for story in plan.stories)
+        """The stories and graceful stops that have yet to end."""
+        self.returned = defaultdict(dict)
+        """By job and name: what each step or wait has first returned."""
+        self.finished = defaultdict(list)
+        """By step: the processes in which its function has returned."""
+        self._calm_s = WARM_S + max((fault.at_s + AIM_S for fault in plan.faults), default=0)
+        self.database.on_commit.append(self.oracle.committed)
+        logging.root.handlers = [self.oracle]
+        logging.getLogger("zmqagents").setLevel(logging.INFO)
+        scheduler.LIMITS = SMALL_QUEUES if settings.small_queues else SchedulerLimits()
+
+    @property
+    def is_calm(self):
+        """Whether all faults have ended, except those that never do."""
+        return self.kernel.now_s >= self._calm_s
+
+    def disturb_for(self, duration_s):
+        self._calm_s = max(self._calm_s, self.kernel.now_s + duration_s)
+
+    def run(self):
+        kernel, oracle = self.kernel, self.oracle
+        self.fleet.start()
+        first, *others = self.fleet.clients
+        kernel.at(CLIENTS_START_S, first.process.spawn, self._play_all(first))
+        for client in others:
+            kernel.at(CLIENTS_START_S, client.process.spawn, self.fleet.start_client(client))
+        injector = Injector(self)
+        for fault in self.plan.faults:
+            kernel.at(WARM_S + fault.at_s, injector.arm, fault)
+        self._run_until_done_or_stalled()
+        oracle.check(kernel.callbacks < MAX_CALLBACKS, "spins", f"{kernel.callbacks} callbacks in {kernel.now_s:.0f} s")
+        for rule, examples in list(self._open_work().items())[:1]:  # the others usually follow from it
+            oracle.check(False, rule, ", ".join(examples))
+        for user in self.users:
+            user.observations["effects"] = self._effects_of(user.story)
+        oracle.finish()
+        return self
+
+    def _run_until_done_or_stalled(self):
+        until_s = 0
+        while until_s < max(self._calm_s, self.oracle.progress_s) + STALL_S and self.kernel.callbacks < MAX_CALLBACKS:
+            until_s += 1
+            self.kernel.run(until_s, MAX_CALLBACKS)
+            if self.is_calm and not self.unfinished and not self._open_work():
+                return
+
+    def _open_work(self):
+        by_rule = {**self.oracle.open_work(), "request never ends": list(self.unfinished)}
+        return {rule: examples for rule, examples in by_rule.items() if examples}
+
+    def _effects_of(self, story):
+        """How far a cancelled job has got, and how often a schedule has occurred, depends on time."""
+        if story.kind == "schedule" or (story.kind == "saga" and story.cancel_s is not None):
+            return []
+        effects = ((agent, one) for agent, ids in self.oracle.effects.items() for one in ids)
+        return sorted({(agent, one) for agent, one in effects if one.partition(".")[0] == story.id})
+
+    async def _play_all(self, client):
+        await self.fleet.start_client(client)
+        self.users = [Visitor(self, story) for story in self.plan.stories]
+        await asyncio.gather(*map(self._play, self.users))
+
+    async def _play(self, user):
+        story = user.story
+        await asyncio.sleep(WARM_S + story.at_s - self.kernel.now_s)
+        try:
+            await PLAYS[story.kind](user)
+        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - none is expected
+            self.oracle.check(False, f"{story.kind} raises {type(error).__name__}", f"{story.id}: {error}")
+        user.note("is done")
+        self.oracle.progress_s = self.kernel.now_s
+        del self.unfinished[story.id]
