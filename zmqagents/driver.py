@@ -110,7 +110,7 @@ class Driver:
     # -- lifecycle ---------------------------------------------------------------------------------------------
 
     def attach(self, application: Application) -> None:
-        """Start to serve ``application``."""
+        """Serve ``application``. Call this before the event loop turns: the transport delivers from then on."""
         self._application = application
         self._handlers = {
             e.Incoming: application.on_incoming,
@@ -125,7 +125,7 @@ class Driver:
             e.Evicted: application.on_evicted,
             e.MemberChanged: application.on_member_changed,
         }
-        self._tick()
+        self.schedule_flush()  # which starts the timer
 
     async def leave(self, *, timeout_s: float) -> None:
         """Say goodbye once everything sent is acknowledged, or after ``timeout_s``."""

@@ -233,7 +233,7 @@ class Lifecycle:
             self._loop_end = LoopEnd(asyncio.get_running_loop(), self._loop_closed)
             running.record.refresh()
             await running.durable.open()
-            await running.cluster.join(running.application)
+            await running.cluster.join()
         except BaseException as error:
             await self._abort(error)
             raise

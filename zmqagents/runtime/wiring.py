@@ -152,6 +152,17 @@ class Services:
         self.cluster = Cluster(config, registry.payloads.gather, registry.make_transport())
         self.driver = self.cluster.driver
         self.node = self.driver.node
+        # The sockets are bound, and a peer that knows the port may connect long before the join. So the driver gets its
+        # application, or is closed, before the event loop turns again.
+        try:
+            self.driver.attach(self._wire(startup_queue))
+        except BaseException:
+            self.driver.close_now()
+            raise
+
+    def _wire(self, startup_queue: StartupQueue) -> RuntimeApplication:
+        config = self._config
+        registry = self._registry
         self.tasks = Tasks(self.driver.changed)
         self.background = Tasks(self.driver.changed)
         """Tasks that don't keep the runtime from being idle, or from stopping."""
@@ -176,7 +187,7 @@ class Services:
         )
         self._serve_operations()
         self._conflicts = ConflictLog(self.node)
-        self.application = RuntimeApplication(
+        return RuntimeApplication(
             self.node,
             self._server,
             self._events,

@@ -15,9 +15,11 @@ from tests.integration.clusters import eventually, node_of, within
 from tests.integration.messages import Text
 from tests.internals import lifecycle_of, registry_of
 from tests.timeouts import DEADLINE_S
+from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import ConfigError
 from zmqagents.errors import ForkedProcessError, RuntimeNotStartedError
+from zmqagents.runtime.durable.hosts.absent_types import Subscribers
 
 
 async def test_starting_twice_is_a_runtime_error(wired: WiredCluster) -> None:
@@ -269,3 +271,38 @@ async def test_superseded_runtime_restores_its_timeouts_when_restarted(wired: Wi
     host = await wired.host(Echo, drain_timeout_s=5.0)
     await within(lifecycle_of(host).stop_quickly())
     assert lifecycle_of(host).config.drain_timeout_s == 5.0
+
+
+@pytest.mark.parametrize("is_restart", [False, True])
+async def test_peer_that_connects_while_the_store_delays_the_start_is_noticed(wired, caplog, monkeypatch, is_restart):
+    runtime = wired.make(state=MemoryRecordStore(RecordData()))
+    if is_restart:
+        await runtime.start()
+        await runtime.stop()
+    store_responds, load = asyncio.Event(), Subscribers.load
+
+    async def load_late(subscribers, store):
+        await store_responds.wait()
+        await load(subscribers, store)
+
+    monkeypatch.setattr(Subscribers, "load", load_late)
+    caplog.set_level(logging.INFO, "zmqagents")
+    starting = runtime.start()
+    await eventually(lambda: lifecycle_of(runtime).running)
+    try:
+        peer = await wired.host(Echo, instance_id="early")
+        await eventually(runtime.peers)
+    finally:
+        store_responds.set()
+    await starting
+    assert f"early ({node_of(peer).node_id[:4].hex()}) joined" in caplog.messages
+    assert not [record for record in caplog.records if record.levelno >= logging.ERROR]
+
+
+async def test_start_that_fails_before_it_has_an_application_frees_its_ports(wired, monkeypatch):
+    runtime = wired.make(port=7_000)
+    with monkeypatch.context() as patched:
+        patched.setattr("zmqagents.runtime.wiring.wire_durable", lambda _: 1 / 0)
+        with pytest.raises(ZeroDivisionError):
+            await runtime.start()
+    await runtime.start()

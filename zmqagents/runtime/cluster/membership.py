@@ -18,7 +18,7 @@ from zmqagents._platform import environment
 from zmqagents._text import closest_first, printable
 from zmqagents.config import RuntimeConfig
 from zmqagents.discovery import CombinedDiscovery, DiscoveredPeer, Discovery, StaticDiscovery
-from zmqagents.driver import Application, Driver
+from zmqagents.driver import Driver
 from zmqagents.keys import warn_if_key_file_exposed
 from zmqagents.protocol.connections.greeting import VERSIONS
 from zmqagents.protocol.connections.idle import CLOSES_IDLE
@@ -248,12 +248,11 @@ class Cluster:
             ),
         )
 
-    async def join(self, application: Application) -> None:
+    async def join(self) -> None:
         """Find the other processes, learn what they know, and only then become a full member."""
         driver = self.driver
         node = driver.node
         self._warn_of_open_access()
-        driver.attach(application)
         own = advertisement_of(driver)
         self._seeds = StaticDiscovery(self._config.seeds, withdrawn=node.remove_seed)
         self._forwarders = StaticDiscovery(self._config.forwarders(), what="forwarder", withdrawn=node.remove_forwarder)
