@@ -37,7 +37,7 @@ from zmqagents.protocol.members.membership import Membership
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire.records import decode_record
 from zmqagents.runtime.activations.state_manager import StateManager
-from zmqagents.runtime.dispatch.dispatcher import Deduplicator
+from zmqagents.runtime.dispatch.deduplication import Deduplicator
 from zmqagents.state import Row
 
 Function = Callable[..., Any]

@@ -34,8 +34,9 @@ from zmqagents.runtime.activations.eviction import Evictor
 from zmqagents.runtime.activations.migration import Handoff
 from zmqagents.runtime.activations.placement import ReleaseMonitor, idempotent
 from zmqagents.runtime.context import RunningHandler
+from zmqagents.runtime.dispatch.deduplication import Deduplicator
 from zmqagents.runtime.dispatch.delivery import Delivery
-from zmqagents.runtime.dispatch.dispatcher import Deduplicator, Dispatcher
+from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.dispatch.inbox import Inbox, Receipts
 from zmqagents.runtime.dispatch.interventions import Interventions
 from zmqagents.runtime.dispatch.ordering import Causality

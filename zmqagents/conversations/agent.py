@@ -66,7 +66,7 @@ from zmqagents.errors import (
     StateError,
 )
 from zmqagents.runtime.activations.catalog import Evictable
-from zmqagents.runtime.activations.persistence import state_version_of
+from zmqagents.runtime.activations.persistence import persistent, state_version_of
 from zmqagents.runtime.context import current_user
 from zmqagents.runtime.durable.jobs.steps import forgo_cleanup, hide_message, is_recording
 from zmqagents.runtime.durable.store.approvals import Approval
@@ -83,6 +83,7 @@ _LOST_STEPS = "that answer's steps are no longer stored"
 
 
 @concurrency(per_agent=1)
+@persistent(roll_back=False)  # a turn that is cut off changes only its notes, from which its retry continues
 class ConversationAgent(HostedAgent, Evictable):
     """One conversation with a hosted agent. Subclasses add the messages and stored forms of a ``RemoteAgent``."""
 

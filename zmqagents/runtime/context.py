@@ -55,6 +55,7 @@ class HeldTurn(Protocol):
     id: int
     chain: ChainId | None
     exclusive: bool
+    per_agent: int | None
 
     def suspend(self, *, give_up_slot: bool) -> bool:
         """The handler starts to await a call or a job. If this returns True, ``resume`` must follow."""

@@ -30,7 +30,8 @@ from zmqagents.runtime.calls.streaming import PartTransmitter, StreamedResponse
 from zmqagents.runtime.cluster.membership import Cluster
 from zmqagents.runtime.cluster.presence import MemberRecord, has_withdrawn
 from zmqagents.runtime.cluster.view import ClusterView
-from zmqagents.runtime.dispatch.dispatcher import Deduplicator, Dispatcher
+from zmqagents.runtime.dispatch.deduplication import Deduplicator
+from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.dispatch.inbox import Inbox, Receipts
 from zmqagents.runtime.dispatch.interventions import Interventions
 from zmqagents.runtime.dispatch.ordering import Causality, Quarantine

@@ -27,6 +27,7 @@ from zmqagents._text import printable
 from zmqagents.errors import StateVersionError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.runtime.activations.interleaving import OtherHandler
 from zmqagents.runtime.activations.persistence import Usage, expire_s_of, present_state, snapshot_interval_s
 from zmqagents.runtime.activations.state_manager import Activation, StateManager
 from zmqagents.runtime.autogen_compat import warn_of_unhandled_calls
@@ -288,12 +289,15 @@ class Catalog:
                 return started
             work = self._activate(key, identity, started)
             pending = self._pending[key] = _PendingActivation(work, partial(self._activated, key))
-            return await pending.wait()
-        # Another message has started the activation, so the state that it loads may be too old for this one.
-        arrived_s = asyncio.get_running_loop().time()
-        agent = await pending.wait()
-        if not self.states.is_open or self._is_current(key, agent, arrived_s):
-            return agent
+            checked = self.states.get(key)
+            agent = await pending.wait()
+            if checked is None or not checked.discarded:  # else a rollback may have come just after the store's check
+                return agent
+        else:  # another message has started the activation, so the state that it loads may be too old for this one
+            arrived_s = asyncio.get_running_loop().time()
+            agent = await pending.wait()
+            if not self.states.is_open or self._is_current(key, agent, arrived_s):
+                return agent
         while self._pending.get(key) is pending:  # noqa: ASYNC110 - the other waiters resume first
             await asyncio.sleep(0)
         return await self.get(key)
@@ -323,7 +327,8 @@ class Catalog:
         agent = self.instances.get(key) or await self.factories.create(identity, started)
         try:
             if self.states.is_open and self._is_persisted(agent, key):
-                await self.states.activate(key, agent, snapshot_interval_s(type(agent)) or 0.0, self.arrived.get(key))
+                every_s = snapshot_interval_s(type(agent)) or 0.0
+                await self.states.activate(key, agent, every_s, self.arrived.get(key), is_pinned=key in self.pinned)
                 self.arrived.pop(key, None)
                 self._unloaded.discard(key)
             elif key in self.arrived and not await self._load_migrated(agent, key):
@@ -448,9 +453,11 @@ class Catalog:
 
     async def _restore(self, key: AgentKey, agent: Agent, state: Mapping[str, Any]) -> None:
         activation = self.states.get(key)
-        await agent.load_state(state)
-        if activation is not None:
-            await self.states.commit(activation)
+        if activation is None:
+            await agent.load_state(state)
+            return
+        await activation.run_beside_turn(OtherHandler(), agent.load_state(state))
+        await self.states.commit(activation)
 
     async def _delete(self, key: AgentKey) -> None:
         agent = self.remove(key)

@@ -31,6 +31,7 @@ MAX_VERSION = (1 << 63) - 1  # the largest integer in a member record
 _VERSION = "__zmqagents_version__"
 _EVERY_S = "__zmqagents_every_s__"
 _EXPIRE_S = "__zmqagents_expire_s__"
+_ROLL_BACK = "__zmqagents_roll_back__"
 _FRAMEWORKS = {"autogen_core", "autogen_agentchat", "autogen_ext"}
 """AgentChat's containers save their state, but their ids are random: nobody would ask for it again."""
 
@@ -42,6 +43,7 @@ def persistent(
     expire_s: float | None = None,
     version: int | None = None,
     migrate: Migrate | None = None,
+    roll_back: bool | None = None,
 ) -> Callable[[AgentClassT], AgentClassT]:
     """Class decorator: how the agents of a class are persisted.
 
@@ -55,6 +57,8 @@ def persistent(
             version than its own. The default is that of the base class, or 1.
         migrate: Gets a state of a lower version and that version, and returns the state in its present shape. It may
             be ``async``.
+        roll_back: False for handlers that store their progress: with ``per_agent=1``, the changes of a call that is cut
+            off and of a reminder that raises are then committed. The default is that of the base class, or True.
 
     Raises:
         ConfigError: An argument is invalid.
@@ -66,6 +70,8 @@ def persistent(
     if expire_s is not None:
         check_number("expire_s", expire_s, 0.1, 1e10, "write a number of seconds, at least 0.1, or leave it out")
     _check_version(version, migrate)
+    if roll_back is not None and type(roll_back) is not bool:
+        raise ConfigError(f"roll_back={roll_back!r:.80}: write True or False, or leave it out")
 
     def decorate(cls: AgentClassT) -> AgentClassT:
         if not isinstance(cls, type):
@@ -74,6 +80,8 @@ def persistent(
         setattr(cls, _EXPIRE_S, expire_s)
         if version is not None:
             setattr(cls, _VERSION, (version, migrate))
+        if roll_back is not None:
+            setattr(cls, _ROLL_BACK, roll_back)
         return cls
 
     return decorate
@@ -91,6 +99,11 @@ def _check_version(version: object, migrate: object) -> None:
 def expire_s_of(cls: type[Any] | None) -> float | None:
     """How long the agents of a class may be unused before they are deleted; None for no limit."""
     return getattr(cls, _EXPIRE_S, None)
+
+
+def rolls_back(cls: type[Any]) -> bool:
+    """Whether the class leaves no trace of a call or a reminder that will run again; see ``rollback.py``."""
+    return getattr(cls, _ROLL_BACK, True)
 
 
 def has_state(cls: type[Any]) -> bool:

@@ -18,12 +18,12 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice, takewhile
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypeVar
 
 from autogen_core import Agent
 
@@ -32,7 +32,7 @@ from zmqagents._text import abridged, printable
 from zmqagents.errors import SerializationError, StateError, StoreError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import IN_MEMORY
-from zmqagents.runtime.activations.interleaving import OtherChanges
+from zmqagents.runtime.activations.interleaving import EndStep, OtherChanges, OtherHandler, Stepwise
 from zmqagents.runtime.activations.persistence import present_state, state_of
 from zmqagents.runtime.serialization.exceptions import THE_STORE, mark_unavailable
 from zmqagents.state.engine import RejectedError
@@ -41,6 +41,7 @@ from zmqagents.state.records import Transaction, Write
 from zmqagents.state.store import Change, Row
 
 logger = logging.getLogger("zmqagents")
+T = TypeVar("T")
 
 SAVES = 256  # snapshots in one turn of the event loop: some milliseconds
 _GROUP_BYTES = 64 << 10  # a larger state ends its group, which keeps SAVES states within one batch of the store
@@ -67,6 +68,12 @@ class _Request:
             record = record._replace(body=earlier.record.body)
         self.writes[write.key] = Write(write.key, earlier.expected, record)
 
+    def committed(self) -> asyncio.Future[None]:
+        """A new waiter."""
+        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self.waiters.append(waiter)
+        return waiter
+
 
 @dataclass(slots=True, eq=False)
 class Activation:
@@ -81,6 +88,8 @@ class Activation:
     """How long a change may wait to be written; 0 if responses wait for it instead."""
     checked_s: float
     """When the store last confirmed the version."""
+    is_pinned: bool = False
+    """Whether the instance is the application's own, which may change it at any time."""
     timer: asyncio.TimerHandle | None = None
     """Set while a change waits for ``every_s``."""
     deferred: _Request | None = None
@@ -92,7 +101,11 @@ class Activation:
     in_turn: bool = False
     """Whether a handler runs that has the agent to itself (``per_agent=1``). Snapshots wait for its end."""
     other_changes: OtherChanges | None = None
-    """Set while that handler is a job's."""
+    """Set while that handler may be rolled back alone."""
+    other_handlers: list[OtherHandler] = field(default_factory=list)
+    """The handlers that run without the turn."""
+    was_saved: bool = False
+    """Whether ``digest`` is that of a snapshot of this instance. A state may change as it is loaded, or be new."""
     ended: str = ""
     """Why this instance must not be used any more."""
     replaced: bool = False
@@ -113,6 +126,49 @@ class Activation:
     def has_uncommitted_record(self, key: str) -> bool:
         """Whether a write of this record is still on its way to the store."""
         return any(key in one.writes for one in self._uncommitted())
+
+    def begin_snapshot(self) -> _Request:
+        """Returns all that waits for it. What handlers do from now on needs another one."""
+        request = self.saving = self.request or _Request()
+        if self.deferred is not None:
+            request.outcomes |= self.deferred.outcomes
+            request.writes |= self.deferred.writes
+        self.request = self.deferred = None
+        return request
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether the store has the agent's present state, as far as that can be told without a snapshot."""
+        has_unsaved_changes = self.timer is not None or self.other_handlers or any(self._uncommitted())
+        return self.was_saved and not self.is_pinned and not has_unsaved_changes
+
+    async def run_beside_turn(self, handler: OtherHandler, work: Coroutine[Any, Any, T]) -> T:
+        """Run a handler that doesn't have the turn, so that its changes outlive a rollback of the one that does."""
+        self.other_handlers.append(handler)
+        try:
+            result = await Stepwise(work, partial(self._begin_step, handler))
+        except GeneratorExit:  # its event loop is gone
+            raise
+        except BaseException as error:
+            handler.is_cut_off = isinstance(error, asyncio.CancelledError)
+            await self._end_beside_turn(handler)
+            raise
+        await self._end_beside_turn(handler)
+        return result
+
+    def _begin_step(self, handler: OtherHandler) -> EndStep:
+        end_step = None if self.other_changes is None else self.other_changes.begin_step(handler)
+        handler.has_begun = True
+        return end_step
+
+    async def _end_beside_turn(self, handler: OtherHandler) -> None:
+        try:
+            if self.other_changes is not None:
+                await self.other_changes.prepare_end(handler)
+        finally:
+            self.other_handlers.remove(handler)
+            if self.other_changes is not None:
+                self.other_changes.end(handler)
 
     def _uncommitted(self) -> Iterator[_Request]:
         return filter(None, (self.deferred, self.request, self.saving))
@@ -139,6 +195,8 @@ class StateManager:
         self.get = self._activations.get
         """Returns the activation of an agent, or None."""
         self._attached: dict[AgentKey, dict[str, Callable[[], Write]]] = {}
+        self._restoring: dict[AgentKey, asyncio.Event] = {}
+        """Agents that were rolled back, and must not be loaded until their event is set."""
         self._changed: deque[Activation] = deque()
         self._snapshots: list[_Snapshot] = []
         self._is_closing = False
@@ -201,12 +259,22 @@ class StateManager:
 
     # -- activations -------------------------------------------------------------------------------------------
 
-    async def activate(self, key: AgentKey, agent: Agent, every_s: float = 0.0, migrated: bytes | None = None) -> None:
+    async def activate(
+        self,
+        key: AgentKey,
+        agent: Agent,
+        every_s: float = 0.0,
+        migrated: bytes | None = None,
+        *,
+        is_pinned: bool = False,
+    ) -> None:
         """Restore the agent's state, and persist it from now on; ``every_s`` as in ``Activation``.
 
         ``migrated`` is a state that came with the agent from another process, because that could not write it to the
         store. Raises StateError, StateVersionError, or what ``load_state`` raises.
         """
+        if key in self._restoring:
+            await self._restoring[key].wait()
         now_s = asyncio.get_running_loop().time()
         if self.store.engine is not None:
             self.store.engine.hold(key, self._may_chunk)
@@ -219,7 +287,7 @@ class StateManager:
             self._release(key)
             raise
         digest = None if row.value is None else hash(row.value)
-        activation = self._activations[key] = Activation(key, agent, row.version, digest, every_s, now_s)
+        activation = self._activations[key] = Activation(key, agent, row.version, digest, every_s, now_s, is_pinned)
         if migrated is not None:
             self.touch(activation)
 
@@ -245,7 +313,7 @@ class StateManager:
         return not self._is_closing and self._hosts_read_chunks(key)
 
     def _release(self, key: AgentKey) -> None:
-        if self.store.engine is not None:
+        if self.store.engine is not None and key not in self._restoring:  # that write builds on the row's chunks
             self.store.engine.release(key)
 
     def discard(self, activation: Activation, reason: str) -> None:
@@ -345,9 +413,7 @@ class StateManager:
             return
         if activation.in_turn:  # an interleaved or re-entrant handler, which that turn may be waiting for
             return
-        committed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        request.waiters.append(committed)
-        await committed
+        await request.committed()
 
     async def flush(self, key: AgentKey) -> bool:
         """Commit the agent's state now. Returns whether its next host can rely on the store, and needs no handoff.
@@ -393,25 +459,55 @@ class StateManager:
             for record_key in attached:
                 self.detach(key, record_key)
 
-    async def watch_others(self, activation: Activation, position: Callable[[], int | None]) -> None:
-        """A job takes the agent's turn; see ``OtherChanges``."""
-        initial = None
-        if activation.digest is None:  # a new agent has no stored state to return to
-            with suppress(Exception):  # the job's commit reports it
-                initial = await state_of(activation.agent)
+    async def watch_others(
+        self, activation: Activation, position: Callable[[], int | None], turn_id: int | None = None
+    ) -> OtherChanges:
+        """A handler that may be rolled back alone takes the agent's turn; see ``OtherChanges``.
 
-        async def read_committed() -> bytes | None:
-            if activation.digest is None:
-                return initial
-            rows = await self.store.rows(activation.key, "", 1)
-            return next((row.value for row in rows if row.key == activation.key), None)
+        This takes a snapshot only if the store may lack the state that the handler starts from.
+        """
+        is_stored = activation.is_stored
+        read_base = partial(self._read_base, activation.key, is_stored=is_stored)
+        others = OtherChanges(activation.agent, activation.other_handlers, read_base, position, turn_id)
+        activation.other_changes = others
+        if not is_stored:
+            with suppress(Exception):  # the handler's commit reports it
+                others.base = await state_of(activation.agent)
+        return others
 
-        activation.other_changes = OtherChanges(activation.agent, read_committed, position)
+    async def _read_base(self, key: AgentKey, *, is_stored: bool) -> bytes | None:
+        rows = await self.store.rows(key, "", 1) if is_stored else []
+        return next((row.value for row in rows if row.key == key), None)
+
+    async def wait_for_snapshot(self, activation: Activation) -> None:
+        """Wait until the snapshot that is being taken or committed, if any, has succeeded or failed."""
+        if activation.saving is not None and not activation.ended:
+            with suppress(StateError):  # the activation has ended
+                await activation.saving.committed()
+
+    async def roll_back(self, activation: Activation, state: bytes, reason: str) -> None:
+        """As ``discard``, but commit ``state`` with all that waits for the agent's next snapshot. Raises StateError.
+
+        No snapshot may be under way. The instance is dropped at once, so that no handler responds from it meanwhile.
+        """
+        key = activation.key
+        request = activation.begin_snapshot()
+        committed = request.committed()
+        self._add_snapshot(activation, request, state)
+        self._flush()
+        restored = self._restoring[key] = asyncio.Event()
+        try:
+            self.discard(activation, reason)
+            await committed
+        finally:
+            del self._restoring[key]
+            self._release(key)
+            restored.set()
 
     async def discard_turn(self, activation: Activation, reason: str) -> None:
         """As ``discard``, but first commit what other handlers have changed during a job's turn. Raises StoreError."""
         others, committed = activation.other_changes, None
-        while others is not None and not others.is_mixed and others.state is not committed:
+        while others is not None and not others.is_mixed and others.state != committed:
             committed = others.state
             request = activation.request or activation.deferred or _Request()
             change = Change(activation.key, activation.version, committed, dict(request.outcomes))
@@ -433,6 +529,8 @@ class StateManager:
 
     async def settle(self, key: AgentKey) -> None:
         """Wait for a snapshot of the agent that is under way, so that it includes nothing of the next turn."""
+        if key in self._restoring:
+            await self._restoring[key].wait()
         activation = self._activations.get(key)
         if activation is not None and (activation.request is not None or activation.saving is not None):
             with suppress(StateError):  # the activation has ended, and the turn loads the agent again
@@ -448,7 +546,7 @@ class StateManager:
         try:
             yield
         except BaseException:
-            self.discard(activation, "a job was interrupted, and its changes were rolled back")
+            self.discard(activation, "a handler was interrupted, and its changes were rolled back")
             raise
         finally:
             self.end_turn(activation)
@@ -505,19 +603,12 @@ class StateManager:
         self._start_worker()
 
     async def _save(self, activation: Activation) -> None:
-        """Take a snapshot. What handlers do from now on needs another one."""
+        """Take a snapshot, if one is requested."""
         if activation.in_turn or activation.saving is not None:  # it is queued again afterwards
             return
-        request = activation.request
-        activation.request = None
-        if request is None or activation.ended:
+        if activation.request is None or activation.ended:
             return
-        activation.saving = request
-        deferred = activation.deferred
-        activation.deferred = None
-        if deferred is not None:
-            request.outcomes |= deferred.outcomes
-            request.writes |= deferred.writes
+        request = activation.begin_snapshot()
         try:
             state = await state_of(activation.agent)
             if len(state) > self._max_bytes:
@@ -593,6 +684,7 @@ class StateManager:
 
     def _succeeded(self, activation: Activation, request: _Request) -> None:
         activation.saving = None
+        activation.was_saved = True
         for waiter in request.waiters:
             if not waiter.done():
                 waiter.set_result(None)

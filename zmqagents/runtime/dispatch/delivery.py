@@ -13,6 +13,7 @@ from msgspec import Struct
 
 from zmqagents.errors import CallTimeoutError, DeliveryError, MessageTooLargeError, RuntimeNotStartedError
 from zmqagents.protocol.wire import frames as f
+from zmqagents.runtime.activations.interleaving import OtherHandler
 from zmqagents.runtime.activations.state_manager import Activation
 from zmqagents.runtime.context import User
 
@@ -66,6 +67,10 @@ class Delivery(Struct, eq=False):
     activation: Activation | None = None
     """Set by the dispatcher if the commit is deferred and the agent is persisted."""
     user: User | None = None
+    has_responded: bool = False
+    """Set by the dispatcher if the response has passed the intervention handlers before the commit."""
+    other: OtherHandler | None = None
+    """Set by the dispatcher if the handler runs beside the turn of a persisted agent."""
 
     def gate(self) -> Awaitable[None] | None:
         """What to await last, once the message has its turn. An exception refuses the message."""

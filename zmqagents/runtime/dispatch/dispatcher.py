@@ -12,148 +12,37 @@ An agent can't tell where its message came from.
 from __future__ import annotations
 
 import asyncio
-import hashlib
-from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, nullcontext
-from functools import cache, partial
+from functools import partial
 from typing import Any
 
-import msgspec
 from autogen_core import Agent, AgentId, UnknownPayload
 from autogen_core.exceptions import MessageDroppedException
 from autogen_core.logging import DeliveryStage, MessageKind
 
 from zmqagents.errors import CallTimeoutError, SerializationError, StateError
-from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.activations.catalog import Catalog
-from zmqagents.runtime.activations.placement import ReleaseMonitor, idempotent_messages
-from zmqagents.runtime.activations.state_manager import Activation, StateManager
+from zmqagents.runtime.activations.interleaving import OtherHandler
+from zmqagents.runtime.activations.persistence import rolls_back
+from zmqagents.runtime.activations.placement import ReleaseMonitor
+from zmqagents.runtime.activations.state_manager import Activation
 from zmqagents.runtime.autogen_compat import enter_handler
 from zmqagents.runtime.context import RunningHandler, current_actor, set_deadline, without_user
+from zmqagents.runtime.dispatch.deduplication import Deduplicator, Invoke
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status, mark_executed
 from zmqagents.runtime.dispatch.inbox import Inbox, identity_of
 from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions
 from zmqagents.runtime.dispatch.ordering import Causality, Lanes
-from zmqagents.runtime.identities import agent_id, is_generated_id
+from zmqagents.runtime.identities import agent_id
 from zmqagents.runtime.limits.pool import RedirectedError
 from zmqagents.runtime.limits.turns import Turns
-from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
 from zmqagents.runtime.serialization.names import how_to_register
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.tasks import STOPPED
 from zmqagents.runtime.telemetry.counters import Counts
 from zmqagents.runtime.telemetry.event_log import EventLog
 from zmqagents.runtime.telemetry.tracing import Telemetry
-
-# -- deduplication -------------------------------------------------------------------------------------------------
-# Deduplicates calls to persisted agents: the handler runs once, and every duplicate gets its outcome.
-#
-# A call can be repeated if the application has given it a message id, or if its handler is ``@idempotent``, so that the
-# runtime retries it when a process is lost. Its outcome is committed with the state that the handler has left. A
-# process that is killed between the commit and the response therefore makes no difference to the caller.
-#
-# Agents may pass their message id on, so one id can stand for several calls. The payload is part of the identity.
-
-
-class _StoredResponse(msgspec.Struct, array_like=True, tag=1):
-    type_name: str
-    content_type: str
-    payload: bytes
-
-
-class _StoredException(msgspec.Struct, array_like=True, tag=2):
-    exception: str
-    text: str
-    payload: bytes
-
-
-_decode = msgspec.msgpack.Decoder(_StoredResponse | _StoredException).decode
-_idempotent_messages = cache(idempotent_messages)
-
-
-class Deduplicator:
-    """Commits the state after each call, with the outcome if the call can be repeated."""
-
-    def __init__(self, states: StateManager, payloads: PayloadRegistry, exceptions: ExceptionRegistry) -> None:
-        self._states = states
-        self._payloads = payloads
-        self._exceptions = exceptions
-        self._running: dict[tuple[AgentKey, str], asyncio.Event] = {}
-
-    async def handle(
-        self, activation: Activation, call: Delivery, invoke: Callable[[], Awaitable[Outcome]], *, is_first: bool
-    ) -> Outcome:
-        """The outcome of ``invoke``, or of an earlier duplicate, once the agent's state is committed.
-
-        ``is_first`` says that no duplicate can have run elsewhere. Raises StateError.
-        """
-        message_id = call.deduplication_id or call.context.message_id
-        identity = self._identity(activation.agent, call.message, message_id)
-        if identity is None:
-            return await self._run(activation, None, invoke)
-        name = activation.key, identity
-        is_first = is_first and is_generated_id(message_id) and name not in self._running
-        while name in self._running:
-            await self._running[name].wait()
-        ended = self._running[name] = asyncio.Event()
-        try:
-            stored = None if is_first else await self._lookup(activation, identity)
-            return await self._run(activation, identity, invoke) if stored is None else self._decode(stored)
-        finally:
-            del self._running[name]
-            ended.set()
-
-    def _identity(self, agent: Agent, message: Any, message_id: str) -> str | None:
-        """What all duplicates of the call have in common; None if nobody repeats it."""
-        if is_generated_id(message_id) and type(message) not in _idempotent_messages(type(agent)):
-            return None
-        try:
-            type_name, payload = self._payloads.fingerprint(message)
-        except SerializationError:  # it has not left this process, and can't be distinguished from others
-            return None
-        digest = hashlib.blake2b(payload, key=type_name.encode()[:64], digest_size=8).hexdigest()
-        return f"{message_id} {digest}"
-
-    async def _lookup(self, activation: Activation, identity: str) -> bytes | None:
-        uncommitted = activation.uncommitted_outcome(identity)
-        if uncommitted is None:
-            return await self._states.outcome(activation.key, identity)
-        await self._states.commit(activation)  # the earlier caller has given up, or the agent commits periodically
-        return uncommitted
-
-    async def _run(
-        self, activation: Activation, identity: str | None, invoke: Callable[[], Awaitable[Outcome]]
-    ) -> Outcome:
-        try:
-            outcome = await invoke()
-        except STOPPED:  # nobody waits for the commit
-            self._states.touch(activation)
-            raise
-        if outcome.status is not Status.REFUSED:
-            await self._states.commit(activation, identity, b"" if identity is None else self._encode(outcome))
-        return outcome
-
-    def _encode(self, outcome: Outcome) -> bytes:
-        error = outcome.error
-        if error is None:
-            try:
-                type_name, content_type, payload = self._payloads.encode(outcome.response, {})
-                return msgspec.msgpack.encode(_StoredResponse(type_name, content_type, bytes(payload)))
-            except SerializationError as unserializable:
-                error = unserializable
-        frame = self._exceptions.encode(0, ErrorCode.RAISED, error)
-        return msgspec.msgpack.encode(_StoredException(frame.exception, frame.text, frame.payload))
-
-    def _decode(self, encoded: bytes) -> Outcome:
-        stored = _decode(encoded)
-        if isinstance(stored, _StoredResponse):
-            return Outcome(Status.HANDLED, self._payloads.decode(stored.type_name, stored.content_type, stored.payload))
-        frame = Error(0, ErrorCode.RAISED, stored.exception, stored.text, stored.payload)
-        return Outcome(Status.RAISED, None, self._exceptions.decode(frame, "the process that handled the call first"))
-
-
-# -- dispatcher ----------------------------------------------------------------------------------------------------
 
 # Bound here because attribute access on an enum is slow.
 _HANDLED = Status.HANDLED
@@ -254,6 +143,7 @@ class Dispatcher:
             failure is _NOT_ACTIVATED
             and context.is_rpc
             and (logged or self._is_intervened or outcome.error is not None)
+            and not delivery.has_responded
         ):
             outcome = await self._respond(handler, delivery, outcome)
         handler.error = outcome.error
@@ -298,7 +188,7 @@ class Dispatcher:
             return await self._through_inbox(identity, handler, delivery)  # which retries the activation
         activation = self._states.get(key)
         if activation is not None and delivery.defers_commit:
-            if handler.is_exclusive and (activation.every_s or key in self._catalog.pinned):
+            if handler.is_exclusive and (activation.every_s or activation.is_pinned):
                 await self._states.flush(key)  # the state that a rollback returns to
             delivery.activation = activation
             if handler.is_exclusive:
@@ -306,11 +196,24 @@ class Dispatcher:
         elif activation is not None:
             # If the agent had to be loaded, another process may have had it, and this call, meanwhile.
             is_first = ready is not None and not delivery.redelivered
-            invoke = partial(self._invoke, agent, identity, delivery.message, handler, delivery)
-            if delivery.deduplication_id is not None:  # a reminder
-                invoke = partial(self._invoke_repeatable, identity, handler, delivery, agent)
-            return await self._deduplicator.handle(activation, delivery, invoke, is_first=is_first)
+            invoke = self._invocation(identity, handler, delivery, activation, agent)
+            outcome = await self._deduplicator.handle(activation, handler, delivery, invoke, is_first=is_first)
+            if outcome is not None:
+                return outcome
+            delivery.redelivered = True  # a duplicate may have run on the instance that was rolled back
+            return await self._activate_and_invoke(identity, handler, delivery)
         return await self._invoke(agent, identity, delivery.message, handler, delivery)
+
+    def _invocation(
+        self, identity: AgentId, handler: RunningHandler, delivery: Delivery, activation: Activation, agent: Agent
+    ) -> Invoke:
+        """How to run a call or a reminder of a persisted agent."""
+        is_reminder = delivery.deduplication_id is not None
+        if is_reminder and not rolls_back(type(agent)):  # an interruption still discards it
+            return partial(self._invoke_repeatable, identity, handler, delivery, agent)
+        if is_reminder and self._is_intervened and handler.is_exclusive:
+            return partial(self._invoke_and_respond, identity, handler, delivery, activation)
+        return partial(self._invoke, agent, identity, delivery.message, handler, delivery)
 
     async def _through_inbox(self, identity: AgentId, handler: RunningHandler, delivery: Delivery) -> Outcome:
         event = identity_of(handler.token, delivery.stamp, delivery.context, is_first=not delivery.redelivered)
@@ -329,6 +232,20 @@ class Dispatcher:
             if activation is not None and not activation.every_s and handler.is_exclusive:
                 self._states.discard(activation, "a handler was interrupted, and its changes were rolled back")
             raise
+
+    async def _invoke_and_respond(
+        self, identity: AgentId, handler: RunningHandler, delivery: Delivery, activation: Activation
+    ) -> Outcome:
+        """An intervention handler that rejects a reminder's response fails the attempt, so it precedes the commit."""
+        outcome = await self._invoke(activation.agent, identity, delivery.message, handler, delivery)
+        if outcome.error is not None:
+            return outcome
+        delivery.has_responded = True
+        with self._states.turn_extended(activation):
+            outcome = await self._respond(handler, delivery, outcome)
+        if isinstance(outcome.error, STOPPED):
+            raise outcome.error
+        return outcome
 
     async def _invoke(
         self,
@@ -351,12 +268,14 @@ class Dispatcher:
         usage = self._catalog.usage
         if usage.expire_ms:
             usage.mark(handler.key)
-        activation = None if handler.turn is None else self._states.get(handler.key)
-        if activation is not None and not handler.is_exclusive:
-            others, activation = activation.other_changes, None
-            if others is not None and not is_recorded:  # it runs in the middle of a job's turn
-                async with others.recording():
-                    return await self._invoke(agent, identity, message, handler, delivery, is_recorded=True)
+        turn = handler.turn
+        activation = None if turn is None else self._states.get(handler.key)
+        if turn is not None and activation is not None and not turn.exclusive:
+            if turn.per_agent == 1 and not is_recorded:  # it is interleaved or re-entrant
+                other = delivery.other = OtherHandler(handler.lineage)
+                invocation = self._invoke(agent, identity, message, handler, delivery, is_recorded=True)
+                return await activation.run_beside_turn(other, invocation)
+            activation = None
         # While a turn is in progress, no other commit may save its unfinished changes.
         if activation is not None:
             activation.in_turn = True

@@ -1,0 +1,142 @@
+"""Rolls back a call that was cut off, or a reminder's failed attempt, since its retry makes the changes again.
+
+Only a handler that has its agent to itself (``per_agent=1``) can be rolled back. The agent is reloaded from the state
+that it had before the turn, plus the changes of the handlers that have responded meanwhile (``interleaving.py``). If
+the handler has changed nothing, the instance stays, and with it the attributes outside ``save_state``.
+
+If the changes can't be separated, all of them are committed, with a warning each time: the caller that got a response
+relies on its change, whereas the one that got an error knows that the handler may have run.
+
+*Rejected:* ``load_state`` on the same instance, which would leave the handler's traces in its other attributes; waiting
+for the interleaved handlers that still run, which may themselves wait for the retry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from contextlib import suppress
+from typing import Any
+
+from autogen_core import Agent
+
+from zmqagents._tasks import create_task
+from zmqagents._text import abridged, printable
+from zmqagents.errors import SerializationError, StateError
+from zmqagents.runtime.activations.interleaving import OtherChanges
+from zmqagents.runtime.activations.persistence import state_of
+from zmqagents.runtime.activations.state_manager import Activation, StateManager
+from zmqagents.runtime.serialization.state import decode_state, encode_state
+
+logger = logging.getLogger("zmqagents")
+
+SAVE_S = 1.0  # for a save_state() that waits; a rollback can't be cancelled, so a stop waits for it
+MAX_KEYS_CHARS = 500  # the keys of a state may be data, and there may be any number of them
+
+
+class Rollbacks:
+    """The rollbacks of one started runtime."""
+
+    def __init__(self, states: StateManager) -> None:
+        self._states = states
+        self._warned: set[tuple[type[Agent], type[Any]]] = set()
+
+    async def undo(self, activation: Activation, others: OtherChanges, message_class: type[Any], what: str) -> None:
+        """Discard the changes of the handler that has just ended. The caller commits an activation that remains.
+
+        ``what`` has happened to the handler, as in "was cut off". A further cancellation is ignored: half a rollback
+        would lose the changes of others.
+        """
+        with self._states.turn_extended(activation):
+            undoing = create_task(self._undo(activation, others, message_class, what))
+            while not undoing.done():
+                with suppress(asyncio.CancelledError):
+                    await asyncio.wait([undoing])
+            undoing.result()
+
+    async def _undo(self, activation: Activation, others: OtherChanges, message_class: type[Any], what: str) -> None:
+        agent = activation.agent
+        await self._states.wait_for_snapshot(activation)  # of an earlier call, whose caller still waits
+        if others.base is None:
+            current = await _state_of(agent)
+            if current is not None and hash(current) == activation.digest and others.state is None:
+                return
+            await others.load_base()
+        current = await _state_of(agent)
+        # Nothing suspends from here until the instance is dropped, so no further handler can respond from it.
+        restored = others.state or others.base
+        keys = _changed_keys(others.with_running() or restored, current)
+        if activation.ended or keys == []:
+            return
+        handler = f"the handler of {type(agent).__name__} for {message_class.__name__}"
+        if others.is_mixed:
+            _warn_of_mixed(handler, activation, what, keys)
+            return
+        self._warn_once((type(agent), message_class), handler, what, keys)
+        reason = f"{handler} {what}, and the agent was rolled back"
+        if restored is None:  # the store or save_state() fails, and no other handler has changed anything
+            self._states.discard(activation, reason)
+            return
+        try:
+            await self._states.roll_back(activation, restored, reason)
+        except StateError as error:
+            logger.warning("%s lost the changes that were to outlive a rollback: %s", printable(activation.key), error)
+
+    def _warn_once(self, name: tuple[type[Agent], type[Any]], handler: str, what: str, keys: list[str] | None) -> None:
+        if name not in self._warned:
+            self._warned.add(name)
+            logger.warning(
+                "%s %s, so its changes to %s were discarded: its retry makes them again. If it stores its progress,"
+                " write @persistent(roll_back=False) above the class. This is logged once for each handler",
+                handler,
+                what,
+                _listed(keys),
+            )
+
+
+def _warn_of_mixed(handler: str, activation: Activation, what: str, keys: list[str] | None) -> None:
+    logger.warning(
+        "%s %s in %s, and is not rolled back, so a retry may repeat its changes to %s: they can't be told from those of"
+        " an interleaved or re-entrant handler that has responded meanwhile. Change the state after the handler's last"
+        " await, or write @persistent(roll_back=False) above the class if it stores its progress",
+        handler,
+        what,
+        printable(activation.key),
+        _listed(keys),
+    )
+
+
+def _listed(keys: list[str] | None) -> str:
+    return "the state" if keys is None else abridged(", ".join(keys), MAX_KEYS_CHARS)
+
+
+async def _state_of(agent: Agent) -> bytes | None:
+    """None if ``save_state`` fails or hangs, as it may with half of a handler's changes.
+
+    ``wait_for`` would suspend even if ``save_state`` doesn't, and let other handlers outdate the result.
+    """
+    task = asyncio.current_task()
+    timer = None if task is None else asyncio.get_running_loop().call_later(SAVE_S, task.cancel)
+    try:
+        return await state_of(agent)
+    except (Exception, asyncio.CancelledError):  # noqa: BLE001 - then the handler counts as having changed it
+        return None
+    finally:
+        if timer is not None:
+            timer.cancel()
+
+
+def _changed_keys(before: bytes | None, after: bytes | None) -> list[str] | None:
+    """The quoted top-level keys whose values differ; None if that is unknown."""
+    if before is None or after is None:
+        return None
+    try:
+        old, new = _members(before), _members(after)
+    except SerializationError:
+        return None
+    return [repr(key) for key in old | new if old.get(key) != new.get(key)]
+
+
+def _members(state: bytes) -> dict[Any, bytes]:
+    """The values are encoded, because 1 equals True, and NaN doesn't equal itself."""
+    return {key: encode_state({"value": value}) for key, value in decode_state(state).items()}

@@ -1,0 +1,174 @@
+"""Deduplicates calls to persisted agents: the handler changes the state once, and every duplicate gets its outcome.
+
+A call can be repeated if the application has given it a message id, or if its handler is ``@idempotent``, so that the
+runtime retries it when a process is lost. Its outcome is committed with the state that the handler has left. A process
+that is killed between the commit and the response therefore makes no difference to the caller.
+
+A handler that is cut off has no outcome, so its retry runs, as does that of a reminder that raises. Both are rolled
+back where that is possible; see ``activations/rollback.py``.
+
+Agents may pass their message id on, so one id can stand for several calls. The payload is part of the identity.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Callable, Coroutine
+from functools import cache, partial
+from typing import Any, TypeAlias
+
+import msgspec
+
+from zmqagents.errors import SerializationError
+from zmqagents.protocol.wire.frames import Error, ErrorCode
+from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.activations.interleaving import Stepwise
+from zmqagents.runtime.activations.persistence import rolls_back
+from zmqagents.runtime.activations.placement import idempotent_messages
+from zmqagents.runtime.activations.rollback import Rollbacks
+from zmqagents.runtime.activations.state_manager import Activation, StateManager
+from zmqagents.runtime.context import RunningHandler
+from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
+from zmqagents.runtime.identities import is_generated_id
+from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
+from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.tasks import STOPPED
+
+
+class _StoredResponse(msgspec.Struct, array_like=True, tag=1):
+    type_name: str
+    content_type: str
+    payload: bytes
+
+
+class _StoredException(msgspec.Struct, array_like=True, tag=2):
+    exception: str
+    text: str
+    payload: bytes
+
+
+Invoke: TypeAlias = Callable[[], Coroutine[Any, Any, Outcome]]
+_decode = msgspec.msgpack.Decoder(_StoredResponse | _StoredException).decode
+_idempotent_messages = cache(idempotent_messages)
+
+
+class Deduplicator:
+    """Commits the state after each call, with the outcome if the call can be repeated."""
+
+    def __init__(self, states: StateManager, payloads: PayloadRegistry, exceptions: ExceptionRegistry) -> None:
+        self._states = states
+        self._rollbacks = Rollbacks(states)
+        self._payloads = payloads
+        self._exceptions = exceptions
+        self._running: dict[tuple[AgentKey, str], asyncio.Event] = {}
+
+    async def handle(
+        self,
+        activation: Activation,
+        handler: RunningHandler,
+        call: Delivery,
+        invoke: Invoke,
+        *,
+        is_first: bool,
+    ) -> Outcome | None:
+        """The outcome of ``invoke``, or of an earlier duplicate, once the agent's state is committed.
+
+        ``is_first`` says that no duplicate can have run elsewhere. Returns None if a rollback has dropped the instance
+        before the handler could start. Raises StateError.
+        """
+        message_id = call.deduplication_id or call.context.message_id
+        agent_class = type(activation.agent)
+        if is_generated_id(message_id) and type(call.message) not in _idempotent_messages(agent_class):
+            return await self._run(activation, call, None, invoke)  # nobody repeats it
+        identity = self._identity(call.message, message_id)
+        if handler.turn is not None and handler.is_exclusive and rolls_back(agent_class):
+            invoke = partial(self._invoke_or_roll_back, activation, call, invoke, handler.turn.id)
+        if identity is None:
+            return await self._run(activation, call, None, invoke)
+        name = activation.key, identity
+        is_first = is_first and is_generated_id(message_id) and name not in self._running
+        while name in self._running:
+            await self._running[name].wait()
+        ended = self._running[name] = asyncio.Event()
+        try:
+            stored = None if is_first or activation.discarded else await self._lookup(activation, identity)
+            if stored is not None:
+                return self._decode(stored)
+            return None if activation.discarded else await self._run(activation, call, identity, invoke)
+        finally:
+            del self._running[name]
+            ended.set()
+
+    def _identity(self, message: Any, message_id: str) -> str | None:
+        """What all duplicates of the call have in common."""
+        try:
+            type_name, payload = self._payloads.fingerprint(message)
+        except SerializationError:  # it has not left this process, and can't be distinguished from others
+            return None
+        digest = hashlib.blake2b(payload, key=type_name.encode()[:64], digest_size=8).hexdigest()
+        return f"{message_id} {digest}"
+
+    async def _lookup(self, activation: Activation, identity: str) -> bytes | None:
+        uncommitted = activation.uncommitted_outcome(identity)
+        if uncommitted is None:
+            return await self._states.outcome(activation.key, identity)
+        await self._states.commit(activation)  # the earlier caller has given up, or the agent commits periodically
+        return uncommitted
+
+    async def _run(self, activation: Activation, call: Delivery, identity: str | None, invoke: Invoke) -> Outcome:
+        try:
+            outcome = await invoke()
+        except STOPPED:  # nobody waits for the commit, and there is none after a rollback
+            self._states.touch(activation)
+            raise
+        if outcome.status is not Status.REFUSED and not (activation.discarded and _needs_no_commit(call, outcome)):
+            await self._states.commit(activation, identity, b"" if identity is None else self._encode(outcome))
+        return outcome
+
+    async def _invoke_or_roll_back(
+        self, activation: Activation, call: Delivery, invoke: Invoke, turn_id: int
+    ) -> Outcome:
+        """For a handler that has the agent's turn, and whose retry must find none of its changes."""
+        try:
+            others = await self._states.watch_others(activation, call.position, turn_id)
+            try:
+                outcome = await Stepwise(invoke(), others.begin_holder_step)
+            except asyncio.CancelledError:
+                if call.started:
+                    await self._rollbacks.undo(activation, others, type(call.message), "was cut off")
+                raise
+            if _is_failed_reminder(call, outcome):
+                await self._rollbacks.undo(activation, others, type(call.message), "failed on a reminder")
+            return outcome
+        finally:
+            if not activation.discarded:  # else it goes on to observe the handlers that still run on that instance
+                activation.other_changes = None
+
+    def _encode(self, outcome: Outcome) -> bytes:
+        error = outcome.error
+        if error is None:
+            try:
+                type_name, content_type, payload = self._payloads.encode(outcome.response, {})
+                return msgspec.msgpack.encode(_StoredResponse(type_name, content_type, bytes(payload)))
+            except SerializationError as unserializable:
+                error = unserializable
+        frame = self._exceptions.encode(0, ErrorCode.RAISED, error)
+        return msgspec.msgpack.encode(_StoredException(frame.exception, frame.text, frame.payload))
+
+    def _decode(self, encoded: bytes) -> Outcome:
+        stored = _decode(encoded)
+        if isinstance(stored, _StoredResponse):
+            return Outcome(Status.HANDLED, self._payloads.decode(stored.type_name, stored.content_type, stored.payload))
+        frame = Error(0, ErrorCode.RAISED, stored.exception, stored.text, stored.payload)
+        return Outcome(Status.RAISED, None, self._exceptions.decode(frame, "the process that handled the call first"))
+
+
+def _needs_no_commit(call: Delivery, outcome: Outcome) -> bool:
+    """Whether a rollback leaves the outcome true: it was this reminder's own, or the handler only read meanwhile."""
+    return _is_failed_reminder(call, outcome) if call.other is None else call.other.has_left_no_changes
+
+
+def _is_failed_reminder(call: Delivery, outcome: Outcome) -> bool:
+    """Its retry has another identity, and so runs the handler again. That of a call gets the stored exception."""
+    return call.deduplication_id is not None and outcome.status is Status.RAISED
