@@ -19,7 +19,7 @@ STORIES = ("calls", "jobs", "saga", "repair", "events", "reminders", "schedule",
 SAGA_MOVES = (
     *("step", "gather", "race", "caught", "flaky"),
     *("signal", "approval", "timeout", "sleep"),
-    *("child", "await", "fanout", "call", "publish"),
+    *("child", "await", "fanout", "fanout", "call", "publish"),
 )
 TURN_MOVES = ("submit", "submit", "submit", "send", "ask", "approve", "stop", "cancel", "replace")
 
@@ -204,7 +204,7 @@ def _faults(draw, kinds):
         fault = Fault(
             draw.choice(kinds),
             at_s=round(draw.uniform(0, ACTIVE_S + 2), 2),
-            for_s=draw.choice([0.3, 2, 4, 8, 12, 12, 22]),
+            for_s=draw.choice([0.3, 2, 4, 8, 12, 12, 22, 35]),
             target=draw.randrange(12),
             aim=draw.choice(AIMS),
         )
