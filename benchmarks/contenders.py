@@ -16,8 +16,9 @@ from .peers.base import Adapter
 
 INSTALL_EXTRA = "not installed: pip install '.[bench]'"
 MODEL_LIMIT = 8  # concurrent requests that a provider accepts
-RELEASES = {"0.2.0": "e8de1f9", "0.3.0": "093f5914"}  # their commits
+RELEASES = {"0.2.0": "e8de1f9", "0.3.0": "093f5914", "0.4.0": "57919256"}  # their commits
 LATEST = list(RELEASES)[-1]
+BASELINE = "0.3.0"  # the goals for lower CPU times are fractions of this release's
 NO_CLUSTER_KEYS = "needs cluster keys, not in this version"
 
 
@@ -281,18 +282,18 @@ _ALL = (
     Contender("xoscar", "xoscar", "xoscar_actors", imports=("xoscar",)),
 )
 
+_IN_CPU_ROWS = (
+    "zmqagents",
+    "zmqagents-import",
+    "zmqagents-hosted",
+    "zmqagents-steps",
+    *STATEFUL_JOBS.values(),
+    *TURN_HOSTS,
+)
 _IN_RELEASES = {
     "0.2.0": ("store-sqlite", "zmqagents-hosted", *JOB_QUEUES),
-    LATEST: (
-        "zmqagents",
-        "zmqagents-import",
-        "zmqagents-hosted",
-        "zmqagents-steps",
-        "turns-counted",
-        *STORES,
-        *STATEFUL_JOBS.values(),
-        *TURN_HOSTS,
-    ),
+    BASELINE: ("store-sqlite", *_IN_CPU_ROWS),
+    LATEST: ("turns-counted", *STORES, *_IN_CPU_ROWS),
 }
 
 CONTENDERS: dict[str, Contender] = {contender.name: contender for contender in _ALL}

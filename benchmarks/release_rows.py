@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from . import chat_measures, job_measures, measures, stores
-from .contenders import JOB_QUEUES, LATEST, RELEASES, STATEFUL_JOBS, STEPS, STORES, TURN_HOSTS
+from .contenders import BASELINE, JOB_QUEUES, LATEST, RELEASES, STATEFUL_JOBS, STEPS, STORES, TURN_HOSTS
 from .measures import IN_FLIGHT
 from .results import Better, Goal
 from .row import Row
@@ -14,14 +14,19 @@ MORE, LESS = Better.MORE, Better.LESS
 
 
 def _cpu_row(name: str, title: str, unit: str, goals: dict[str, tuple[float, float]], **measuring: Any) -> Row:
-    """A row of CPU time in all processes. ``goals`` has each contender's must and aim against the latest release."""
+    """A row of CPU time in all processes. ``goals`` has each contender's must and aim against the baseline.
+
+    Against the latest release, the goal is to be no slower.
+    """
+    gains = [Goal(one, f"{one}-{BASELINE}", must, aim) for one, (must, aim) in goals.items()]
+    no_losses = [Goal(one, f"{one}-{LATEST}", must=1.05, aim=1.0) for one in goals]
     return Row(
         name,
-        f"CPU of {title}, beside release {LATEST}",
+        f"CPU of {title}, beside releases {BASELINE} and {LATEST}",
         unit,
         LESS,
-        tuple(one + suffix for one in goals for suffix in ("", f"-{LATEST}")),
-        goals=tuple(Goal(one, f"{one}-{LATEST}", must, aim) for one, (must, aim) in goals.items()),
+        tuple(one + suffix for one in goals for suffix in ("", f"-{LATEST}", f"-{BASELINE}")),
+        goals=(*no_losses, *gains),
         **measuring,
     )
 

@@ -1,5 +1,7 @@
 """These tests start processes as the integration tests do."""
 
+from functools import cache
+
 import pytest
 
 from tests.compatibility.releases import RELEASES, with_current_tests
@@ -9,12 +11,24 @@ __all__ = ["cluster", "launch"]
 
 
 @pytest.fixture(scope="session")
-def package_0_2_0(tmp_path_factory):
-    """The first release with jobs, as a source in which today's test programs run."""
-    return with_current_tests(RELEASES["0.2.0"], tmp_path_factory.mktemp("release"))
+def package_of(tmp_path_factory):
+    """Returns the package of a release, as a source in which today's test programs run."""
+    return cache(lambda version: with_current_tests(RELEASES[version], tmp_path_factory.mktemp("release")))
 
 
 @pytest.fixture(scope="session")
-def package_0_3_0(tmp_path_factory):
-    """The first release with steps and conversations, as a source in which today's test programs run."""
-    return with_current_tests(RELEASES["0.3.0"], tmp_path_factory.mktemp("release"))
+def package_0_2_0(package_of):
+    """The first release with jobs."""
+    return package_of("0.2.0")
+
+
+@pytest.fixture(scope="session")
+def package_0_3_0(package_of):
+    """The first release with steps and conversations."""
+    return package_of("0.3.0")
+
+
+@pytest.fixture(scope="session")
+def package_0_4_0(package_of):
+    """The first release with stored failures, cron reminders, users and approvers."""
+    return package_of("0.4.0")

@@ -1,6 +1,6 @@
 """An application that uses the durable features of release 0.2.0, and only its public API.
 
-Run with that release, it fills the stores whose URLs are its arguments, and then crashes with jobs under way.
+Run with that release or a later one, it fills the stores whose URLs are its arguments, and crashes with jobs under way.
 """
 
 import asyncio
@@ -154,9 +154,11 @@ async def tasks_done(runtime, agent, count):
     return done
 
 
-async def _fill_events(runtime):
+async def _fill_events(runtime, dead_letters):
     await runtime.publish_message(Task("handled"), TopicId("audit", "receipt"), message_id="e-1", durable=True)
     await runtime.publish_message(Task("refused", "raise"), TopicId("audit", "dead"), message_id="e-2", durable=True)
+    while not dead_letters:  # noqa: ASYNC110 - stop_when_idle of 0.4.0 doesn't wait for the retries
+        await asyncio.sleep(0.02)
     await runtime.stop_when_idle()
 
 
@@ -195,10 +197,11 @@ async def _fill_conversations(runtime, poet):
 
 async def fill(url):
     settings = {"cluster": uuid.uuid4().hex, "discovery": "none", "state": url}
-    first = ZmqAgentRuntime(**settings)
+    dead_events = []
+    first = ZmqAgentRuntime(**settings, on_dead_letter=dead_events.append)
     await host_clerks(first, repaired=False)
     async with first:
-        await _fill_events(first)
+        await _fill_events(first, dead_events)
 
     dead_letters = []
     runtime = ZmqAgentRuntime(**settings, on_dead_letter=dead_letters.append)

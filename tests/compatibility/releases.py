@@ -10,17 +10,16 @@ from tests.integration.processes import ROOT
 from tests.requirements import require
 from tests.timeouts import DEADLINE_S
 
-RELEASES = {"0.1.0": "5ab7fc7", "0.2.0": "e8de1f9", "0.3.0": "093f5914"}
+RELEASES = {"0.1.0": "5ab7fc7", "0.2.0": "e8de1f9", "0.3.0": "093f5914", "0.4.0": "57919256"}
 """The commit of each version, oldest first."""
 
-LATEST = list(RELEASES)[-1]
+ONLY_IN_SOAKS = {"0.2.0"}  # its jobs and stored work have tests of their own
 PRERELEASE = "f3eb68a"  # claims wire protocol 1, but encodes frames differently
 
 
 def each_release():
-    """The versions as test parameters. Those between the first and the latest only run in soak tests."""
-    first = next(iter(RELEASES))
-    return [pytest.param(version, marks=() if version in (first, LATEST) else pytest.mark.soak) for version in RELEASES]
+    """The versions as test parameters."""
+    return [pytest.param(version, marks=pytest.mark.soak if version in ONLY_IN_SOAKS else ()) for version in RELEASES]
 
 
 def checkout(commit, folder, paths=("zmqagents", "tests")):

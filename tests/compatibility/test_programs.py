@@ -32,6 +32,16 @@ SINCE_0_3_0 = {
     "http route POST /ag-ui/{}",
     "http route POST /a2a/{}/message:send",
 }
+SINCE_0_4_0 = {
+    "zmqagents.User",
+    "zmqagents.Job.resume",
+    "zmqagents.ZmqAgentRuntime.remind takes cron=",
+    "zmqagents.wait_for_signal takes approvers=",
+    "zmqagents approvals answer --user",
+    "zmqagents dev --bind",
+    "dashboard route /actions",
+    "http route POST /approvals/{}",
+}
 
 
 @cache
@@ -49,6 +59,7 @@ def test_names_arguments_settings_variables_flags_and_routes_remain(source_of, v
     released = interface_of(source_of(version))
     assert released >= ONE_OF_EACH_KIND
     assert version in ("0.1.0", "0.2.0") or released >= SINCE_0_3_0
+    assert version in ("0.1.0", "0.2.0", "0.3.0") or released >= SINCE_0_4_0
     lost = sorted(released - interface_of(ROOT))
     assert not lost, "\n".join(lost)
 

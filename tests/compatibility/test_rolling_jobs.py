@@ -1,4 +1,4 @@
-"""An upgrade from release 0.2.0 and a rollback, while clients of both versions send all kinds of durable work."""
+"""An upgrade from a release and a rollback, while clients of both versions send all kinds of durable work."""
 
 import asyncio
 
@@ -14,13 +14,18 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 ENGINES = ["sqlite", *(pytest.param(engine, marks=pytest.mark.soak) for engine in ("redis", "postgresql"))]
 
 
+@pytest.fixture(scope="module", params=["0.2.0", "0.4.0"])
+def package(request, package_of):
+    return package_of(request.param)
+
+
 async def all_reminders_run(runtime, agent, names):
     while not set(names) <= set(await tasks_done(runtime, agent, len(names))):  # noqa: ASYNC110
         await asyncio.sleep(0.02)
 
 
 @pytest.mark.parametrize("engine_url", ENGINES, indirect=True)
-async def test_accepted_work_has_one_effect_through_upgrade_and_rollback(cluster, launch, package_0_2_0, engine_url):
+async def test_accepted_work_has_one_effect_through_upgrade_and_rollback(cluster, launch, package, engine_url):
     observer = await cluster.host()
 
     async def start(source, **settings):
@@ -37,9 +42,9 @@ async def test_accepted_work_has_one_effect_through_upgrade_and_rollback(cluster
         await hosts[1].end()
         return first, second
 
-    hosts = await asyncio.gather(*(start(package_0_2_0, state=engine_url) for _ in range(2)))
-    clients = await asyncio.gather(start(package_0_2_0, client="old"), start(ROOT, client="new"))
-    await replace(await replace(hosts, ROOT), package_0_2_0)
+    hosts = await asyncio.gather(*(start(package, state=engine_url) for _ in range(2)))
+    clients = await asyncio.gather(start(package, client="old"), start(ROOT, client="new"))
+    await replace(await replace(hosts, ROOT), package)
 
     for sent in await asyncio.gather(*(client.ask("finish") for client in clients)):
         assert sent["turns"] > 0

@@ -1,4 +1,4 @@
-"""The typed states, jobs, events, dead letters and conversations that release 0.2.0 stored or exported open in full."""
+"""The typed states, jobs, events, dead letters and conversations that a release stored or exported open in full."""
 
 import asyncio
 from datetime import datetime, timezone
@@ -18,22 +18,27 @@ from zmqagents.agentchat import RemoteAgent
 pytestmark = pytest.mark.integration
 
 
+@pytest.fixture(scope="module", params=["0.2.0", "0.4.0"])
+def package(request, package_of):
+    return package_of(request.param)
+
+
 @pytest.fixture(scope="module")
-def stores(package_0_2_0, tmp_path_factory, postgresql_server):
+def stores(package, tmp_path_factory, postgresql_server):
     """URLs of stores that the release has filled."""
     folder = tmp_path_factory.mktemp("stores")
     urls = {name: f"sqlite://{folder}/{name}.db" for name in ("sqlite", "export")}
     with running(RedisServer()) as redis_server:  # the shared one is emptied by each test that uses it
         urls |= {"redis": redis_server.url, "postgresql": postgresql_server.fresh_url()}
-        run_python(package_0_2_0, "-c", "from tests.compatibility.office import main; main()", *urls.values())
+        run_python(package, "-c", "from tests.compatibility.office import main; main()", *urls.values())
         yield urls
 
 
 @pytest.fixture(params=["sqlite", "redis", "postgresql", "export"])
-async def url(request, stores, package_0_2_0, tmp_path):
+async def url(request, stores, package, tmp_path):
     if request.param != "export":
         return stores[request.param]
-    export = run_python(package_0_2_0, "-m", "zmqagents", "state", "export", "--state", stores["export"])
+    export = run_python(package, "-m", "zmqagents", "state", "export", "--state", stores["export"])
     imported = f"sqlite://{tmp_path}/imported.db"
     await command(imported, "state", "import", "-", text=export)
     return imported

@@ -1,4 +1,4 @@
-"""The waiting jobs and open requests that release 0.3.0 stored or exported are finished, and no step is repeated."""
+"""The waiting jobs and open requests that a release stored or exported are finished, and no step is repeated."""
 
 import contextlib
 import json
@@ -40,20 +40,25 @@ class Upgraded:
         return claims.logged(self.log, chat.id)
 
 
+@pytest.fixture(scope="module", params=["0.3.0", "0.4.0"])
+def package(request, package_of):
+    return package_of(request.param)
+
+
 def fill(package, url, log):
     run_python(package, "-m", "tests.compatibility.waiting_work", url, log, timeout_s=4 * DEADLINE_S)
 
 
 @pytest.fixture(scope="module")
-def sqlite_folder(package_0_3_0, tmp_path_factory):
+def sqlite_folder(package, tmp_path_factory):
     """The store ``state.db`` as the crash left it, and its ``log``."""
     folder = tmp_path_factory.mktemp("crashed")
-    fill(package_0_3_0, f"sqlite://{folder}/state.db", folder / "log")
+    fill(package, f"sqlite://{folder}/state.db", folder / "log")
     return folder
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module", params=KINDS)
-async def upgraded(request, package_0_3_0, tmp_path_factory):
+async def upgraded(request, package, tmp_path_factory):
     folder = tmp_path_factory.mktemp("upgraded")
     url, log = f"sqlite://{folder}/state.db", folder / "log"
     async with contextlib.AsyncExitStack() as stack:
@@ -62,9 +67,9 @@ async def upgraded(request, package_0_3_0, tmp_path_factory):
         else:
             server = stack.enter_context(running(SERVERS[request.param]()))
             url = server.fresh_url()
-            fill(package_0_3_0, url, log)
+            fill(package, url, log)
         if request.param == "export":
-            export = run_python(package_0_3_0, "-m", "zmqagents", "state", "export", "--state", url)
+            export = run_python(package, "-m", "zmqagents", "state", "export", "--state", url)
             url = f"sqlite://{folder}/imported.db"
             imported = await run("state", "import", "-", "--state", url, text=export)
             assert imported.status == 0, imported.stderr

@@ -1,4 +1,4 @@
-"""Run with release 0.3.0, this fills a store with waiting jobs and open requests, and then crashes.
+"""Run with release 0.3.0 or later, this fills a store with waiting jobs and open requests, and then crashes.
 
 Its arguments are the store's URL and the path of a log.
 """

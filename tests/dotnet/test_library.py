@@ -34,8 +34,9 @@ async def test_dotnet_unit_tests_pass(runtime: str, tmp_path_factory: pytest.Tem
     assert re.search(r"^[1-9]\d* passed, 0 failed$", output.decode(), flags=re.MULTILINE)
 
 
-def test_project_of_release_0_3_0_builds_with_its_reference_unchanged(tmp_path: Path) -> None:
-    checkout(RELEASES["0.3.0"], tmp_path, ["examples/dotnet/Analytics"])
+@pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])  # the library has moved between them
+def test_project_of_a_release_builds_with_its_reference_unchanged(tmp_path: Path, version: str) -> None:
+    checkout(RELEASES[version], tmp_path, ["examples/dotnet/Analytics"])
     for folder in ("dotnet", "examples/dotnet/ZmqAgents"):
         shutil.copytree(ROOT / folder, tmp_path / folder, ignore=shutil.ignore_patterns("bin", "obj"))
     (tmp_path / "built").mkdir()

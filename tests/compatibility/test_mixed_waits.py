@@ -1,4 +1,4 @@
-"""Waiting jobs move between hosts of release 0.3.0 and of this tree, with clients of both."""
+"""Waiting jobs move between hosts of a release and of this tree, with clients of both."""
 
 import asyncio
 
@@ -14,8 +14,13 @@ ENGINES = ["sqlite", *(pytest.param(engine, marks=pytest.mark.soak) for engine i
 BATCHES = ["old-1-", "old-2-", "old-3-"]
 
 
+@pytest.fixture(scope="module", params=["0.3.0", "0.4.0"])
+def package(request, package_of):
+    return package_of(request.param)
+
+
 @pytest.mark.parametrize("engine_url", ENGINES, indirect=True)
-async def test_waiting_jobs_finish_in_a_mixed_cluster(cluster, launch, package_0_3_0, engine_url, tmp_path):
+async def test_waiting_jobs_finish_in_a_mixed_cluster(cluster, launch, package, engine_url, tmp_path):
     log = tmp_path / "log"
     client = await cluster.host()
 
@@ -30,9 +35,7 @@ async def test_waiting_jobs_finish_in_a_mixed_cluster(cluster, launch, package_0
         jobs = [claims.job_of(client, prefix + workflow) for prefix in prefixes for workflow in claims.OUTCOMES]
         return {(await job.status()).host for job in jobs}
 
-    old, old_client = await asyncio.gather(
-        start(package_0_3_0, state=engine_url, instance_id="old"), start(package_0_3_0)
-    )
+    old, old_client = await asyncio.gather(start(package, state=engine_url, instance_id="old"), start(package))
     await within(client.wait_for_agents("adjuster"))
     for prefix in [*BATCHES, "upgraded-"]:
         await old_client.ask("leave_waiting", prefix=prefix)
@@ -40,7 +43,7 @@ async def test_waiting_jobs_finish_in_a_mixed_cluster(cluster, launch, package_0
     # Agents in memory would stay on their host. After its restart, they are spread over both releases.
     await old.stop()
     old, _ = await asyncio.gather(
-        start(package_0_3_0, state=engine_url, instance_id="old"), start(ROOT, state=engine_url, instance_id="new")
+        start(package, state=engine_url, instance_id="old"), start(ROOT, state=engine_url, instance_id="new")
     )
     await within(client.wait_for_agents("adjuster", count=2))
     await old_client.ask("finish_waiting", prefix=BATCHES[0])

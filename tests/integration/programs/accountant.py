@@ -1,0 +1,28 @@
+"""A host or a client of ``tests.compatibility.expenses``. It runs on release 0.4.0, too."""
+
+import asyncio
+
+from tests.compatibility import expenses
+from tests.integration.programs.reporting import SETTINGS, Commands, report
+from zmqagents import ZmqAgentRuntime, __version__
+
+
+async def main():
+    commands = Commands()
+    log = SETTINGS.pop("log")
+    runtime = ZmqAgentRuntime(**SETTINGS)
+    if "state" in SETTINGS:
+        await expenses.host_accountants(runtime, log)
+    await runtime.start()
+    await runtime.wait_for_agents("accountant")
+    report("started", version=__version__)
+    if "state" in SETTINGS:
+        await runtime.wait_until_stopped()
+        return
+    while command := await commands.next():
+        story = expenses.story(runtime, log, command["story"])
+        await (story.begin() if command["do"] == "begin" else story.finish())
+        report(command["do"], value=None)
+
+
+asyncio.run(main())
