@@ -53,6 +53,18 @@ venv_has() {
   return 1
 }
 
+# install_project EXTRA: installs the tree into .venv with uv, or with pip, which is much slower, where uv is unavailable
+# or fails. Both use pip's configuration. uv compiles no bytecode: most modules are never imported.
+install_project() {
+  local python=$VENV/bin/python project=$ROOT${1:+[$1]}
+  if run_quietly "$python" -m pip install --quiet 'uv>=0.9' &&
+    run_quietly "$python" -I "$ROOT/tools/lib/install.py" --quiet --editable "$project"; then
+    return 0
+  fi
+  say "uv did not work; installing with pip"
+  run_quietly "$python" -m pip install --quiet --editable "$project"
+}
+
 # build_venv PYTHON EXTRA HASH: creates or completes .venv. Its stamp is written last, so a broken build is built again.
 build_venv() {
   local python=$1 extra=$2 hash=$3
@@ -60,7 +72,7 @@ build_venv() {
     rm -rf -- "$VENV"
     run_quietly "$python" -m venv "$VENV" || return
   fi
-  run_quietly "$VENV/bin/python" -m pip install --quiet --editable "$ROOT${extra:+[$extra]}" || return
+  install_project "$extra" || return
   say "$hash" >"$VENV/.installed-$extra"
 }
 
