@@ -1,4 +1,4 @@
-"""What the default run leaves to ``--all``: further variants of a feature that it tests, and more random examples."""
+"""What only ``--all`` runs: further variants of a feature that is tested anyway, and more random examples."""
 
 import pytest
 

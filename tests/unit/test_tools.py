@@ -27,6 +27,7 @@ LIBRARIES = [f"tools/lib/{name}.sh" for name in ("run", "system", "venv")]
 SETTINGS = {"PYTHON", "PYTHONPATH", "CI", "ZMQAGENTS_REQUIRE_ALL"}
 
 BESIDE = f"-n {min((os.cpu_count() or 1) + 2, 4)} --dist loadfile --no-loadscope-reorder"
+CHECKS = ["ruff check", "ruff format --check", "mypy ", "lint-imports "]
 
 
 def run(command: list[str], cwd: Path, **environ: str) -> subprocess.CompletedProcess[str]:
@@ -95,30 +96,55 @@ def test_help_explains_the_script_when_called_from_anywhere(script: str, tmp_pat
     assert shown.stdout.startswith(f"Usage: {script}")
 
 
-def test_test_script_runs_every_step_and_sums_up(tree: Path, tmp_path: Path) -> None:
-    ran = run([str(tree / "tools/test")], tmp_path)
+@pytest.mark.parametrize(("option", "for_pytest"), [("--full", ""), ("--all", " --all")])
+def test_full_run_takes_every_step_and_sums_up(tree: Path, tmp_path: Path, option: str, for_pytest: str) -> None:
+    ran = run([str(tree / "tools/test"), option], tmp_path)
 
     assert ran.returncode == 0, ran.stderr
-    steps = [
-        "ruff check",
-        "ruff format --check",
-        "mypy ",
-        "lint-imports ",
-        "python tools/docs",
-        f"python -m pytest {BESIDE}",
-    ]
+    steps = [*CHECKS, "python tools/docs", f"python -m pytest {BESIDE}{for_pytest}"]
     assert called(ran.stdout) == steps
     assert ran.stdout.count("passed") == 2 * len(steps)
+
+
+def test_default_run_takes_the_checks_and_selects_paths_that_exist(tree: Path) -> None:
+    ran = run(["tools/test"], tree)
+
+    *checks, tests = called(ran.stdout)
+    assert (ran.returncode, checks) == (0, CHECKS)
+    paths = tests.removeprefix(f"python -m pytest {BESIDE} -o testpaths=").split()
+    assert {f"tests/{name}" for name in ("unit", "property", "contract", "conformance", "simulation")} < set(paths)
+    assert [path for path in paths if not (ROOT / path).exists()] == []  # pytest would ignore those
+
+
+@pytest.mark.parametrize(
+    ("arguments", "folders"),
+    [
+        (["--ignore", "tests/network"], ["unit"]),
+        (["tests/network"], ["network"]),
+        (["-xk", "link"], ["network", "unit"]),
+        (["--full"], ["network", "unit"]),
+    ],
+)
+def test_arguments_decide_which_folders_are_collected(tree: Path, arguments: list[str], folders: list[str]) -> None:
+    for folder in ("network", "unit"):
+        (tree / "tests" / folder).mkdir(parents=True)
+        (tree / "tests" / folder / f"test_{folder}.py").write_text("def test_link(): ...")
+    (tree / "pytest.ini").write_text("[pytest]\ntestpaths = tests\naddopts = -p xdist.plugin")
+    write_program(tree / ".venv/bin/python", f'PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 exec "{sys.executable}" "$@"')
+
+    ran = run(["tools/test", "--only-tests", "--collect-only", "-q", *arguments], tree)
+
+    assert re.findall(r"^tests/(\w+)/.*::test_link$", ran.stdout, re.MULTILINE) == folders, ran.stdout + ran.stderr
 
 
 def test_test_script_runs_the_other_steps_and_fails_when_one_fails(tree: Path) -> None:
     write_program(tree / ".venv/bin/mypy", "exit 3")
 
-    ran = run(["tools/test"], tree)
+    ran = run(["tools/test", "--full"], tree)
 
     assert ran.returncode == 1
     assert called(ran.stdout)[-1] == f"python -m pytest {BESIDE}"
-    assert "mypy                0 s  FAILED (exit 3)" in ran.stdout
+    assert re.search(r"mypy +\d+ s  FAILED \(exit 3\)", ran.stdout)
 
 
 def test_test_script_passes_arguments_to_pytest(tree: Path) -> None:
@@ -140,6 +166,24 @@ def test_environment_is_built_again_when_its_definition_changed(tree: Path, chan
     assert not called(ran.stdout)
     assert "no space left for venv" in ran.stderr
     assert "could not be made" in ran.stderr
+
+
+@pytest.mark.parametrize(
+    ("failing", "installers"),
+    [("nothing", ["uv"]), ("uv>=", ["pip"]), ("install.py", ["uv", "pip"])],
+    ids=["uv works", "uv is unavailable", "uv fails"],
+)
+def test_project_is_installed_with_uv_or_else_with_pip(tree: Path, failing: str, installers: list[str]) -> None:
+    write_program(tree / ".venv/bin/python", f'echo "$*" >> calls; [[ $* != *"{failing}"* ]]')
+    commands = {"uv": f"-I {tree}/tools/lib/install.py", "pip": "-m pip install"}
+
+    ran = run(bash(f"ROOT='{tree}' VENV='{tree}/.venv'\ninstall_project test"), tree)
+
+    assert ran.returncode == 0, ran.stderr
+    assert (tree / "calls").read_text().splitlines() == [
+        "-m pip install --quiet uv>=0.9",
+        *(f"{commands[name]} --quiet --editable {tree}[test]" for name in installers),
+    ]
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""tools/docs on a small manual. tools/test builds the real one."""
+"""tools/docs on a small manual. tools/test --full builds the real one."""
 
 import subprocess
 import sys
