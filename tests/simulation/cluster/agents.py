@@ -12,7 +12,7 @@ from functools import partial
 
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubscription, event, rpc
 
-from tests.simulation.cluster.oracle import PlannedError
+from tests.simulation.cluster.oracle import PlannedError, Waiver
 from zmqagents import Retry, concurrency, durable_sleep, idempotent, persistent, step, wait_for_job, wait_for_signal
 from zmqagents.conversations import Adapter, TurnResponse, TurnResult, ask, host
 
@@ -293,6 +293,19 @@ class Shop(Book):
     async def move_call(self, replay, name):
         item = Item(f"{replay.id}.{name}", replay.work_s)
         await replay.value(name, step(name, self.send_message, item, self.partner("ledger"), message_id=item.id))
+
+    async def move_announce(self, replay, name):
+        item, topic = Item(f"{replay.id}.{name}"), TopicId("bills", self.partner("archive").key)
+        await self.runtime.publish_message(item, topic, sender=self.id, message_id=item.id, durable=True)
+
+    async def move_remind(self, replay, name):
+        async def remind():
+            if self.oracle.ran(f"{replay.id} {name}") > 1:
+                self.oracle.repeatable[item.id] = Waiver.SET_AGAIN
+            await self.runtime.remind(self.partner("ledger"), item, in_s=1, name=item.id)
+
+        item = Item(f"{replay.id}.{name}")
+        await step(name, remind)
 
     async def move_publish(self, replay, name):
         await self.publish_message(Item(f"{replay.id}.{name}"), TopicId("bills", self.partner("archive").key))

@@ -68,7 +68,6 @@ class Oracle(logging.Handler):
         """By id: why an item may have several effects."""
         self.resumable = set()
         """The ids of the failed jobs that an operator continues."""
-        self.handled_events = set()
         self._event_bodies = {}
         self._expected = []
         self._final_checks = []
@@ -161,6 +160,8 @@ class Oracle(logging.Handler):
         self.check(not after.dead, f"dead letter: {after.kind.value}", f"{after.label}: {after.error}")
         if after.kind is Kind.EVENT and record.body is not None:
             self._event_bodies[key] = record.body
+        has_failed = after.status == "failed" and not after.dead
+        self.check(not has_failed or "BrokenError" in after.error, "job fails", f"{after.label}: {after.error}")
         if after.kind is Kind.JOB and before is not None:
             is_resumed = before.status == "failed" and before.id in self.resumable
             is_final = before.has_outcome and not is_resumed

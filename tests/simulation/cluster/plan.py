@@ -19,7 +19,7 @@ STORIES = ("calls", "jobs", "saga", "repair", "events", "reminders", "schedule",
 SAGA_MOVES = (
     *("step", "gather", "race", "caught", "flaky"),
     *("signal", "approval", "timeout", "sleep"),
-    *("child", "await", "fanout", "fanout", "call", "publish"),
+    *("child", "await", "fanout", "fanout", "call", "call", "publish", "announce", "remind"),
 )
 TURN_MOVES = ("submit", "submit", "submit", "send", "ask", "approve", "stop", "cancel", "replace")
 

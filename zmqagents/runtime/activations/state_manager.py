@@ -34,7 +34,7 @@ from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import IN_MEMORY
 from zmqagents.runtime.activations.interleaving import EndStep, OtherChanges, OtherHandler, Stepwise
 from zmqagents.runtime.activations.persistence import present_state, state_of
-from zmqagents.runtime.serialization.exceptions import THE_STORE, mark_unavailable
+from zmqagents.runtime.serialization.exceptions import LOST_PEER, THE_STORE, mark_unavailable
 from zmqagents.state.engine import RejectedError
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import Transaction, Write
@@ -737,6 +737,8 @@ def _not_committed(activation: Activation) -> StateError:
         executed=True,
         committed=None if activation.in_doubt else False,
     )
+    if activation.replaced or activation.discarded:  # by another process or handler, so a retry can succeed
+        return mark_unavailable(error, LOST_PEER)
     return mark_unavailable(error, THE_STORE) if activation.store_failed else error
 
 

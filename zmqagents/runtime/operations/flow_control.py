@@ -21,7 +21,7 @@ from zmqagents.errors import MessageTooLargeError, RuntimeNotStartedError
 from zmqagents.protocol.wire.frames import MessagePayload
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import Record
-from zmqagents.runtime.serialization.exceptions import cancelled_itself
+from zmqagents.runtime.serialization.exceptions import A_PEER, cancelled_itself, mark_unavailable
 from zmqagents.runtime.tasks import is_cancelled
 
 # -- flow control --------------------------------------------------------------------------------------------------
@@ -149,7 +149,8 @@ class SendQueues:
                 if max(since_s, queue.accepted_s) + self._timeout_s > now_s:
                     break
                 if not sender.done():
-                    sender.set_exception(self._driver.backpressure_error(queue.node_id, self._timeout_s))
+                    error = self._driver.backpressure_error(queue.node_id, self._timeout_s)
+                    sender.set_exception(mark_unavailable(error, A_PEER))
         self._serve_all()
         since = [max(queue.accepted_s, queue.waiting[0].since_s) for queue in self._queues.values()]
         if since:

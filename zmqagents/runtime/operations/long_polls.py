@@ -16,6 +16,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextvars import Context
+from copy import copy
 from functools import partial
 from itertools import count
 from typing import Any, TypeAlias
@@ -24,13 +25,14 @@ from autogen_core.exceptions import UndeliverableException
 from msgspec import Raw, Struct, field
 
 from zmqagents._platform import environment
-from zmqagents.errors import PeerLost, RuntimeNotStartedError
+from zmqagents.errors import RuntimeNotStartedError
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import LONG_POLLS, Record
 from zmqagents.runtime.operations.flow_control import limit_bytes
 from zmqagents.runtime.operations.requests import (
+    UNREACHABLE,
     ArgumentT,
     Handler,
     Operations,
@@ -38,7 +40,7 @@ from zmqagents.runtime.operations.requests import (
     ResultT,
     encode_json,
 )
-from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
+from zmqagents.runtime.serialization.exceptions import A_PEER, ExceptionRegistry, mark_unavailable
 from zmqagents.runtime.tasks import Tasks
 
 RENEW_S = 20.0  # a poll gets a response by then, so that none outlives its caller for long
@@ -159,7 +161,7 @@ class LongPolls:
     ) -> ResultT:
         if exception is None:
             return await self._operations.ask(peer.node_id, spec, argument)
-        raise self._operations.failure(f.Error(0, f.ErrorCode.RAISED, *exception), "", peer)
+        raise self._operations.failure(f.Error(0, f.ErrorCode.RAISED, *exception), peer)
 
     def _new_caller(self, node_id: NodeId) -> _Caller:
         members = self._node.membership
@@ -217,11 +219,11 @@ class LongPolls:
         caller.waiting = {}
         caller.session = environment.current.token_hex(8)
         caller.next_poll = None
-        # Each gets an exception of its own, since a shared one would collect all tracebacks.
-        cls = type(error) if type(error) in (RuntimeNotStartedError, PeerLost) else UndeliverableException
+        if not isinstance(error, (RuntimeNotStartedError, *UNREACHABLE)):  # the callers ask again
+            error = mark_unavailable(UndeliverableException(str(error)), A_PEER)
         for ended in waiting.values():
             if not ended.done():
-                ended.set_exception(cls(str(error)))
+                ended.set_exception(copy(error))  # a shared one would collect all tracebacks
 
 
 # -- the peer's end ------------------------------------------------------------------------------------------------

@@ -24,7 +24,7 @@ import msgspec
 from autogen_core.exceptions import UndeliverableException
 
 from zmqagents.driver import Driver
-from zmqagents.errors import PeerLost, ZmqAgentsError
+from zmqagents.errors import CallTimeoutError, PeerLost, ZmqAgentsError
 from zmqagents.protocol.effects import CallFailure
 from zmqagents.protocol.link.calls import SMALL, Window
 from zmqagents.protocol.wire import frames as f
@@ -32,7 +32,7 @@ from zmqagents.protocol.wire.ids import AgentKey, CallId, ChainId, NodeId, short
 from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.context import current_chain
 from zmqagents.runtime.operations.flow_control import check_size
-from zmqagents.runtime.serialization.exceptions import undeliverable
+from zmqagents.runtime.serialization.exceptions import A_PEER, UNAVAILABLE, mark_unavailable, undeliverable
 
 ArgumentT = TypeVar("ArgumentT")
 ResultT = TypeVar("ResultT")
@@ -196,7 +196,6 @@ class Operations:
         self._node = driver.node
         self._requester = requester
         self.max_message_bytes = max_message_bytes
-        self.failure = requester.failure
         self.handlers: dict[int, Handler] = {}
         self.services: dict[int, OperationHandler] = {}
         """Both by wire code. These take and return bytes, and include the operations on agents."""
@@ -238,7 +237,17 @@ class Operations:
         result = await self.send(record, spec, argument, timeout_s=timeout_s)
         if isinstance(result, f.Reply):
             return spec.decode(result.payload)
-        raise self._requester.failure(result, "", record)
+        raise self.failure(result, record)
+
+    def failure(self, result: f.Error | CallFailure, peer: Record) -> BaseException:
+        """The exception for an operation on a node.
+
+        No handler of the application takes part in one. So if the node refuses it or is late, that is an outage.
+        """
+        error = self._requester.failure(result, "", peer)
+        if isinstance(error, (UndeliverableException, CallTimeoutError)) and UNAVAILABLE not in vars(error):
+            mark_unavailable(error, A_PEER)
+        return error
 
     async def try_ask(
         self, node_id: NodeId, spec: OperationSpec[ArgumentT, ResultT], argument: ArgumentT, *, timeout_s: float

@@ -144,6 +144,7 @@ UNAVAILABLE = "zmqagents_unavailable"
 # The values of that attribute besides agent types, none of which has such a name.
 THE_STORE = "@store"
 A_PEER = "@peer"
+LOST_PEER = "@lost"  # the callee's process or activation ended during the call, which may itself have caused that
 
 
 class AgentNotFound(UndeliverableException, LookupError):  # noqa: N818 - a kind of AutoGen's UndeliverableException
@@ -342,7 +343,7 @@ def _is_shallow(value: Any, levels: int = _MAX_NESTING) -> bool:
 def mark_unavailable(error: ErrorT, dependency: str) -> ErrorT:
     """Note what could not be reached, so that a job waits for it. As an attribute, it passes through nested calls.
 
-    ``dependency`` is ``THE_STORE``, ``A_PEER``, or an agent type that has no host.
+    ``dependency`` is ``THE_STORE``, ``A_PEER``, ``LOST_PEER``, or an agent type that has no host.
     """
     vars(error)[UNAVAILABLE] = dependency
     return error

@@ -92,7 +92,9 @@ async def _expect_success(user, job, order):
         elif move == "fanout":
             for child_id in (f"{item_id}.{number}" for number in range(FANOUT)):
                 oracle.expect_effect(AgentId("ledger", key), child_id, returned[child_id])
-        elif move == "publish":
+        elif move == "remind":
+            oracle.expect_effect(AgentId("ledger", key), item_id)
+        elif move in ("publish", "announce"):
             oracle.expect_effect(AgentId("archive", key), item_id)
 
 

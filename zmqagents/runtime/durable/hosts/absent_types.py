@@ -25,7 +25,7 @@ from zmqagents.runtime.durable.store.schema import ANNOUNCEMENT, SUBSCRIPTIONS, 
 from zmqagents.runtime.durable.store.storage import Clock, MessageStore, by_prefix, clock_of, new_version
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
-from zmqagents.runtime.serialization.exceptions import A_PEER, THE_STORE, UNAVAILABLE
+from zmqagents.runtime.serialization.exceptions import A_PEER, LOST_PEER, THE_STORE, UNAVAILABLE
 from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
 
 logger = logging.getLogger("zmqagents")
@@ -378,16 +378,13 @@ def _is_match(entry: SubscriptionEntry, topic_type: str) -> bool:
 # -- outages -------------------------------------------------------------------------------------------------------
 # An outage uses up no attempt, unlike a fault of the handler itself.
 
-LOST_PEER = "@lost"
-"""A peer that was lost during a nested call, which may have been the cause."""
-
 
 def unavailable_in(error: BaseException) -> str | None:
-    """What the attempt could not reach: ``LOST_PEER``, or as in ``mark_unavailable``. None for any other error.
+    """What the attempt could not reach, as in ``mark_unavailable``. None for any other error.
 
     An exception that the handler has wrapped in another one is the handler's own.
     """
-    if isinstance(error, StateError) and isinstance(error.__cause__, (StoreError, PeerLost)):
+    if isinstance(error, StateError) and isinstance(error.__cause__, (StoreError, *UNREACHABLE)):
         return unavailable_in(error.__cause__)
     if UNAVAILABLE in vars(error):
         dependency = vars(error)[UNAVAILABLE]

@@ -40,7 +40,7 @@ from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.runtime.limits.turns import Turns
 from zmqagents.runtime.operations.long_polls import LongPolls
 from zmqagents.runtime.operations.requests import UNREACHABLE, Operations, OperationSpec
-from zmqagents.runtime.serialization.exceptions import AgentNotFound, mark_unavailable, qualified_names
+from zmqagents.runtime.serialization.exceptions import A_PEER, AgentNotFound, mark_unavailable, qualified_names
 from zmqagents.runtime.telemetry.tracing import Telemetry
 
 logger = logging.getLogger("zmqagents")
@@ -146,7 +146,7 @@ async def _within_deadline(deadline_s: float, agent: AgentKey, asking: Awaitable
         return await _until(deadline_s, asking)
     except asyncio.TimeoutError:
         text = f"the home of {agent!r} did not respond before the deadline: the request may have taken effect"
-        raise CallTimeoutError(text) from None
+        raise mark_unavailable(CallTimeoutError(text), A_PEER) from None
 
 
 class JobClient:
