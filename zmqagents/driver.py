@@ -368,8 +368,9 @@ class Driver:
         if self.closed:
             return
         node = self.node
-        if (self.record_stale or self._hosts_version != node.directory.version) and self._application is not None:
-            self.record_stale, self._hosts_version = False, node.directory.version
+        hosts_version = node.directory.version + node.membership.refutations
+        if (self.record_stale or self._hosts_version != hosts_version) and self._application is not None:
+            self.record_stale, self._hosts_version = False, hosts_version
             self._application.on_cluster_changed()
         if node.effects:
             self.perform()

@@ -195,6 +195,7 @@ class Services:
             self.durable.events,
             self.handoff,
             on_cluster_changed=self._cluster_changed,
+            on_member_changed=self.durable.member_changed,
             on_tick=registry.counts.loop_turned,
         )
 
@@ -420,6 +421,7 @@ class RuntimeApplication:
         handoff: Handoff,
         *,
         on_cluster_changed: Callable[[], None],
+        on_member_changed: Callable[[MemberChange], None],
         on_tick: Callable[[float], None],
     ) -> None:
         self._node = node
@@ -429,6 +431,7 @@ class RuntimeApplication:
         self._handoff = handoff
         self._has_warned_of_lost_states = False
         self._on_cluster_changed = on_cluster_changed
+        self._on_member_changed = on_member_changed
         self._on_tick = on_tick
 
     def on_cluster_changed(self) -> None:
@@ -487,7 +490,7 @@ class RuntimeApplication:
         self._handoff.drop(key)
 
     def on_member_changed(self, change: MemberChange) -> None:
-        self._storage.member_changed(change)
+        self._on_member_changed(change)
         if change.change is not MemberEvent.UPDATED:
             record = change.record
             logger.info("%s (%s) %s", record.instance_id, record.node_id[:4].hex(), change.change.name.lower())

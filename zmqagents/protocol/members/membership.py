@@ -89,6 +89,8 @@ class Membership:
         self._crowded_until_s: float | None = None
         self.changes = 0
         """Counts the changes of the table."""
+        self.refutations = 0
+        """Counts the times that this node was declared dead."""
         self.own = own
         """Our record as published; ``publish`` replaces it."""
         self.own_encoded = encode_record(own)
@@ -268,6 +270,7 @@ class Membership:
         """Raise our record's version above ``version``."""
         if version >= MAX_UINT:
             raise RemoteProtocolError(WireCode.BAD_FIELD, "news of ourselves at the highest version there is")
+        self.refutations += 1
         renewed = replace(self.own, version=version + 1)
         self._own_changes.clear()
         self._put(_Entry(encode_record(renewed), renewed, _mark(renewed)))

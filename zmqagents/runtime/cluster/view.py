@@ -57,6 +57,8 @@ class ClusterView:
         """The agent types that subscribe to a topic type, for a while also after their last host has gone."""
         self.ceded: Mapping[str, str] = {}
         """By agent type: the other cluster on this store to which its stored work is left; see ``hosts/rivals.py``."""
+        self.is_split = False
+        """Whether a process of this cluster may be using the store without being a member; see ``heartbeats.py``."""
 
     # -- members -----------------------------------------------------------------------------------------------
 
@@ -74,6 +76,11 @@ class ClusterView:
     def members_version(self) -> int:
         """A number that changes whenever a member's record does."""
         return self._membership.changes
+
+    @property
+    def refutations(self) -> int:
+        """How often others have taken this process for dead. They have had other homes for its agents meanwhile."""
+        return self._membership.refutations
 
     @property
     def size(self) -> int:

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from types import NoneType
 
 from zmqagents.errors import StateError, StoreError, UnsupportedError, ZmqAgentsError
+from zmqagents.protocol.members.membership import MemberChange
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import STORES_EVENTS
@@ -79,7 +80,7 @@ class StoreWork:
 
     def hosts_changed(self) -> None:
         """Read the queues of our types again if their homes may have changed."""
-        seen = self._view.version, self._view.ceded
+        seen = self._view.version, self._view.ceded, self._view.is_split, self._view.refutations
         if seen == self._seen or not self._view.is_active:
             return
         self._seen = seen
@@ -99,14 +100,15 @@ class StoreWork:
             self._taking_over = self._services.tasks.spawn(self._take_over(), self._services.tasks.context)
 
     def _current_placements(self) -> dict[str, object]:
-        """For each type that has agents at home here, all that determines its homes."""
+        """For each type that has agents at home here, all that determines who may be storing its messages."""
         view = self._view
+        contact = view.is_split, view.refutations
         pins: dict[str, set[AgentKey]] = {}
         for agent in view.node.record.pinned:
             if view.home(agent) == view.own:
                 pins.setdefault(agent_type_of(agent), set()).add(agent)
         return {
-            name: (view.hosts_digest(name), set(view.claimants(name)), pins.get(name), name in view.ceded)
+            name: (view.hosts_digest(name), set(view.claimants(name)), pins.get(name), name in view.ceded, contact)
             for name in view.node.record.types.keys() | pins.keys()
         }
 
@@ -115,7 +117,7 @@ class StoreWork:
         if records.scheduler.watchers.stand_ins:  # their jobs may have a home now, also of a type that isn't ours
             records.scheduler.watchers.homes_changed()
         for agent_type in changed:
-            records.scheduler.queue(agent_type).rescan()  # at once, so that new jobs don't overtake stored ones
+            records.scheduler.rescan(agent_type)  # at once, so that new jobs don't overtake stored ones
         if self._placements:
             records.sweeper.start(list(self._placements))
 
@@ -246,7 +248,7 @@ class DurableService:
         self.liveness.hosts_changed()
         if self.stored is not None:
             self.stored.hosts_changed()
-        self.liveness.start(on_ceded=self.hosts_changed)
+        self.liveness.start(on_change=self.hosts_changed)
         if self.withdrawal is not None:
             self.withdrawal.start()
 
@@ -256,6 +258,11 @@ class DurableService:
         if self.stored is not None:
             self.stored.hosts_changed()
         self.expiry.poll()
+
+    def member_changed(self, change: MemberChange) -> None:
+        """A member has joined, changed or gone."""
+        self.events.member_changed(change)
+        self.liveness.member_changed(change)
 
     def close(self) -> None:
         """The runtime begins to stop: start nothing more."""

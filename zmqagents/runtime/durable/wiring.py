@@ -137,7 +137,13 @@ class _Wiring:
             partial(notify_home, core.view, core.operations, core.background),
         )
         self._executor = Executor(
-            attempts, core.view, core.client, liveness=self._liveness, catalog=core.catalog, tasks=core.background
+            attempts,
+            core.view,
+            core.client,
+            liveness=self._liveness,
+            catalog=core.catalog,
+            is_serial=core.turns.is_serial,
+            tasks=core.background,
         )
 
     def service(self) -> DurableService:

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple, Protocol
 
 from zmqagents._platform import environment
 from zmqagents.errors import SerializationError, StateVersionError
-from zmqagents.protocol.members.membership import MemberChange
 from zmqagents.protocol.wire.frames import Event
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.activations.placement import idempotent_messages
@@ -66,9 +65,6 @@ class EventStorage(Protocol):
 
     async def retry(self, event: Event, cause: Cause, reason: str, error: BaseException) -> None:
         """Store a failed event for one recipient: for another attempt, or as a dead letter after the last."""
-
-    def member_changed(self, change: MemberChange) -> None:
-        """A member that is gone leaves subscriptions behind, and perhaps stored events."""
 
 
 # -- tokens --------------------------------------------------------------------------------------------------------

@@ -118,6 +118,11 @@ class Turns:
             if not self.awaited_jobs[edge]:
                 del self.awaited_jobs[edge]
 
+    def is_serial(self, key: AgentKey) -> bool:
+        """Whether the agent has ``per_agent=1``."""
+        limits = self.limits.get(agent_type_of(key))
+        return limits is not None and limits.concurrency.per_agent == 1
+
     def group_of(self, key: AgentKey) -> Hashable:
         """The agent's tenant (``fair_by``), or else ``default_group``."""
         limits = self.limits.get(agent_type_of(key))

@@ -140,6 +140,8 @@ class Attempt:
         self.interruptible = False
         self.key, self.agent = message.key, message.agent
         self.has_started = False
+        self.is_returned = False
+        """Whether the executor has given it back to its home before it started."""
         self.leave_quarantine: Callable[[], object] = bool
 
     @property

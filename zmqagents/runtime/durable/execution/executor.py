@@ -3,25 +3,24 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable, Iterable
 from functools import partial
-from operator import attrgetter
 from types import NoneType
 from typing import Any
 
-from msgspec import Struct, field
+from msgspec import Struct
 
 from zmqagents._tasks import create_task
 from zmqagents.errors import StateError, StoreError
 from zmqagents.protocol.wire.frames import Operation
-from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.cluster.presence import has_withdrawn
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.ordering import Lanes
 from zmqagents.runtime.durable.execution.attempt import Attempt, AttemptServices, Dispatch, Interruption
+from zmqagents.runtime.durable.execution.order import ReturnedMessages
 from zmqagents.runtime.durable.execution.parts import JOB_PARTS
 from zmqagents.runtime.durable.hosts.heartbeats import POLL_S, Liveness, RunnerStatus
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
@@ -29,122 +28,6 @@ from zmqagents.runtime.durable.store.schema import key_of, split_key
 from zmqagents.runtime.durable.store.storage import MessageStore, Swap
 from zmqagents.runtime.operations.requests import Handler, OperationSpec
 from zmqagents.runtime.tasks import Tasks
-
-# -- dispatch order ------------------------------------------------------------------------------------------------
-# Keeps an agent's durable messages in order while its host changes.
-#
-# Messages that were sent to a stopping or lost host come back one by one, and may have to be read from the store again,
-# whereas a new one could go to the next host at once. So a message goes only to the host that has all earlier ones.
-# While a returned message is on its way back, the home still takes it to be there, so that host refuses later ones.
-
-RETURN_S = 2.0  # for a previous host to return a message; after a partition, its own instance may be running it
-RESEND_S = 5.0  # for the home to send a returned message again; it may have been cancelled, or have gone elsewhere
-
-
-class _Entry(Struct):
-    agent: AgentKey
-    rank: tuple[int, int]
-    host: NodeId | None = None
-    """The process that has the message; None until it is dispatched."""
-    dispatched: asyncio.Event = field(default_factory=asyncio.Event)
-    overdue_s: float = math.inf
-    """When later messages stop waiting for its host to return it."""
-
-
-class DispatchOrder:
-    """The messages that are on their way to an agent, or at another process. Keyless agents have no order."""
-
-    def __init__(self, own: NodeId, is_keyless: Callable[[AgentKey], bool]) -> None:
-        self._own = own
-        self._is_keyless = is_keyless
-        self._entries: dict[str, _Entry] = {}
-        self._by_agent: dict[AgentKey, dict[str, _Entry]] = {}
-
-    def hold(self, message: DurableMessage) -> None:
-        """Hold the agent's later messages until this one is admitted or removed."""
-        key = message.key
-        agent = message.agent
-        self.remove(key)
-        if not self._is_keyless(agent):
-            entry = self._entries[key] = _Entry(agent, (message.due_ms, message.created_us))
-            self._by_agent.setdefault(agent, {})[key] = entry
-
-    def remove(self, key: str) -> None:
-        """The message no longer holds any others."""
-        if (entry := self._entries.pop(key, None)) is not None:
-            entry.dispatched.set()
-            del self._by_agent[entry.agent][key]
-            if not self._by_agent[entry.agent]:
-                del self._by_agent[entry.agent]
-
-    def has_held(self, agent: AgentKey) -> bool:
-        """Whether any of the agent's messages is on its way, or at another process."""
-        return agent in self._by_agent
-
-    async def wait(self, message: DurableMessage) -> None:
-        """Wait until the agent's earlier messages are dispatched."""
-        self.hold(message)
-        entry = self._entries.get(message.key)
-        while entry is not None and (held := [one for one in self._earlier(entry) if one.host is None]):
-            await max(held, key=attrgetter("rank")).dispatched.wait()
-
-    def admit(self, message: DurableMessage, host: NodeId) -> bool:
-        """Whether the message may go to this host now. If so, it counts as dispatched."""
-        entry = self._entries.get(message.key) if self._entries else None
-        if entry is None:
-            return True
-        now_s = asyncio.get_running_loop().time()
-        elsewhere = [one for one in self._earlier(entry) if one.host != host and now_s < one.overdue_s]
-        # An earlier message at another host has to come back first, but a host beyond a split may never return it.
-        for one in elsewhere:
-            if one.host is not None:
-                one.overdue_s = min(one.overdue_s, now_s + RETURN_S)
-        if elsewhere:
-            return False
-        entry.host = host
-        entry.dispatched.set()
-        if host == self._own:  # the executor keeps the order from here on
-            self.remove(message.key)
-        return True
-
-    def _earlier(self, entry: _Entry) -> list[_Entry]:
-        return [one for one in self._by_agent.get(entry.agent, {}).values() if one.rank < entry.rank]
-
-
-class ReturnedMessages:
-    """The messages that this host has given back to their home without running them."""
-
-    def __init__(self) -> None:
-        self._ranks: dict[AgentKey, dict[str, tuple[int, int]]] = {}
-        self._timers: dict[AgentKey, asyncio.TimerHandle] = {}
-
-    def add(self, message: DurableMessage) -> None:
-        """Refuse the agent's later messages until this one has come again."""
-        agent = message.agent
-        self._ranks.setdefault(agent, {})[message.key] = message.due_ms, message.created_us
-        if agent in self._timers:
-            self._timers[agent].cancel()
-        self._timers[agent] = asyncio.get_running_loop().call_later(RESEND_S, self._forget, agent)
-
-    def admit(self, message: DurableMessage) -> bool:
-        """Whether it overtakes none of them. If it does, it counts as returned too."""
-        ranks = self._ranks.get(message.agent)
-        if ranks is None:
-            return True
-        ranks.pop(message.key, None)
-        if not ranks:
-            self._forget(message.agent)
-        elif min(ranks.values()) < (rank := (message.due_ms, message.created_us)):
-            ranks[message.key] = rank
-            return False
-        return True
-
-    def _forget(self, agent: AgentKey) -> None:
-        del self._ranks[agent]
-        self._timers.pop(agent).cancel()
-
-
-# -- executor ------------------------------------------------------------------------------------------------------
 
 RELEASE_S = 2.0  # at a stop, for interrupted handlers to end and for their messages to be queued again
 RELEASE_PAUSES_S = (0.01, 0.02, 0.1, 0.5, 0.02, 2.0, 0.02)
@@ -185,8 +68,10 @@ class Executor:
         *,
         liveness: Liveness,
         catalog: Catalog,
+        is_serial: Callable[[AgentKey], bool],
         tasks: Tasks,
     ) -> None:
+        self.is_serial = is_serial
         self._catalog = catalog
         self._services = services
         self._view = view
@@ -275,14 +160,16 @@ class Executor:
             is_reserved = has_nothing_to_await and self._liveness.try_reserve(agent)
             if not is_reserved:
                 is_reserved, message = await self._admit_in_order(attempt, storage, asked)
-            if not is_reserved or message is None:
-                return message
-            latest = await attempt.run(message)
-            if latest is not None and latest.outages > message.outages and latest.due_ms == message.due_ms:
-                self._return_queued(agent)
+            latest = await attempt.run(message) if is_reserved and message is not None else message
+            if latest is not None and latest.is_pending and latest.rank == asked.rank:
+                is_retried = message is not None and latest.outages > message.outages
+                if is_retried or self.is_serial(agent):
+                    self._hold_back(asked)
             return latest
-        except StoreError:
-            if attempt.is_withdrawn:  # after an error, the scheduler would let the agent's next message overtake
+        except StoreError as error:
+            if not error.is_permanent and self.is_serial(agent):
+                self._hold_back(asked)
+            if attempt.is_withdrawn:  # its home has to ask another host
                 return asked.header()
             raise
         finally:
@@ -335,14 +222,21 @@ class Executor:
                 return Swap(applied=False, latest=latest)
             message = latest
 
-    def _return_queued(self, agent: AgentKey) -> None:
-        """An outage has ended an attempt, and those that wait for the agent's turn must not overtake its retry."""
-        for attempt, _ in list(self._attempts.values()):
-            if attempt.agent == agent and not attempt.has_started:
+    def _hold_back(self, unfinished: DurableMessage) -> None:
+        """An attempt has ended, but its message retains its place. The agent's later ones go back to their home too."""
+        agent = unfinished.agent
+        was_returned = self._attempts[unfinished.key][0].is_returned
+        if was_returned:  # with all later ones; a search for each would take quadratic time
+            return
+        if not self._view.is_keyless(agent):
+            self._returned.add(unfinished)
+        for key, (attempt, _) in list(self._attempts.items()):
+            if attempt.agent == agent and not attempt.has_started and self._asked[key].rank > unfinished.rank:
                 self._return(attempt)
 
     def _return(self, attempt: Attempt) -> None:
         """Give a message that has not started back to its home, which may send it here again."""
+        attempt.is_returned = True
         attempt.interrupt(Interruption.STOP)
         if not self._view.is_keyless(attempt.agent):
             self._returned.add(self._asked[attempt.key])
@@ -424,7 +318,7 @@ class Executor:
         self._closed = True
         for attempt, _ in list(self._attempts.values()):
             if not attempt.has_started:
-                attempt.interrupt(Interruption.STOP)
+                self._return(attempt)
 
     async def _release_stalled_parents(self) -> None:
         """Pass on each job that only awaits children which can't start until this process has stopped."""
@@ -460,4 +354,4 @@ def _has_same_place(stored: DurableMessage, asked: DurableMessage) -> bool:
     """
     if stored.version == asked.version:
         return True
-    return stored.is_pending and (stored.due_ms, stored.created_us) == (asked.due_ms, asked.created_us)
+    return stored.is_pending and stored.rank == asked.rank

@@ -33,8 +33,9 @@ from zmqagents._platform import environment
 from zmqagents._text import printable
 from zmqagents.endpoints import parse_address, parse_numeric
 from zmqagents.errors import StateError, StoreError
+from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of, short
-from zmqagents.protocol.wire.records import Phase
+from zmqagents.protocol.wire.records import STORES_EVENTS, Phase
 from zmqagents.runtime.cluster.presence import has_withdrawn
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.hosts.rivals import GRACE_MS, Claim, Deferrals, Seniority
@@ -161,7 +162,9 @@ class Liveness:
         self._departed: list[Claim] = []
         """Of the processes that have ended, and whose heartbeat is still retained."""
         self._hosts_version = -1
-        self._on_ceded: Callable[[], None] = lambda: None
+        self._unverified: set[NodeId] = set()
+        """The members with our store that were declared dead since the latest scan began. They may only be cut off."""
+        self._on_change: Callable[[], None] = lambda: None
         self.yields_to: dict[str, str] = {}
         """The part of ``ClusterView.ceded`` that this cluster hosts too."""
         self.split_from: list[str] = []
@@ -262,6 +265,28 @@ class Liveness:
         others = (other for _, other in sorted(self._non_members.items()) if other.is_alive)
         return next((one.heartbeat for one in others if agent in one.heartbeat.agents or agent in one.running), None)
 
+    def member_changed(self, change: MemberChange) -> None:
+        """A member that seems dead may be beyond a split, and one that joins may end a split."""
+        record = change.record
+        has_store = any(feature.startswith(STORES_EVENTS) for feature in record.features)
+        if change.change is MemberEvent.DIED and has_store and self._store is not None:
+            self._unverified.add(record.node_id)
+            self._tasks.spawn(self._verify(), self._tasks.context)
+        self._publish_split()
+
+    async def _verify(self) -> None:
+        with suppress(StoreError):  # the next scan does it
+            await self._scan(max_age_s=0)
+
+    def _publish_split(self) -> None:
+        view = self._view
+        cluster = self._seniority.cluster
+        alive = (key for key, one in self._non_members.items() if one.is_alive and one.heartbeat.cluster == cluster)
+        is_split = not all(map(view.is_member, (*self._unverified, *alive)))
+        if is_split != view.is_split:
+            view.is_split = is_split
+            self._on_change()
+
     # -- other clusters ----------------------------------------------------------------------------------------
 
     async def require_own(self, agent: AgentKey) -> None:
@@ -303,7 +328,7 @@ class Liveness:
             self._tasks.spawn(self._renew(), self._tasks.context)  # the other cluster relies on them if it restarts
         if seniority.ceded != self._view.ceded:
             self._view.ceded = seniority.ceded
-            self._on_ceded()
+            self._on_change()
 
     def _report_ceded(self, yields_to: dict[str, str]) -> None:
         before = self.yields_to
@@ -342,12 +367,12 @@ class Liveness:
         with suppress(StoreError):  # a full store must not prevent a start
             await self._write(max_age_s=0)
 
-    def start(self, on_ceded: Callable[[], None]) -> None:
+    def start(self, on_change: Callable[[], None]) -> None:
         """This process has joined: renew the heartbeat and watch the others, until the tasks are cancelled.
 
-        ``on_ceded`` is called whenever ``ClusterView.ceded`` has changed.
+        ``on_change`` is called whenever ``ClusterView.ceded`` or ``is_split`` has changed.
         """
-        self._on_ceded = on_ceded
+        self._on_change = on_change
         self._scanned_s = -math.inf  # a scan before the join can't show a split
         self._tasks.spawn(self._run(), self._tasks.context)
 
@@ -435,12 +460,15 @@ class Liveness:
                 return
             started_s = self._now_s()
             now_ms = store.now_ms()
+            verified = set(self._unverified)
             pages = by_prefix(store.list_records, HEARTBEAT.prefix, _PAGE, ends_at_short_page=True)
             records = [record async for page in pages for record in page]
             self._detect_outage(store.now_ms())
             expired_ms = self._outage_started_ms if now_ms < self._outage_noticed_ms else now_ms
             await self._update(store, records, expired_ms)
             self._scanned_s = started_s
+            self._unverified -= verified
+            self._publish_split()
             self._report()
             self._decide(store.now_ms())
             self._legacy_waits_s = {key: s for key, s in self._legacy_waits_s.items() if s > started_s - MAX_LEASE_S}

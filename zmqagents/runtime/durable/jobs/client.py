@@ -8,7 +8,7 @@ import sys
 from collections.abc import Awaitable
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar, cast
 
 from autogen_core import AgentId, CancellationToken, MessageContext
 from autogen_core.exceptions import MessageDroppedException
@@ -24,6 +24,7 @@ from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.context import User, add_user, current_deadline_s, running_handler
 from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions
 from zmqagents.runtime.durable.execution.attempt import current_steps
+from zmqagents.runtime.durable.jobs.continuity import Continuity
 from zmqagents.runtime.durable.jobs.server import (
     JOB_STATUS,
     POLL_S,
@@ -120,7 +121,6 @@ class JobOptions(NamedTuple):
 MAX_LOST_HOMES = 8
 SILENT_HOME_S = 3.0  # then another process cancels a job, or reports on it
 JUST_NOW_S = 0.05  # a home that has responded since is not silent
-_SUBMIT = Operation.SUBMIT_JOB  # attribute access on an enum is slow
 _WITHOUT_HOME = frozenset({Operation.CANCEL_JOB, Operation.JOB_STATUS})
 _UNREADABLE_RECORD = "its record is damaged"  # what release 0.2.0 says to a repeated submission of a job with steps
 _NEED_STEPS = (Operation.SIGNAL_JOB, Operation.LIST_JOBS, Operation.JOB_MESSAGE, Operation.JOB_STEPS)
@@ -175,6 +175,7 @@ class JobClient:
         self._telemetry = telemetry
         self._has_store = has_store
         self._timeout_s = timeout_s
+        self._continuity = Continuity(view)
         self._unhosted: set[str] = set()
         self._now_s = asyncio.get_running_loop().time
         self._last_home: NodeId | None = None
@@ -335,8 +336,7 @@ class JobClient:
             home = current or await self._home_of(agent)
             try:
                 if current is not None:
-                    is_shared = operation.code is _SUBMIT and home != self._node.node_id
-                    result = await (self.long_polls.ask_brief if is_shared else self._send)(home, operation, request)
+                    result = await self._send(home, operation, request)
                     self._last_home = home
                     self._last_response_s = self._now_s()
                     return result
@@ -379,8 +379,17 @@ class JobClient:
         return await self._send(newer, operation, request)
 
     def _send(self, node_id: NodeId, operation: OperationSpec[RequestT, T], request: RequestT) -> Awaitable[T]:
+        if isinstance(request, Submission):
+            return cast("Awaitable[T]", self._send_submission(node_id, request))
         is_long = isinstance(request, JobRequest) and request.wait
         return (self.long_polls if is_long else self.operations).ask(node_id, operation, request)
+
+    async def _send_submission(self, node_id: NodeId, submission: Submission) -> None:
+        ticket = self._continuity.begin(submission.agent, node_id)
+        submission.rescan = ticket.must_rescan
+        is_shared = node_id != self._node.node_id and not self.view.lacks_replay(node_id)
+        await (self.long_polls.ask_brief if is_shared else self.operations.ask)(node_id, SUBMIT_JOB, submission)
+        self._continuity.accepted(ticket)
 
     def _too_old(self, node_id: NodeId, agent: AgentKey, feature: str, release: str = "0.3.0") -> StateError:
         label = self._node.label(node_id)

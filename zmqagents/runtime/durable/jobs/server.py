@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from types import NoneType
 from typing import Generic, NoReturn, TypeVar
@@ -11,7 +12,7 @@ from typing import Generic, NoReturn, TypeVar
 import msgspec
 from msgspec import Struct
 
-from zmqagents.errors import JobConflictError, SerializationError, StateError
+from zmqagents.errors import JobConflictError, SerializationError, StateError, StoreError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.context import User
@@ -41,7 +42,7 @@ from zmqagents.runtime.durable.store.message import (
 )
 from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import Codec
-from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec, Responder
+from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec, Responder
 
 T = TypeVar("T")
 
@@ -222,6 +223,8 @@ class Submission(Struct, omit_defaults=True):
     retention_ms: int
     attempt_timeout_ms: int = 0
     parent: JobReference | None = None
+    rescan: bool = False
+    """Whether the submitter's earlier jobs of the type may have been stored without the receiver's knowledge."""
 
 
 class JobRequest(Struct, omit_defaults=True):
@@ -341,6 +344,8 @@ class JobServer:
             body=encode(given.body),
         )
         self._queries.finder.on_submission()
+        if given.rescan:
+            self._scheduler.rescan(agent_type_of(given.agent))
         self._scheduler.insert(job, partial(self._inserted, given, responder))
 
     def _inserted(self, given: Submission, responder: Responder[None], insertion: Insertion) -> None:
@@ -370,14 +375,16 @@ class JobServer:
         job = await self._records.get(request.key)
         if job is None:
             raise not_found(request.key)
-        if request.nested and self._scheduler.is_home(job.agent):
-            self._scheduler.queue(agent_type_of(job.agent)).expedite(job)
+        if request.nested:
+            self._scheduler.expedite(job)
         return job
 
     def _status(self, request: JobRequest, responder: Responder[JobReport]) -> None:
         scheduler, key = self._scheduler, request.key
         is_for_outcome = request.wait and request.seen is None
         if is_for_outcome and scheduler.queue(agent_type_of(request.agent)).is_delivering(key):
+            if request.nested:
+                scheduler.let_overtake(key)
             watcher = scheduler.watchers.add(request.agent, key, partial(self._changed, request, responder))
             responder.on_cancel = partial(scheduler.watchers.remove, watcher)
             return
@@ -429,9 +436,13 @@ class JobServer:
         return job.status == "cancelled"
 
     async def _interrupt(self, job: DurableMessage) -> None:
-        if job.state == "running":
-            # Its event loop may be blocked. The job is then cancelled in the store, and the attempt can't commit.
-            await self._operations.try_ask(job.runner, INTERRUPT_JOB, job.key, timeout_s=CANCEL_S + 1)
+        """A runner that is blocked or cut off can't commit once the record has changed. A notice ends its attempt."""
+        if job.state != "running":
+            return
+        response = await self._operations.try_ask(job.runner, INTERRUPT_JOB, job.key, timeout_s=CANCEL_S + 1)
+        if isinstance(response, NoResponse):
+            with suppress(StoreError):  # a full store must not prevent a deletion
+                await self._records.notify_hosts([job])
 
     async def _retry(self, request: JobRequest) -> bool:
         while (job := await self._get(request)).cleanup is not None:  # noqa: ASYNC110 - it may end in any process

@@ -23,7 +23,8 @@ from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from heapq import heappop, heappush
-from typing import NamedTuple, Protocol, TypeAlias
+from operator import attrgetter
+from typing import NamedTuple, Protocol
 
 from msgspec import Struct, field
 
@@ -31,7 +32,7 @@ from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.dispatch.ordering import Lanes
 from zmqagents.runtime.durable.scheduler.reader import Backlogs, DueBatch, QueueReader, SchedulerLimits
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind
+from zmqagents.runtime.durable.store.message import NEVER_MS, DurableMessage, Kind, Rank
 from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import START, MessageStore, Page, Position
 from zmqagents.runtime.tasks import Tasks
@@ -43,9 +44,6 @@ BURST = 64  # messages started together, so that calls are served between them
 BURST_S = 0.02  # the next burst starts when this one has ended, or after this time if its handlers are slow
 MAX_PAUSES = 50  # after one burst: it may be other types that keep the store busy
 RETRY_S = 0.5
-
-_Rank: TypeAlias = tuple[int, int]
-"""Due time in milliseconds, and time of submission in microseconds."""
 
 
 class Owner(Protocol):
@@ -64,6 +62,9 @@ class Owner(Protocol):
 
     def is_leader(self, agent_type: str) -> bool:
         """Whether this process reads the type's queue for the other hosts."""
+
+    def is_split(self) -> bool:
+        """Whether processes that can't notify this one may be storing messages."""
 
     def may_use_backlogs(self, agent_type: str) -> bool:
         """Whether all hosts of the type read them."""
@@ -111,7 +112,7 @@ class _Agent(Struct, eq=False):
     """How many of those in flight are being read. A message that has its body must not overtake them."""
     backlog: Position | None = None
     """The position from which its backlog has yet to be read; None if it has no backlog."""
-    added: _Rank | None = None
+    added: Rank | None = None
     """The lowest rank that was added to the backlog since the last read started."""
     adopted: Sequence[DurableMessage] = ()
     """The head of its backlog from before the type's queue was read. The former home's attempts move jobs from one to
@@ -154,7 +155,7 @@ class DueQueue:
         """The groups that have a message to start, by whether they have any in flight."""
         self._failed_reads = Lanes()
         self._is_ramping_up = False
-        self._lookups: dict[AgentKey, _Rank | None] = {}
+        self._lookups: dict[AgentKey, Rank | None] = {}
         """By agent: the rank up to which its next lookup reads; None if the one under way is the last."""
 
     # -- for the scheduler -------------------------------------------------------------------------------------
@@ -216,12 +217,13 @@ class DueQueue:
             return None
         return self._backlogs.queue_for(job.agent)
 
-    def expedite(self, message: DurableMessage) -> None:
-        """Start a due message beyond the limits: a handler waits for it, and may be what fills them."""
+    def expedite(self, message: DurableMessage) -> bool:
+        """Start a due message beyond the limits, which its waiter may be filling. Returns whether it is in flight."""
         if message.key not in self._in_flight and message.is_pending and message.due_ms <= self._now_ms():
             self._headers.pop(message.key, None)
             self._waiting.discard(message.key)
             self._start(self._agent(message.agent), message.key, 0, message)
+        return message.key in self._in_flight
 
     def is_delivering(self, key: str) -> bool:
         """Whether the message is in flight, and nobody else is known to have written it."""
@@ -272,6 +274,10 @@ class DueQueue:
         """See ``Sink``."""
         return self._backlogs is not None and self._owner.is_leader(self.agent_type)
 
+    def is_split(self) -> bool:
+        """See ``Sink``."""
+        return self._owner.is_split()
+
     def is_full(self) -> bool:
         """See ``Sink``."""
         return len(self._waiting) >= self._limits.max_waiting or self._unspilled >= self._limits.max_unspilled
@@ -300,8 +306,6 @@ class DueQueue:
         reader = self.reader
         upcoming = self._upcoming
         now_ms = self._now_ms()
-        if reader.complete_ms < now_ms:
-            reader.scan()
         # A message beyond ``complete_ms`` waits for the reader, unless that may take long.
         while upcoming and upcoming[0][0] <= now_ms and (upcoming[0][0] <= reader.complete_ms or reader.is_lagging):
             due_ms, _, key = heappop(upcoming)
@@ -314,9 +318,12 @@ class DueQueue:
             else:  # the reader will get to it
                 self._look_up(message)
         self._ramp_up()
-        unread_ms = reader.complete_ms + 1
+        # In a split no pass reaches the present, so one starts only for a message that is due, or with a sweep.
+        unread_ms = NEVER_MS if self.is_split() else reader.complete_ms + 1
         next_ms = min(upcoming[0][0], unread_ms) if upcoming else unread_ms
-        if next_ms > now_ms and not reader.closed:  # else a scan is under way, which calls this again
+        if next_ms <= now_ms:  # the scan calls this again
+            reader.scan()
+        elif next_ms < NEVER_MS and not reader.closed:
             self._set_timer(next_ms, now_ms)
 
     def _set_timer(self, at_ms: int, now_ms: int) -> None:
@@ -341,7 +348,7 @@ class DueQueue:
         is_group_busy = group is not None and len(group.ready) >= MAX_LOOKUPS
         if has_backlog or is_group_busy:  # the job would only wait in memory
             return
-        rank = _rank_of(message)
+        rank = message.rank
         if key in self._lookups:
             self._lookups[key] = max(rank, self._lookups[key] or rank)
         elif not self.storage.is_legacy and len(self._lookups) < MAX_LOOKUPS:
@@ -359,8 +366,8 @@ class DueQueue:
                         return
                 # The pages are in the order of the ids. Of the jobs that were submitted during the read, they may hold
                 # a later one without an earlier one.
-                for message in sorted(found, key=_rank_of):
-                    if message.is_pending and _rank_of(message) <= last and self._owner.is_ours(message):
+                for message in sorted(found, key=attrgetter("rank")):
+                    if message.is_pending and message.rank <= last and self._owner.is_ours(message):
                         self._enqueue(self._agent(key), message)
                 self._ramp_up()
         except StoreError:  # the reader will get to them
@@ -383,7 +390,7 @@ class DueQueue:
         if key in self._waiting or key in self._in_flight:
             pass
         elif may_spill and self._spills(agent, message):
-            self._mark_unread(agent, _rank_of(message), message)
+            self._mark_unread(agent, message.rank, message)
         else:
             rank_ms = message.due_ms
             if may_spill and agent.backlog is not None:  # retries, reminders and events don't wait for a whole backlog
@@ -408,12 +415,12 @@ class DueQueue:
 
     def _added_to_backlog(self, agent: _Agent, job: DurableMessage) -> None:
         if self._spills(agent, job) or job.due_ms > self.reader.complete_ms:
-            self._mark_unread(agent, _rank_of(job))
+            self._mark_unread(agent, job.rank)
         else:  # the backlog has drained during the insertion
             self._enqueue(agent, job, may_spill=False)
             self._ramp_up()
 
-    def _mark_unread(self, agent: _Agent, rank: _Rank, unspilled: DurableMessage | None = None) -> None:
+    def _mark_unread(self, agent: _Agent, rank: Rank, unspilled: DurableMessage | None = None) -> None:
         """The backlog has a job of this rank, or gets it."""
         position = rank[0], ""
         agent.backlog = min(agent.backlog or position, position)
@@ -446,11 +453,12 @@ class DueQueue:
                     self._unspilled -= count
                     self.reader.resume()
                 if self._needs_refill(agent) and not await self._refill(backlogs, agent):
+                    self.reader.scan()
                     await asyncio.sleep(BURST_S if not self.reader.is_lagging else RETRY_S)
             except StoreError:
                 await asyncio.sleep(RETRY_S)
             if unspilled:  # their write has failed, or is yet to come
-                self._mark_unread(agent, min(map(_rank_of, unspilled)))
+                self._mark_unread(agent, min(job.rank for job in unspilled))
         agent.unspilled = None
         self._requeue(agent)
 
@@ -463,9 +471,9 @@ class DueQueue:
             return True
         self.release()  # a delayed job whose timer is late may rank before those of the page
         first_unknown = self._first_unknown(agent, page)
-        ready = [job for job in (*agent.adopted, *page.messages) if _rank_of(job) < first_unknown]
-        withheld = [job for job in (*agent.adopted, *page.messages) if _rank_of(job) >= first_unknown]
-        agent.adopted = [job for job in agent.adopted if _rank_of(job) >= first_unknown]
+        ready = [job for job in (*agent.adopted, *page.messages) if job.rank < first_unknown]
+        withheld = [job for job in (*agent.adopted, *page.messages) if job.rank >= first_unknown]
+        agent.adopted = [job for job in agent.adopted if job.rank >= first_unknown]
 
         # The next read starts at the first job that remains. There is none if the backlog has been read to its end.
         remaining = [(job.due_ms, "") for job in withheld]
@@ -480,7 +488,7 @@ class DueQueue:
         self._ramp_up()
         return all(job.due_ms <= self.reader.complete_ms for job in withheld)
 
-    def _first_unknown(self, agent: _Agent, page: Page) -> _Rank:
+    def _first_unknown(self, agent: _Agent, page: Page) -> Rank:
         """The lowest rank that a job of the agent can have if it is neither in memory nor on this page."""
         ranks = [(self.reader.complete_ms + 1, 0)]  # in the part of the type's queue that is yet to be read
         if agent.added is not None:  # on its way to the backlog, or written there during the read
@@ -609,7 +617,3 @@ class DueQueue:
 
     def _weight_of(self, message: DurableMessage) -> int:
         return min(1 + message.size_bytes // WEIGHT_BYTES, self._limits.max_in_flight_per_agent)
-
-
-def _rank_of(message: DurableMessage) -> _Rank:
-    return message.due_ms, message.created_us

@@ -9,6 +9,10 @@ range of due times that it has read. A host whose knowledge is about to run out 
 is only an optimization: it needs no election, no acknowledgement and no failover, and may be blocked or of an earlier
 release. Now and then a pass starts over, to find what was written without notifying its home.
 
+In a *split*, other processes store messages without being able to notify the home. Its knowledge then ends at the
+start of its latest pass. A job that was accepted before another was submitted is in the store by then, so the pass that
+lets the later one start finds the earlier one. The price is a pass for each batch of new jobs, until the split ends.
+
 Two kinds of messages stand in other queues, so that the reader need not pass them: backlogs, and blocked work.
 """
 
@@ -103,6 +107,9 @@ class Sink(Protocol):
     def is_leader(self) -> bool:
         """Whether this host reads the queue for the others."""
 
+    def is_split(self) -> bool:
+        """Whether messages may be stored without this host's knowledge."""
+
     def is_full(self) -> bool:
         """Whether the scan has to pause until ``QueueReader.resume`` is called."""
 
@@ -144,6 +151,7 @@ class QueueReader:
         self._needs_preparation = True
         self._resumed = asyncio.Event()
         self._pass_length = 0
+        self._pass_began_ms = 0
         self._next_pass_ms = 0
 
     def rescan(self) -> None:
@@ -167,7 +175,10 @@ class QueueReader:
         if self._is_scanning:
             return
         now_ms = self._now_ms()
-        if empty_until_ms is not None and not self._needs_preparation:  # the sweep's query has replaced a pass
+        if self._sink.is_split():
+            if empty_until_ms is None or self._needs_preparation:
+                self.scan()
+        elif empty_until_ms is not None and not self._needs_preparation:  # the sweep's query has replaced a pass
             self.complete_ms = max(self.complete_ms, empty_until_ms)
             self._cursor = START
             self._next_pass_ms = now_ms + (0 if is_leader else self._limits.leader_grace_ms)
@@ -180,7 +191,7 @@ class QueueReader:
     def receive(self, batch: DueBatch) -> None:
         """The leader has read a range. After a gap, or during a scan of its own, this host ignores it."""
         is_adjacent = batch.after_ms <= self.complete_ms and not self._is_scanning and not self._needs_preparation
-        if is_adjacent and batch.is_complete:
+        if is_adjacent and batch.is_complete and not self._sink.is_split():
             self._next_pass_ms = batch.next_pass_ms + self._limits.leader_grace_ms
             self.complete_ms = max(self.complete_ms, batch.until_ms)
             self._cursor = self.complete_ms + 1, ""
@@ -193,6 +204,8 @@ class QueueReader:
         if not self._is_scanning and not self.closed:
             self._is_scanning = True
             self._is_leading = is_leading
+            if self._sink.is_split():
+                self._cursor = START
             self._tasks.spawn(self._scan(), self._tasks.context)
 
     async def _scan(self) -> None:
@@ -231,6 +244,8 @@ class QueueReader:
             await self._resumed.wait()
         horizon_ms = self._now_ms() + (RESCAN_AHEAD_MS if self._is_rescanning else self._limits.lookahead_ms)
         start = self._cursor
+        if start == START:
+            self._pass_began_ms = self._now_ms()
         self._was_rewound = False
         page = await self._storage.pending(self._agent_type, start, self._limits.page_size)
         was_rewound_past_page = self._was_rewound and self._cursor < start
@@ -255,7 +270,10 @@ class QueueReader:
             self._share(DueBatch(self._agent_type, after_ms, until_ms, messages, self._next_pass_ms, is_complete=True))
         self._cursor = end or (horizon_ms + 1, "")
         self._was_rewound = False
-        self.complete_ms = max(self.complete_ms, horizon_ms if end is None else end[0])
+        read_ms = horizon_ms if end is None else end[0]
+        if self._sink.is_split():  # the pass may have missed what was stored later in its first millisecond
+            read_ms = min(read_ms, self._pass_began_ms - 1)
+        self.complete_ms = max(self.complete_ms, read_ms)
         for message in messages:
             self._sink.offer(message, is_scanned=True)
         self._sink.release()

@@ -32,10 +32,11 @@ from zmqagents.runtime.durable.execution.executor import (
     CHECK_SIGNALS,
     INTERRUPT_JOB,
     RUN_MESSAGE,
-    DispatchOrder,
     Executor,
     RunRequest,
 )
+from zmqagents.runtime.durable.execution.order import DispatchOrder
+from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
 from zmqagents.runtime.durable.scheduler.reader import Backlogs, BlockedWork, DueBatch, SchedulerLimits
@@ -218,6 +219,8 @@ class Scheduler:
         self.blocked = BlockedWork(services.view, storage, self.announce)
         self._hosts: dict[str, NodeId] = {}
         """By key: the process that has been asked for an attempt."""
+        self._awaited: set[str] = set()
+        """The keys of the messages in flight that a handler waits for, and which may therefore overtake."""
         self._queues: dict[str, DueQueue] = {}
         """By agent type."""
         self.watchers = Watchers(self._view.own, self._home_of)
@@ -260,6 +263,11 @@ class Scheduler:
         """See ``Owner``."""
         await self.blocked.release_own(agent_type, self.is_ours)
 
+    def rescan(self, agent_type: str) -> None:
+        """Others may have stored messages of the type. Start no new one before its queue has been read again."""
+        self.queue(agent_type).rescan()
+        self.unfinished.forget(agent_type)
+
     def queues(self) -> list[DueQueue]:
         """The queues that have been read."""
         return [queue for queue in self._queues.values() if queue.reader.complete_ms >= 0]
@@ -275,6 +283,10 @@ class Scheduler:
         """Whether this process reads the type's queue for the other hosts, or has to read it for itself."""
         leader = self._view.leader(agent_type)
         return leader is None or leader == self._view.own or not self._view.reads_backlogs(leader)
+
+    def is_split(self) -> bool:
+        """See ``ClusterView``."""
+        return self._view.is_split
 
     def may_use_backlogs(self, agent_type: str) -> bool:
         """Whether every host that runs the type's jobs reads backlogs."""
@@ -398,6 +410,15 @@ class Scheduler:
         self.unfinished.note(message.key, None)
         self.watchers.notify(message.key, None)
 
+    def expedite(self, job: DurableMessage) -> None:
+        """A handler waits for the job, and may be what the agent's earlier jobs wait for."""
+        if self.is_home(job.agent) and self.queue(agent_type_of(job.agent)).expedite(job):
+            self.let_overtake(job.key)
+
+    def let_overtake(self, key: str) -> None:
+        """As ``expedite``, for a job that is in flight."""
+        self._awaited.add(key)
+
     def host_of(self, key: str) -> NodeId:
         """The process that has been asked for an attempt at the message; empty if there is none."""
         return self._hosts.get(key, b"")
@@ -427,6 +448,7 @@ class Scheduler:
         finally:
             self._order.remove(key)
             self._hosts.pop(key, None)
+            self._awaited.discard(key)
         if message is not None and not message.version:  # a new job whose attempt ended before its first write
             with suppress(StoreError):
                 message = await storage.get(key)
@@ -456,7 +478,8 @@ class Scheduler:
                 message = None
             except ZmqAgentsError as error:
                 self._warn(error)
-                self._order.remove(key)  # it may be the only one that fails
+                if unavailable_in(error) is None:  # it may be the only one that fails, whereas an outage holds all
+                    self._order.remove(key)
                 message = None
             if isinstance(storage, Insertion) and storage.error is not None:
                 return None
@@ -493,7 +516,7 @@ class Scheduler:
                     self._client.left(agent)
             else:
                 latest = await self._follow_agent(storage, message)
-        except UNREACHABLE:
+        except (ZmqAgentsError, *UNREACHABLE):
             self._order.hold(message)
             raise
         if latest is not None and self._is_due(storage, latest):
@@ -540,7 +563,8 @@ class Scheduler:
 
     def _may_go(self, message: DurableMessage, host: NodeId) -> bool:
         """The home may have changed during a wait, and only the present one knows the order."""
-        if not self.is_home(message.agent) or not self._order.admit(message, host):
+        is_serial = self._executor.is_serial(message.agent) and message.key not in self._awaited
+        if not self.is_home(message.agent) or not self._order.admit(message, host, is_serial=is_serial):
             return False
         self._hosts[message.key] = host
         self.watchers.dispatched(message.key)

@@ -196,9 +196,13 @@ class UnfinishedJobs:
                 if not known.keys[agent]:
                     del known.keys[agent]
 
+    def forget(self, agent_type: str) -> None:
+        """Others may have written the type's jobs."""
+        self._by_type.pop(agent_type, None)
+
     async def keys_of(self, agent: AgentKey, queue: DueQueue) -> list[str] | None:
         """None if they are not known."""
-        if queue.reader.complete_ms < 0:  # the backlogs are yet to be found
+        if queue.reader.complete_ms < 0 or self._view.is_split:  # backlogs are yet to be found, or others write too
             return None
         reads = self._reads_of(queue.agent_type)
         if not reads or reads[-1].valid_until_s <= self._loop.time():

@@ -77,6 +77,8 @@ JobState: TypeAlias = Literal["queued", "running", "waiting", "succeeded", "fail
 WaitKind: TypeAlias = Literal["signal", "sleep", "job"]
 Payload: TypeAlias = tuple[str, str, bytes]
 """Type name, content type and bytes of a message."""
+Rank: TypeAlias = tuple[int, int]
+"""Due time in milliseconds, and time of submission in microseconds."""
 
 
 class Kind(str, Enum):
@@ -248,6 +250,11 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         if self.dead:
             return DEAD.name
         return FINISHED.name if self.parent is None else OWNED.name
+
+    @property
+    def rank(self) -> Rank:
+        """Its place among its agent's pending messages."""
+        return self.due_ms, self.created_us
 
     @property
     def is_pending(self) -> bool:
