@@ -150,7 +150,8 @@ async def _stop(runtime: ZmqAgentRuntime, job: Job) -> bool:
     if status.state == "succeeded":  # only a host knows whether its requests are still open
         view = await query(runtime, agent, ConversationQuery(last=1, stopping=job.id))
     elif await is_hosted(runtime, agent.type):
-        with suppress(*UNREACHABLE):  # its worker has just been lost, and the next one gets the job
+        # Its worker has just been lost, or is beyond a split. The store has the job, and that suffices to stop it.
+        with suppress(*UNREACHABLE, StateError):
             view = await query(runtime, agent, ConversationQuery(stopping=job.id))
     if view is not None:
         check_can_keep(view, agent.type)

@@ -216,7 +216,7 @@ class Services:
                 catalog,
                 Receipts(catalog.states, config.event_retention_s),
                 may_retry=lambda: self._ignore_unhandled and self.node.record.phase is not LEAVING,
-                must_migrate=lambda key: has_withdrawn(self.node.record, key) and self.node.agents.is_draining(key),
+                must_migrate=lambda key: self.node.agents.is_draining(key) and has_withdrawn(self.node.record, key),
             ),
             interventions=registry.interventions,
             payloads=registry.payloads,

@@ -116,6 +116,7 @@ class Operation(IntEnum):
     LEASE_SLOTS = 33
     RESERVE_STARTS = 34
     IS_ANNOUNCED = 35
+    HELD_EVENTS = 36
     SUBSCRIBE = 40
     UNSUBSCRIBE = 41
     CHECK_STORE = 46

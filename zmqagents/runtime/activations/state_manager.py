@@ -452,6 +452,11 @@ class StateManager:
         if attached is not None and attached.pop(record_key, None) is not None and not attached:
             del self._attached[key]
 
+    def is_committing(self, key: AgentKey, record_key: str) -> bool:
+        """Whether a commit of the agent that is under way writes the record."""
+        activation = self._activations.get(key)
+        return activation is not None and activation.saving is not None and record_key in activation.saving.writes
+
     async def commit_attached(self, key: AgentKey) -> None:
         """Write the attached records now, without the agent's state. Raises StoreError."""
         if attached := dict(self._attached.get(key, ())):

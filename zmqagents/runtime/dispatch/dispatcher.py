@@ -218,7 +218,7 @@ class Dispatcher:
     async def _through_inbox(self, identity: AgentId, handler: RunningHandler, delivery: Delivery) -> Outcome:
         event = identity_of(handler.token, delivery.stamp, delivery.context, is_first=not delivery.redelivered)
         invoke = partial(self._invoke_repeatable, identity, handler, delivery)
-        return await self._inbox.handle(handler.key, event, invoke) or _NO_RESPONSE
+        return await self._inbox.handle(handler.key, event, invoke, movable=delivery.movable) or _NO_RESPONSE
 
     async def _invoke_repeatable(
         self, identity: AgentId, handler: RunningHandler, delivery: Delivery, agent: Agent

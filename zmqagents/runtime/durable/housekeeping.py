@@ -355,7 +355,10 @@ class EventUpkeep:
         await self._blocked.release_runnable(self._own_types())
         # No sweep reads the queues of members without the store. Our own may have events that the lost member held.
         hosts = [own, *represented] if has_lost_member else represented
-        await self._rescan_if_due(list({name for host in hosts for name in hosted_types(host)}))
+        agent_types = {name for host in hosts for name in hosted_types(host)}
+        if self._view.is_split:  # their hosts may be on another side, and can't ask which events we still hold
+            agent_types.update(name for name in self._subscribers.known if not self._view.is_hosted(name))
+        await self._rescan_if_due(list(agent_types))
         if has_lost_member:  # it may have been the last host of a type
             await self._subscribers.load(self._records.store)
 
@@ -388,7 +391,10 @@ class EventUpkeep:
                 if header.kind is not Kind.EVENT:  # jobs and reminders wait for a host without limit
                     continue
                 is_recent = header.due_ms > self._records.clock.now_ms() - self._retention_ms
-                if is_recent or self._relay.is_held(header):
+                if is_recent:
+                    return False
+                if self._relay.is_held(header):
+                    self._relay.passed_over(header)
                     return False
                 message = await self._records.get(header.key)
                 if message is not None and message.version == header.version:  # else a new host has taken it

@@ -23,6 +23,7 @@ from zmqagents.runtime.dispatch.delivery import Delivery, Outcome
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.dispatch.interventions import Interventions
 from zmqagents.runtime.dispatch.ordering import Quarantine
+from zmqagents.runtime.durable.events.holders import HolderAudit, Holdings
 from zmqagents.runtime.durable.events.outbox import EventRecords, EventRelay, EventServer, Outbox
 from zmqagents.runtime.durable.events.publisher import DurableEvents
 from zmqagents.runtime.durable.execution.attempt import AttemptServices
@@ -46,6 +47,7 @@ from zmqagents.runtime.durable.jobs.server import (
 from zmqagents.runtime.durable.reminders import LegacyReminders, ReminderClient, ReminderServer, refuse_reminders
 from zmqagents.runtime.durable.scheduler.scheduler import DelayLog, Scheduler, SchedulerServices, notify_home
 from zmqagents.runtime.durable.service import DurableService, RecordWork, StoreWork
+from zmqagents.runtime.durable.store.message import DurableMessage
 from zmqagents.runtime.durable.store.storage import Codec, MessageStore, clock_of
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.limits.turns import Turns
@@ -121,6 +123,8 @@ class _Wiring:
         self._events = EventRecords(core.view, core.operations, clock, identity, config.max_message_bytes)
         self._event_writes = Tasks(core.driver.changed)  # they continue while this process leaves
         self._outbox = Outbox(node.node_id, self._events, states, self._event_writes)
+        self._holdings = Holdings(self._outbox.keys)
+        self._served += self._holdings.handlers()
 
         self._parts = PartBuffers(self._codec.encode, self._codec.max_bytes)
         attempts = AttemptServices(
@@ -258,6 +262,10 @@ class _Wiring:
 
     def _record_work(self, services: SchedulerServices, records: MessageStore) -> RecordWork:
         core = self._core
+
+        async def announce(event: DurableMessage) -> None:
+            await scheduler.announce(event)
+
         relay = EventRelay(
             core.driver,
             records,
@@ -267,6 +275,8 @@ class _Wiring:
             core.dead_letters,
             view=core.view,
             liveness=self._liveness,
+            holdings=self._holdings,
+            audit=HolderAudit(core.view, core.operations, records, announce, core.background),
         )
         scheduler = Scheduler(services, records, relay)
         job_server = JobServer(core.operations, scheduler, self._codec, announcements=self._announcements)

@@ -3,7 +3,8 @@
 They travel as any event does. The record is a fallback: it names this process as its ``runner``, which *holds* it, and
 is deleted when the recipient has finished. If the holder is lost, or *releases* the record, ``EventRelay`` takes over.
 
-Writes have no conditions, so they can't fail an agent's commit. The worst that a late one does is to deliver a copy.
+Writes have no conditions, so they can't fail an agent's commit. A late one may restore a record that nobody holds any
+more. ``holders.py`` releases that, and a copy is delivered.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.inbox import base_of, is_stored
 from zmqagents.runtime.dispatch.ordering import Lanes
+from zmqagents.runtime.durable.events.holders import HolderAudit, Holdings
 from zmqagents.runtime.durable.hosts.absent_types import Subscribers
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness, RunnerStatus
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
@@ -51,7 +53,6 @@ from zmqagents.state.records import Write
 
 UNAVAILABLE = (ZmqAgentsError, UndeliverableException)
 """The failures of a store or a member that a retry may outlast: ``NO_RESPONSE`` without a plain ValueError."""
-"""What reaching a record raises."""
 SYNC_US = 60_000_000  # how long a process without a store relies on its offset from the store's clock
 SYNC_TIMEOUT_S = 5.0
 MAX_DRIFT_US = 1_000_000  # a smaller change of the offset doesn't disturb the order of events
@@ -266,6 +267,11 @@ class HeldEvent:
     writing: asyncio.Task[None] | None = None
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
+    @property
+    def is_ending(self) -> bool:
+        """Whether it is finished or released, and only its last write remains."""
+        return self.is_finished or not self.message.runner
+
 
 class Outbox:
     """The held events of one started runtime."""
@@ -283,16 +289,28 @@ class Outbox:
         self.left_behind: set[tuple[str, AgentKey]] = set()
         """What ``release_all`` has released, by token and recipient."""
 
+    def is_delivering(self, token: str, recipient: AgentKey) -> bool:
+        """Whether the event is held, and neither finished nor released."""
+        held = self._held.get((token, recipient))
+        return held is not None and not held.is_ending
+
     def hold(self, token: str, message: DurableMessage, publisher: AgentKey | None) -> HeldEvent:
-        """Without a ``publisher``, the caller writes the record. Holding an event twice changes nothing."""
+        """Without a ``publisher``, the caller writes the record. Nothing changes if it ``is_delivering`` the event."""
         held = self._held.get((token, message.agent))
         if held is None:
             message = replace(message, runner=self._node_id, starts=max(message.starts, 1))
             held = HeldEvent(token, message, publisher, publisher is None, message.crashes)
             self._held[token, message.agent] = held
             self.keys.add(message.key)
-            if publisher is not None:
-                self._states.attach(publisher, message.key, partial(_write_with_state, held))
+        elif held.is_ending:  # it is sent again before its last write has ended; ``_write`` goes on with this state
+            self._states.detach(held.publisher or "", held.message.key)
+            held.message = replace(held.message, runner=self._node_id)
+            held.publisher = publisher
+            held.is_finished = False
+        else:
+            return held
+        if publisher is not None:
+            self._states.attach(publisher, held.message.key, partial(_write_with_state, held))
         return held
 
     def finish(self, held: HeldEvent) -> None:
@@ -337,12 +355,14 @@ class Outbox:
         """Bring the record up to date, also with what changes meanwhile."""
         written = None
         while written != (request := _request_for(held)):
+            # Through a peer, as after an outage here, it could overtake the commit that creates the record.
+            follows_commit = self._states.is_committing(held.publisher or "", held.message.key)
             try:
-                await self._records.ask(held.message.agent, request)
+                await self._records.ask(held.message.agent, request, self._node_id if follows_commit else None)
                 written = request
             except UNAVAILABLE:
                 await asyncio.sleep(RETRY_S)
-        if held.is_finished or not held.message.runner:
+        if held.is_ending:
             self._forget(held)
 
     def _forget(self, held: HeldEvent) -> None:
@@ -382,7 +402,11 @@ class EventRelay:
         *,
         view: ClusterView,
         liveness: Liveness,
+        holdings: Holdings,
+        audit: HolderAudit,
     ) -> None:
+        self._holdings = holdings
+        self._audit = audit
         self._driver = driver
         self._view = view
         self._store = store
@@ -406,10 +430,16 @@ class EventRelay:
         is_free = not self.is_held(message) and records.has_host(agent)
         return is_free and records.scheduler_of(agent) == self._view.own
 
+    def passed_over(self, message: DurableMessage) -> None:
+        """An event that is not ours was read. Its holder, and whoever would deliver it instead, check on it."""
+        own = self._view.own
+        if message.runner and own in (message.runner, self._records.scheduler_of(message.agent)):
+            self._audit.check(message)
+
     async def deliver(self, message: DurableMessage) -> DurableMessage | None:
         """Returns what the store holds once the event is finished, released, or taken by another process."""
         async with AsyncExitStack() as reservation:
-            with self._order.enter(message.agent) as is_first:
+            with self._holdings.claiming(message.key), self._order.enter(message.agent) as is_first:
                 is_claimed, latest = await self._claim_patiently(message, reservation)
                 if not is_claimed or latest is None or latest.dead:
                     return latest
@@ -442,6 +472,8 @@ class EventRelay:
             event = event_of(message)
         except (ValueError, DecodeError) as error:
             return await self.dead_letter(message, f"its record can't be read: {error}")
+        if message.runner == self._view.own:
+            self._audit.report(message)
         is_orphan = message.runner not in (b"", self._view.own)
         if message.crashes >= MAX_CRASHES or message.failures >= MAX_REPORTED_LOSSES:
             [receipt] = await self._store.store.get_records([RECEIPT.of(message.agent) + base_of(event.token or "")])

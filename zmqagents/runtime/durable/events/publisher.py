@@ -129,7 +129,7 @@ class DurableEvents:
                     await self._park(token, message, publisher)
                     continue
                 # An earlier publication of the same event may hold it already, and must not be withdrawn if this fails.
-                is_new = self._outbox.get((token, message.agent)) is None
+                is_new = not self._outbox.is_delivering(token, message.agent)
                 held = self._outbox.hold(token, message, publisher)
                 added += [held] * is_new
                 stored.append(held.message)

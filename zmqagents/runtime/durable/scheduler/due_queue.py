@@ -54,6 +54,9 @@ class Owner(Protocol):
     def is_ours(self, message: DurableMessage) -> bool:
         """Whether this process schedules the message."""
 
+    def passed_over(self, message: DurableMessage) -> None:
+        """A pending message that is not ours was read."""
+
     def is_home(self, agent: AgentKey) -> bool:
         """Whether this process schedules the agent's jobs."""
 
@@ -290,7 +293,10 @@ class DueQueue:
         if key in self._in_flight or key in self._waiting or due_ms > now_ms + self._limits.retain_ms:
             return
         known = self._headers.get(key)  # of two versions, the earlier is safe: a message is read again when it starts
-        if (known is not None and known.due_ms <= due_ms) or not self._owner.is_ours(message):
+        if known is not None and known.due_ms <= due_ms:
+            return
+        if not self._owner.is_ours(message):
+            self._owner.passed_over(message)
             return
         is_due = due_ms <= now_ms
         # The reader checks the capacity before each page, and would never advance if its due messages were refused.

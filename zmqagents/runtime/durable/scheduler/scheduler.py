@@ -161,6 +161,9 @@ class EventDeliverer(Protocol):
     def is_ours(self, message: DurableMessage) -> bool:
         """Whether this process is to deliver it."""
 
+    def passed_over(self, message: DurableMessage) -> None:
+        """An event that is not ours was read."""
+
     async def deliver(self, message: DurableMessage) -> DurableMessage | None:
         """Returns what the store holds afterwards."""
 
@@ -251,6 +254,11 @@ class Scheduler:
         if message.kind is Kind.EVENT and self._relay is not None:
             return not self.closed and self._relay.is_ours(message) and not self._view.is_ceded(message.agent)
         return self.is_home(message.agent)
+
+    def passed_over(self, message: DurableMessage) -> None:
+        """See ``Owner``. A job or reminder needs no check: its home asks the runner, which releases what it lacks."""
+        if message.kind is Kind.EVENT and self._relay is not None:
+            self._relay.passed_over(message)
 
     def queue(self, agent_type: str) -> DueQueue:
         """The queue of a type."""
