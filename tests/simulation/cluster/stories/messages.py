@@ -152,7 +152,10 @@ async def schedule(user):
     timing = {"cron": f"*/{PERIOD_S} * * * * *"} if story.variant == "cron" else {"in_s": 1, "every_s": PERIOD_S}
     user.items[0].flaky = story.flaky
     await user.persevere(user.runtime.remind, agent, user.items[0], name=story.id, **timing)
+    was_set_again = user.errors > 0
     await user.until(lambda: world.is_calm)
+    if was_set_again:  # the request that timed out may arrive only now, and must not follow the cancellation
+        await asyncio.sleep(2 * PERIOD_S)
     effects = user.oracle.effects
     count = len(effects[str(agent)])
     await user.until(lambda: len(effects[str(agent)]) > count)
@@ -160,4 +163,6 @@ async def schedule(user):
     await user.persevere(user.runtime.cancel_reminder, agent, story.id)
     times = [datetime.fromisoformat(one.split()[-1]).timestamp() for one in effects[str(agent)]]
     is_on_schedule = story.variant != "cron" or all(time_s % PERIOD_S == 0 for time_s in times)
-    user.oracle.check(is_on_schedule and times == sorted(times), "occurrence is off schedule", f"{effects[str(agent)]}")
+    user.oracle.check(is_on_schedule, "occurrence is off schedule", str(times))
+    waiver = Waiver.REPLACED if was_set_again and story.variant != "cron" else None  # each begins its own period
+    user.oracle.check(times == sorted(times), "occurrences out of order", str(times), unless=waiver)

@@ -207,11 +207,15 @@ class Liveness:
         """Reserve the agent for durable work, unless that takes the store. If so, ``release`` must follow."""
         if self._non_members and self._is_split and agent not in self._reserved and not self._view.is_keyless(agent):
             return False
+        # After a freeze or an outage. A non-member would take this process for lost, and run the work a second time.
+        is_expiring = self._store is not None and self._now_s() - self._written_s > self._lease_s - BEAT_S
+        if is_expiring:
+            return False
         self._busy[agent] = self._busy.get(agent, 0) + 1
         return True
 
     async def reserve_contested(self, agent: AgentKey) -> bool:
-        """As ``try_reserve``, during a split. False if the other side has the agent. Raises StoreError."""
+        """As ``try_reserve``, with a new heartbeat. False if another side has the agent. Raises StoreError."""
         if await self._rival(agent) is not None:
             return False
         self._busy[agent] += 1
