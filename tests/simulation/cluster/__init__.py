@@ -13,7 +13,8 @@ without. Both runs must satisfy the oracle, finish all their work, and show the 
 ``agents``       The application, in two releases. ``stories/`` has its users. Both use only the public API.
 ``oracle``       The rules, and the sentences of the manual that waive them.
 ``world``        One run.
-``runner``       Runs plans in forks of an interpreter with a fixed hash seed, and shrinks them.
+``scenarios/``   Scripted runs, for what plans leave out: poison messages, bursts, rate limits and rollbacks.
+``runner``       Runs plans and scenarios in forks of an interpreter with a fixed hash seed, and shrinks plans.
 ``mutants``      Planted bugs, which the simulation must find.
 ===============  ====================================================================================================
 

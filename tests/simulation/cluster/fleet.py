@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 from tests.internals import registry_of
 from tests.simulation.cluster import agents
@@ -40,9 +42,23 @@ class Node:
     is_stopping: bool = False
 
 
+class Application(NamedTuple):
+    """What the workers run."""
+
+    register: Callable
+    """Takes a runtime, the world and the number of a release."""
+    agent_type: str
+    """A client has started once it knows a host of this type."""
+    has_store: bool = True
+
+
+APPLICATION_OF_PLANS = Application(agents.register, "billing")
+
+
 class Fleet:
-    def __init__(self, world):
+    def __init__(self, world, application=APPLICATION_OF_PLANS):
         self._world = world
+        self._application = application
         self._kernel = world.kernel
         self._settings = world.plan.settings
         self.workers = []
@@ -84,7 +100,7 @@ class Fleet:
             except ZmqAgentsError:
                 await asyncio.sleep(RESTART_S)
             else:
-                await runtime.wait_for_agents("billing", timeout_s=math.inf)
+                await runtime.wait_for_agents(self._application.agent_type, timeout_s=math.inf)
                 client.runtime = runtime
 
     # -- workers -----------------------------------------------------------------------------------------------
@@ -107,13 +123,13 @@ class Fleet:
     async def _serve(self, worker):
         settings = self._settings
         runtime = self._runtime(
-            has_store=True,
+            has_store=self._application.has_store,
             drain_timeout_s=settings.drain_s,
             idle_s=settings.idle_s,
             placements=dict.fromkeys(agents.TYPES, "rebalance") if settings.rebalance else {},
             concurrency={name: {settings.limit: 3} for name in agents.TYPES} if settings.limit else {},
         )
-        await agents.register(runtime, self._world, worker.release)
+        await self._application.register(runtime, self._world, worker.release)
         try:
             await runtime.start()
         except ZmqAgentsError as error:

@@ -1,4 +1,4 @@
-"""Runs each plan in a fork of a dedicated interpreter, which this module also is the program of.
+"""Runs each plan or scenario in a fork of a dedicated interpreter, which this module also is the program of.
 
 The order of a set of strings depends on the hash seed, which only a new interpreter can fix. A fork gives every run the
 same state of all modules, and ends without finalizing the tasks of killed processes.
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gc
 import os
+import pkgutil
 import signal
 import subprocess
 import sys
@@ -16,6 +17,7 @@ import traceback
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from queue import SimpleQueue
+from typing import Any
 
 import msgspec
 from msgspec import Struct
@@ -26,10 +28,27 @@ ROOT = Path(__file__).resolve().parents[3]
 MAX_CPU_S = 120  # of one plan, which needs under a second unless it spins
 
 
-class Request(Struct):
+class PlanRequest(Struct, tag=True):
     plan: Plan
-    mutant: str | None = None
-    is_traced: bool = False
+    mutant: str | None
+    is_traced: bool
+
+
+class ScenarioRequest(Struct, tag=True):
+    name: str
+    """``module:class``."""
+    arguments: dict[str, Any]
+    is_traced: bool
+
+
+class Outcome(Struct):
+    """What became of a scenario."""
+
+    violations: dict[str, str]
+    """The first example for each rule that was broken."""
+    seen: Any = None
+    """What its ``play`` has returned."""
+    trace: list[str] = []
 
 
 class Simulator:
@@ -59,15 +78,23 @@ class Simulator:
             child.communicate()
 
     def run(self, plan, mutant=None, *, is_traced=False):
+        return self._ask(PlanRequest(plan, mutant, is_traced), Report)
+
+    def run_scenario(self, scenario, *, is_traced=False, **arguments):
+        """``scenario`` is a subclass of ``Scenario``. Its arguments and its result travel as JSON."""
+        name = f"{scenario.__module__}:{scenario.__qualname__}"
+        return self._ask(ScenarioRequest(name, arguments, is_traced), Outcome)
+
+    def _ask(self, request, response_class):
         child = self._idle.get()
         try:
-            os.write(child.stdin.fileno(), msgspec.json.encode(Request(plan, mutant, is_traced)) + b"\n")
+            os.write(child.stdin.fileno(), msgspec.json.encode(request) + b"\n")
             line = child.stdout.readline()
         finally:
             self._idle.put(child)
         if not line:
             raise RuntimeError("the simulator has ended; its error is above")
-        return msgspec.json.decode(line, type=Report)
+        return msgspec.json.decode(line, type=response_class)
 
     def run_all(self, plans, mutant=None):
         """Yields the reports in the order of the plans."""
@@ -90,11 +117,17 @@ class Simulator:
 def serve():
     from tests.simulation.cluster import mutants, world
 
-    def report_of(request):
+    def run(request, trace):
+        if isinstance(request, ScenarioRequest):
+            scenario = pkgutil.resolve_name(request.name)(trace=trace, **request.arguments).run()
+            return Outcome(scenario.oracle.violations, scenario.seen)
         if request.mutant is not None:
             mutants.MUTANTS[request.mutant].plant()
+        return world.simulate(request.plan, trace)
+
+    def report_of(request):
         trace = []
-        report = world.simulate(request.plan, trace.append if request.is_traced else None)
+        report = run(request, trace.append if request.is_traced else None)
         if threading.active_count() > 1:
             report.violations["a thread has leaked into the simulation"] = str(threading.enumerate())
         report.trace = trace
@@ -108,7 +141,7 @@ def serve():
         if (fork := os.fork()) == 0:
             try:
                 signal.setitimer(signal.ITIMER_PROF, MAX_CPU_S)
-                _respond(report_of(msgspec.json.decode(line, type=Request)))
+                _respond(report_of(msgspec.json.decode(line, type=PlanRequest | ScenarioRequest)))
                 os._exit(0)
             except BaseException:  # noqa: BLE001 - a fork must not return
                 traceback.print_exc()
