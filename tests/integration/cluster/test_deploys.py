@@ -1,4 +1,7 @@
-"""Two releases of an application's agents, side by side. tests/simulation/test_deploys.py deploys them under load."""
+"""Two releases of an application's agents, side by side.
+
+tests/simulation/cluster/scenarios/deploys.py deploys them under load.
+"""
 
 from __future__ import annotations
 
