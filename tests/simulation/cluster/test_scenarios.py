@@ -69,7 +69,7 @@ def test_backlog_runs_in_order_although_the_store_loses_responses(simulator, see
     assert_backlog_ran_in_order(simulator.run_scenario(Backlog, seed=seed, faults=["kill", "stop", "store_lost"]))
 
 
-@seeds(30)
+@seeds(30, default=5)  # in which a worker loses the store for good
 def test_slow_handlers_finish_soon_after_partial_failures(simulator, seed):
     """Those of drawn plans are too short to outlast a withdrawal or a heartbeat."""
     plan = plan_of(seed, ("calls", "jobs", "events", "reminders", "saga"), PARTIAL_FAILURES)
