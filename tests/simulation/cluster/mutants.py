@@ -1,1 +1,107 @@
-MUTANTS = {}
+"""Planted bugs in the durable layer, each of which the simulation has to find.
+
+A mutant replaces one function, and imitates a plausible mistake. One that no seed catches shows a gap in the stories,
+the faults or the oracle. ``tools/simulate --mutant NAME`` plants one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from tests.simulation.cluster.plan import plan_of
+from zmqagents.runtime.activations.rollback import Rollbacks
+from zmqagents.runtime.activations.state_manager import StateManager
+from zmqagents.runtime.dispatch.inbox import Receipts
+from zmqagents.runtime.durable.events.holders import HolderAudit
+from zmqagents.runtime.durable.execution import attempt
+from zmqagents.runtime.durable.execution.executor import Executor
+from zmqagents.runtime.durable.execution.journal import Journal
+from zmqagents.runtime.durable.hosts.heartbeats import Liveness
+from zmqagents.runtime.durable.store import storage
+from zmqagents.runtime.durable.store.message import DurableMessage
+from zmqagents.state.records import Transaction
+
+
+@dataclass(frozen=True)
+class Mutant:
+    """``owner.function`` is replaced by the result of ``wrap``."""
+
+    owner: object
+    function: str
+    wrap: Callable
+    stories: str
+    faults: str
+    """The kinds that expose it."""
+    first_seed: int = 0
+    """Where the hunt begins. A seed that is known to catch it saves the tests' time."""
+
+    def plant(self):
+        setattr(self.owner, self.function, self.wrap(getattr(self.owner, self.function)))
+
+    def plans(self, count):
+        kinds = tuple(self.stories.split()), tuple(self.faults.split())
+        return [plan_of(seed, *kinds) for seed in range(self.first_seed, self.first_seed + count)]
+
+
+def returning(result):
+    return lambda _original: lambda *_, **__: result
+
+
+def resolving_to(result):
+    async def replacement(*_, **__):
+        return result
+
+    return lambda _original: replacement
+
+
+def commit_records_afterwards(original):
+    async def commit(self, activation, *arguments, writes=(), **options):
+        await original(self, activation, *arguments, **options)
+        await self.store.transact([Transaction(tuple(writes))])
+
+    return commit
+
+
+def ignore_version(original):
+    def replacement(old, new):
+        write, written = original(old, new)
+        return write._replace(expected=None), written
+
+    return replacement
+
+
+def keep_activation(_original):
+    return lambda _attempt, activation: activation
+
+
+def expire_nothing(original):
+    return lambda self, store, records, _expired_ms: original(self, store, records, 0)
+
+
+def skip_cleanup(_original):
+    return DurableMessage.cancelled
+
+
+def drop_journal(original):
+    return lambda self, due_ms: replace(original(self, due_ms), entries=0)
+
+
+MUTANTS = {
+    "outcome_follows_state": Mutant(StateManager, "commit", commit_records_afterwards, "jobs", "kill"),
+    "swap_ignores_version": Mutant(storage, "replacement", ignore_version, "jobs", "freeze"),
+    "failed_job_is_kept": Mutant(attempt.Attempt, "_roll_back", keep_activation, "jobs", "kill"),
+    "cut_off_call_is_kept": Mutant(Rollbacks, "undo", resolving_to(None), "calls", "reset"),
+    "journal_is_not_read": Mutant(Journal, "load", resolving_to(None), "saga", "kill"),
+    "resume_drops_journal": Mutant(DurableMessage, "resumed", drop_journal, "repair", "kill"),
+    "cancel_skips_cleanup": Mutant(DurableMessage, "cancel_requested", skip_cleanup, "saga", "kill_all"),
+    "outage_is_a_failure": Mutant(attempt, "outage_in", resolving_to(None), "saga", "store_down"),
+    "heartbeat_never_expires": Mutant(Liveness, "_update", expire_nothing, "jobs", "power_off"),
+    "split_is_not_noticed": Mutant(Liveness, "_publish_split", returning(None), "turns", "split isolate"),
+    "later_jobs_are_not_held_back": Mutant(Executor, "_hold_back", returning(None), "jobs", "freeze"),
+    "receipts_are_not_read": Mutant(Receipts, "find", resolving_to(set()), "events", "kill"),
+    "outbox_is_not_committed": Mutant(StateManager, "attach", returning(None), "events", "kill"),
+    "holders_are_not_asked": Mutant(HolderAudit, "check", returning(None), "events", "store_hangs"),
+}

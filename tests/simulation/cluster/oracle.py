@@ -43,6 +43,7 @@ class Waiver(Enum):
     RETRIED = "jobs.md", "A job is overtaken when it waits, is retried or is [blocked]"
     EVENT_RETRIED = "events.md", "Later events overtake it"
     SET_AGAIN = "schedules.md", "An occurrence that is due, running or being retried is still delivered"
+    STEP_ADDED = "steps.md", "If a deploy has put a new step before a finished one, the replay ends there"
     REPLACED = "schedules.md", "A new reminder replaces the agent's reminder of the same `name`."
     CANCELLED_LATE = "steps.md", "If it fails, or the last step had already finished, `status().last_error` says so."
 
@@ -167,7 +168,8 @@ class Oracle(logging.Handler):
             is_resumed = before.status == "failed" and before.id in self.resumable
             is_final = before.has_outcome and not is_resumed
             example = f"{after.label} was {before.status}, and is {after.status}"
-            self.check(not is_final or after.status == before.status, "outcome changes", example)
+            is_cleaning_up = after.status == before.status == "cancelled"
+            self.check(not is_final or after == before or is_cleaning_up, "outcome changes", example)
             if after.is_pending and after.due_ms != before.due_ms:
                 self.postponed.add(after.id)
 

@@ -454,8 +454,8 @@ class EventRelay:
         return None if held.is_finished else await self._store.get(latest.key)
 
     async def _claim_patiently(self, message: DurableMessage, reservation: AsyncExitStack) -> Swap:
-        """An outage is waited out here, where the event keeps its place."""
-        while True:
+        """An outage is waited out here, where the event keeps its place, until another process is to deliver it."""
+        while self.is_ours(message):
             with suppress(StoreError):
                 latest = await self._store.get(message.key)
                 if latest is None or not latest.is_pending or not self.is_ours(latest):
@@ -466,6 +466,7 @@ class EventRelay:
                     return Swap(applied=False, latest=latest)
                 return await self._claim(latest)
             await asyncio.sleep(RETRY_S)
+        return Swap(applied=False, latest=message)
 
     async def _claim(self, message: DurableMessage) -> Swap:
         try:

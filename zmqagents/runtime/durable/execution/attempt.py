@@ -36,7 +36,15 @@ from zmqagents.runtime.durable.execution.steps import StepRunner
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, outage_in, unavailable_in
 from zmqagents.runtime.durable.store.approvals import JobRun
 from zmqagents.runtime.durable.store.journal_records import rechecked
-from zmqagents.runtime.durable.store.message import CANCELLED_LATE, Body, DurableMessage, Kind, decode_body, encode
+from zmqagents.runtime.durable.store.message import (
+    CANCELLED_LATE,
+    CLEANUP_FAILED,
+    Body,
+    DurableMessage,
+    Kind,
+    decode_body,
+    encode,
+)
 from zmqagents.runtime.durable.store.occurrences import dead_letter_of, end_detached, give_up
 from zmqagents.runtime.durable.store.storage import Codec, MessageStore, Swap, replacement
 from zmqagents.runtime.events.dead_letters import DeadLetters
@@ -527,7 +535,7 @@ class Attempt:
             logger.warning("%s: %s", message.label, CANCELLED_LATE)
             return replace(message.cancelled(now_ms), error=CANCELLED_LATE), False
         if message.cleanup is not None and has_ended_cleanup:
-            return message.cancelled(now_ms), False
+            return self._cleaned_up(message.cancelled(now_ms)), False
         if error is None and message.kind is not Kind.JOB:
             return message.succeeded(now_ms), True
         if error is None:
@@ -547,6 +555,18 @@ class Attempt:
                 self._release_failures(error, is_outage=True)
             return message.released(now_ms), False
         return await self._after_error(body, status, error), False
+
+    def _cleaned_up(self, cancelled: DurableMessage) -> DurableMessage:
+        """A cancelled job runs no new step, so one that a deploy has added ends its replay early."""
+        step = self.steps.control.order.unreached_step() if self.steps is not None and self.cleans_up else None
+        if step is None:
+            return cancelled
+        error = (
+            f"{CLEANUP_FAILED}the replay was cancelled before it had reached step {step.name!r}, which an earlier"
+            " attempt had finished. The handler has changed since, so check whether that step has to be undone"
+        )
+        logger.error("%s: %s", cancelled.label, error)
+        return replace(cancelled, error=error)
 
     def _is_cut_short(self) -> bool:
         return self._interruption not in (None, Interruption.CANCEL) or self._services.runtime_tasks.cut_off

@@ -76,6 +76,28 @@ async def test_job_that_is_cancelled_after_its_last_step_says_so(host):
     assert (await job.status()).last_error == message.CANCELLED_LATE
 
 
+async def test_clean_up_that_a_new_step_prevents_is_reported(host, caplog):
+    is_deployed = False
+
+    async def book(_):
+        if is_deployed:
+            await step("audit", paid, "audit")
+        await step("reserve", paid, "reserve")
+        try:
+            await wait_for_signal("go")
+        except asyncio.CancelledError:
+            await step("release", paid, "release")
+            raise
+
+    job = await host.submit(script(book), ACTOR)
+    await reach(job, "waiting")
+    is_deployed = True
+    await job.cancel()
+    await eventually(lambda: "before it had reached step 'reserve'" in caplog.text and is_idle(host))
+    assert "before it had reached step 'reserve'" in (await job.status()).last_error
+    assert (calls["audit"], calls["release"]) == (0, 0)
+
+
 def booking(unfinished):
     async def book(_):
         seat = await step("reserve", paid, "reserve")
