@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import logging
-import time
 
 import pytest
 
 from tests.integration.clusters import eventually, joined_peers, node_of
+from tests.twins.clock import wall_s
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import ZmqAgentRuntime
 
@@ -33,7 +33,7 @@ async def test_restart_with_the_instance_id_of_a_live_process_logs_a_warning(
 ) -> None:
     watcher = await wired.host(instance_id="watcher")
     first = await wired.host(instance_id="twin")
-    await eventually(lambda: joined_peers(watcher) == 1 and time.time() * 1_000 > node_of(first).record.started_ms + 1)
+    await eventually(lambda: joined_peers(watcher) == 1 and wall_s() * 1_000 > node_of(first).record.started_ms + 1)
     with caplog.at_level(logging.WARNING, "zmqagents"):
         second = await wired.host(instance_id="twin")
         await eventually(lambda: [peer.instance_id for peer in watcher.peers()] == ["twin", "twin"])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import AsyncIterator
 
 import pytest
@@ -12,6 +11,7 @@ from autogen_core import MessageContext, RoutedAgent, message_handler
 from tests.integration.agents import agent
 from tests.integration.clusters import eventually, within
 from tests.integration.messages import Text
+from tests.twins.clock import block_loop
 from tests.unit.runtime.by_hand import ByHand
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import CallTimeoutError, ZmqAgentRuntime
@@ -104,7 +104,7 @@ async def test_handler_does_not_start_after_its_deadline_when_the_program_was_bu
     await host.answered()
     host.answers.clear()
     host.feed(request(1, timeout_ms=20))
-    time.sleep(0.03)  # noqa: ASYNC251 - what is tested
+    block_loop(0.03)
     assert await host.answered() == [(1, f.ErrorCode.DEADLINE)]
     assert "1" not in host.begun
 
@@ -113,7 +113,7 @@ async def test_local_handler_does_not_start_after_its_deadline_when_the_program_
     await host.answered()
     call = asyncio.ensure_future(host.runtime.send_message(Text("late"), agent("noting", "k"), timeout_s=0.02))
     loop = asyncio.get_running_loop()
-    loop.call_soon(time.sleep, 0.03)
+    loop.call_soon(block_loop, 0.03)
     with pytest.raises(CallTimeoutError):
         await within(call)
     assert await within(host.runtime.send_message(Text("next"), agent("noting", "k"))) == Text("next")

@@ -1,4 +1,7 @@
-"""Whole runtimes on the memory transport, so that a test can cut, kill and freeze them."""
+"""Whole runtimes on the memory transport, so that a test can cut, kill and freeze them.
+
+A test that uses the fixture ``wired`` runs in virtual time; see ``tests/twins/clock.py``.
+"""
 
 from __future__ import annotations
 

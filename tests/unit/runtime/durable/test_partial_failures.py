@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import json
-import time
 from contextlib import asynccontextmanager
 
 import pytest
@@ -13,6 +12,7 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubs
 from tests.integration.clusters import eventually, joined_peers, node_of
 from tests.internals import lifecycle_of, limit_scheduler, registry_of
 from tests.timeouts import NEVER_S
+from tests.twins.clock import block_loop, wall_s
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, done_by, gates, started
 from zmqagents import StateError
@@ -66,7 +66,7 @@ async def test_split_is_reported_until_other_side_leaves(start_host, data, caplo
     assert "the cluster is split: node-2" in caplog.text
     await other.stop()
     await eventually(lambda: not stats_of(one).split_from)
-    assert sum(one.due_ms > time.time() * 1_000 for one in data.heartbeats.values()) == 1
+    assert sum(one.due_ms > wall_s() * 1_000 for one in data.heartbeats.values()) == 1
 
 
 async def test_members_are_not_reported_as_split(start_host, data):
@@ -76,6 +76,7 @@ async def test_members_are_not_reported_as_split(start_host, data):
 
 
 @pytest.mark.parametrize("agent", [SERIAL, WORKER])
+@pytest.mark.real_clock  # in lockstep, both sides reserve the agent and back off together, again and again
 async def test_jobs_of_both_sides_run_once_in_split(sides, data, agent):
     jobs = [await side.submit(Work(name, gate="g"), agent) for name, side in zip("abcd", sides * 2, strict=True)]
     await eventually(lambda: started)
@@ -151,7 +152,7 @@ async def test_outage_of_whole_store_does_not_expire_heartbeats(start_host, data
     await eventually(lambda: stats_of(one).split_from)
     data.is_away = True
     lifecycle_of(other).running.durable.liveness._store = None  # it is slow to reconnect
-    await eventually(lambda: all(one.due_ms < time.time() * 1_000 for one in data.heartbeats.values()))
+    await eventually(lambda: all(one.due_ms < wall_s() * 1_000 for one in data.heartbeats.values()))
     monkeypatch.setattr(heartbeats, "LEASE_S", NEVER_S)
     data.is_away = False
     await beats(data)
@@ -163,8 +164,8 @@ async def test_blocked_event_loop_extends_lease_in_split(start_host, data, monke
     await start_host(seeds=[])
     side = await start_host(seeds=[])
     await eventually(lambda: stats_of(side).split_from)
-    time.sleep(0.3)  # noqa: ASYNC251 - a handler that blocks
-    await eventually(lambda: max(one.due_ms for one in data.heartbeats.values()) > time.time() * 1_000 + 400)
+    block_loop(0.3)
+    await eventually(lambda: max(one.due_ms for one in data.heartbeats.values()) > wall_s() * 1_000 + 400)
 
 
 # -- a lost store ----------------------------------------------------------------------------------------------------

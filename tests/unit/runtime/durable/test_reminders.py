@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator
 
 import pytest
@@ -12,6 +11,7 @@ from msgspec.structs import replace
 from tests.integration.agents import Counter, agent
 from tests.integration.clusters import eventually, joined_peers, within
 from tests.integration.messages import Number, Text
+from tests.twins.clock import wall_s
 from tests.unit.runtime.activations.faulty_store import FaultyStore
 from tests.unit.runtime.wired import WiredCluster
 from zmqagents import StateError, ZmqAgentRuntime
@@ -83,7 +83,7 @@ async def test_reminders_are_listed_with_their_time(wired: WiredCluster, store: 
     await within(caller.remind(DIARY, Number(1), in_s=HOUR_S, name="a"))
     one, two = await within(caller.reminders(DIARY))
     assert (one.name, one.every_s, two.name, two.every_s, two.message_type) == ("a", None, "b", 60, "Number")
-    assert one.due.timestamp() == pytest.approx(time.time() + HOUR_S, abs=60)
+    assert one.due.timestamp() == pytest.approx(wall_s() + HOUR_S, abs=60)
 
 
 async def test_reminder_replaces_one_of_the_same_name(wired: WiredCluster, store: FaultyStore) -> None:
@@ -119,7 +119,7 @@ async def test_reminder_survives_all_processes_and_fires_once_however_late(
     await eventually(lambda: values() == [1])
     await eventually(lambda: store.rows_by_key[key].value != late)
     [hourly] = await within(again.reminders(DIARY))
-    assert 0 < hourly.due.timestamp() - time.time() <= HOUR_S
+    assert 0 < hourly.due.timestamp() - wall_s() <= HOUR_S
 
 
 async def test_next_home_sends_the_reminders_of_a_killed_one(wired: WiredCluster, store: FaultyStore) -> None:

@@ -18,6 +18,7 @@ from urllib.error import HTTPError, URLError
 import pytest
 
 from tests.integration.clusters import eventually
+from tests.twins.clock import wall_s
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, calls, paid, reach, script
 from tests.unit.runtime.durable.workers import gates
 from zmqagents import JobError, Retry, durable_sleep, sleep_until, step, wait_for_signal
@@ -322,8 +323,8 @@ async def test_race_across_an_outage_is_won_by_what_came_first(host, start_host,
     await host.stop()
     await asyncio.sleep(delay_s)
     await job.signal("answer")
-    in_time = datetime.now(timezone.utc) < deadline
-    await eventually(lambda: datetime.now(timezone.utc) > deadline)
+    in_time = wall_s() < deadline.timestamp()
+    await eventually(lambda: wall_s() > deadline.timestamp())
     await start_host(Actor)
     assert await job.result() == repr([winner]) or (winner == "signal" and not in_time)
 
@@ -581,7 +582,7 @@ async def test_stored_wait_is_looked_up_before_its_arguments_are_checked(host):
     async def sleeper(_):
         await sleep_until("alarm", when if calls["sleeper"] == 1 else None)
 
-    when = datetime.now(timezone(timedelta(hours=9))) + timedelta(seconds=0.3)
+    when = datetime.fromtimestamp(wall_s() + 0.3, timezone(timedelta(hours=9)))
     job = await host.submit(script(sleeper), ACTOR)
     await job.result()
     assert (await job.status()).finished >= when
