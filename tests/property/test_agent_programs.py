@@ -26,6 +26,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from tests.integration.clusters import within
+from tests.twins.clock import run_in_virtual_time
 from tests.unit.runtime.wired import delay, wired_cluster
 
 TOPICS = {"a": ("all", "ab"), "b": ("all", "ab"), "c": ("all", "cd"), "d": ("cd",)}
@@ -141,6 +142,7 @@ def test_program_gives_the_same_result_when_its_agents_are_spread_out(examples):
     @example([("publish", "ab", [("call", "c", [("call", "b", [])])])], [1, 2, 1, 0], [0, 2], False)
     @example([("call", "c", [("publish", "ab", []), ("call", "d", [("call", "b", [])])])], [1, 2, 1, 0], [1, 2], True)
     def check(program, places, slow, intervened):
-        assert asyncio.run(on_cluster(program, places, slow, intervened)) == asyncio.run(on_autogen(program))
+        distributed = run_in_virtual_time(on_cluster(program, places, slow, intervened))
+        assert distributed == run_in_virtual_time(on_autogen(program))
 
     check()

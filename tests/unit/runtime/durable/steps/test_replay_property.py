@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 from tests import effort
 from tests.integration.clusters import within
 from tests.internals import lifecycle_of
+from tests.twins.clock import run_in_virtual_time
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.durable.steps.workflows import Helper, Interpreter, World, workflows, worlds
 from tests.unit.runtime.wired import wired_cluster
@@ -108,7 +109,7 @@ def test_replay_takes_the_branches_that_were_acted_on_and_repeats_only_steps_tha
     monkeypatch.setattr(ordering, "PAUSE_S", 0)
     monkeypatch.setattr(ordering, "STAGGER_S", 0)
     note(f"{workflow=}, {faults=}, {store_delay_s=}")
-    world = asyncio.run(run(workflow, faults, store_delay_s))
+    world = run_in_virtual_time(run(workflow, faults, store_delay_s))
     assert_consistent(world)
     assert world.state == {"started": 1}
     if "crash" not in faults.values():
