@@ -155,6 +155,7 @@ async def test_page_of_jobs_reads_as_many_headers_of_many_jobs_as_of_few(wired, 
     await host.stop()
     await wired.host(Worker, state=url)
     await run(caller, Work("activates"), WORKER)
+    await asyncio.sleep(0.1)  # the scheduler's first read of the queue must not be counted
     costs.clear()
     await first_ids(caller, WORKER, 1, state=UNFINISHED)
     await eventually(lambda: costs["headers"] >= 2_300)  # the home reads its type's queue, in the background
