@@ -60,7 +60,7 @@ class NodeState:
         self.counters = NodeCounters()
         self.effects: list[Effect] = []
         self.membership = Membership(record)
-        self.directory = Directory(limits.host_wait_s)
+        self.directory = Directory(limits.host_wait_s, self.node_id)
         self.directory.replace(None, record)
         self.on_link_lost = on_link_lost
         self.gather = gather

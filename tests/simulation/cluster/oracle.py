@@ -43,6 +43,10 @@ class Waiver(Enum):
     RETRIED = "jobs.md", "A job is overtaken when it waits, is retried or is [blocked]"
     EVENT_RETRIED = "events.md", "Later events overtake it"
     SET_AGAIN = "schedules.md", "An occurrence that is due, running or being retried is still delivered"
+    STALE_READ = (
+        "delivery-guarantees.md",
+        "may see a state that the other side has replaced up to half a second earlier.",
+    )
     STEP_ADDED = "steps.md", "If a deploy has put a new step before a finished one, the replay ends there"
     REPLACED = "schedules.md", "A new reminder replaces the agent's reminder of the same `name`."
     CANCELLED_LATE = "steps.md", "If it fails, or the last step had already finished, `status().last_error` says so."

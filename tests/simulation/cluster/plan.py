@@ -27,11 +27,13 @@ CRASHES = ("kill", "kill_all", "power_off", "freeze", "stop_then_kill")
 """A third crash makes a dead letter by design, so a plan has at most two."""
 PERMANENT = ("store_lost_for_good", "isolate_for_good")
 """The other workers must suffice, so a plan has at most one."""
+PARTITIONS = ("isolate", "isolate_client", "split", "cut_pair", "cut_one_way")
 FAULTS = (
     *CRASHES,
     *PERMANENT,
     *("stop", "deploy", "upgrade", "scale_up", "block", "clock_step"),
-    *("isolate", "isolate_client", "split", "cut_pair", "cut_one_way", "reset"),
+    *PARTITIONS,
+    "reset",
     *("store_down", "store_lost", "store_hangs", "store_slow", "store_full"),
 )
 AIMS = (

@@ -59,8 +59,9 @@ class _Outliving(NamedTuple):
 class Directory:
     """The index over all live records; call ``replace`` with each change."""
 
-    def __init__(self, outliving_s: float = 0.0) -> None:
-        """Subscriptions outlive their node by ``outliving_s``."""
+    def __init__(self, outliving_s: float = 0.0, own: NodeId | None = None) -> None:
+        """Subscriptions outlive their node by ``outliving_s``. Those of ``own`` last for all of its drain."""
+        self._own = own
         self.outliving_s = outliving_s
         self._now_s = 0.0
         """The time of the last tick."""
@@ -388,7 +389,7 @@ class Directory:
         if not self.outliving_s:
             return gone
         retained = tuple(entry for entry in gone if entry.kind is not SubscriptionKind.OPAQUE)
-        if retained:
+        if retained and node_id != self._own:
             self._outliving.append(_Outliving(node_id, retained, self._now_s + self.outliving_s))
             self._outliving_count += len(retained)
         return [entry for entry in gone if entry.kind is SubscriptionKind.OPAQUE]

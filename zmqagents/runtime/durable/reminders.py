@@ -53,7 +53,6 @@ LATEST_MS = 2 * 10**14  # the year 8307: release 0.1.0 stored any time, also one
 RETRY = RetryPolicy(attempts=8)  # the last attempt comes about two minutes after the first
 MAX_LOST_HOMES = 8  # during one request
 REROUTE_S = 0.05  # for the loss of a home to become known here
-MAX_SKEW_MS = 5_000  # of a sender's clock, if that is to name an occurrence
 
 
 class _ReminderFields(NamedTuple):
@@ -398,9 +397,9 @@ def _reminder_for(given: RemindRequest, now_us: int) -> DurableMessage:
         every_ms=validation.as_milliseconds("every_s", given.every_ms / 1_000),
     )
     reminder = replace(reminder, cron=given.cron)
-    # If a lost home has stored it, it may be delivered and deleted before the request is repeated. The same planned
-    # time gives the same message id, which the agent deduplicates.
-    if not reminder.repeats and abs(given.planned_ms - due_ms) <= MAX_SKEW_MS:
+    # It may be delivered and deleted before another copy of the request arrives: the repetition, or the original at a
+    # home that was frozen. The same planned time gives the same message id, which the agent deduplicates.
+    if not reminder.repeats and 0 < given.planned_ms <= LATEST_MS:
         return replace(reminder, planned_ms=given.planned_ms)
     return reminder
 

@@ -8,8 +8,9 @@ from itertools import cycle
 from autogen_core import AgentId
 
 from tests.simulation.cluster.agents import FlakyError, Item
-from tests.simulation.cluster.oracle import TRANSIENT
-from zmqagents import RemoteCallError, Retry, User
+from tests.simulation.cluster.oracle import TRANSIENT, Waiver
+from tests.simulation.cluster.plan import PARTITIONS
+from zmqagents import InputRequiredError, InvalidAnswerError, RemoteCallError, Retry, User
 
 RETRY = Retry(attempts=3, on=FlakyError, backoff_s=0.5)
 """It doesn't cover the errors of an outage, which must use up no attempt."""
@@ -41,9 +42,16 @@ class Visitor:
 
     async def persevere(self, request, *arguments, **options):
         """Repeat an idempotent request until the cluster responds."""
+        may_be_stale = any(fault.kind in PARTITIONS for fault in self.world.plan.faults)
         while True:
             try:
                 return await request(*arguments, **options)
+            except (InputRequiredError, InvalidAnswerError) as error:  # by a query before the turn
+                if not may_be_stale:
+                    raise
+                may_be_stale = False
+                self.oracle.check(False, "turn is refused", repr(error), unless=Waiver.STALE_READ)
+                await asyncio.sleep(PAUSE_S)
             except RemoteCallError:
                 raise
             except TRANSIENT as error:

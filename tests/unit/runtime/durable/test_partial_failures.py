@@ -76,7 +76,6 @@ async def test_members_are_not_reported_as_split(start_host, data):
 
 
 @pytest.mark.parametrize("agent", [SERIAL, WORKER])
-@pytest.mark.real_clock  # in lockstep, both sides reserve the agent and back off together, again and again
 async def test_jobs_of_both_sides_run_once_in_split(sides, data, agent):
     jobs = [await side.submit(Work(name, gate="g"), agent) for name, side in zip("abcd", sides * 2, strict=True)]
     await eventually(lambda: started)

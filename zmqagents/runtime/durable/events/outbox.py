@@ -268,9 +268,14 @@ class HeldEvent:
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
     @property
+    def is_released(self) -> bool:
+        """Whether it is left to its recipient's scheduler."""
+        return not self.is_finished and not self.message.runner
+
+    @property
     def is_ending(self) -> bool:
         """Whether it is finished or released, and only its last write remains."""
-        return self.is_finished or not self.message.runner
+        return self.is_finished or self.is_released
 
 
 class Outbox:
@@ -286,6 +291,7 @@ class Outbox:
         """By token and recipient."""
         self.keys: set[str] = set()
         """The keys of the held events' records."""
+        self._retried_releases = Lanes()
         self.left_behind: set[tuple[str, AgentKey]] = set()
         """What ``release_all`` has released, by token and recipient."""
 
@@ -293,6 +299,10 @@ class Outbox:
         """Whether the event is held, and neither finished nor released."""
         held = self._held.get((token, recipient))
         return held is not None and not held.is_ending
+
+    def is_releasing(self, recipient: AgentKey) -> bool:
+        """Whether released events of the recipient still wait for the store. A later one must be released too."""
+        return recipient in self._retried_releases.busy
 
     def hold(self, token: str, message: DurableMessage, publisher: AgentKey | None) -> HeldEvent:
         """Without a ``publisher``, the caller writes the record. Nothing changes if it ``is_delivering`` the event."""
@@ -353,17 +363,37 @@ class Outbox:
 
     async def _write(self, held: HeldEvent) -> None:
         """Bring the record up to date, also with what changes meanwhile."""
+        agent = held.message.agent
         written = None
         while written != (request := _request_for(held)):
-            # Through a peer, as after an outage here, it could overtake the commit that creates the record.
-            follows_commit = self._states.is_committing(held.publisher or "", held.message.key)
-            try:
-                await self._records.ask(held.message.agent, request, self._node_id if follows_commit else None)
+            is_behind = held.is_released and self.is_releasing(agent)
+            if not is_behind and await self._try_write(held, request):
                 written = request
-            except UNAVAILABLE:
+            elif held.is_released:
+                written = await self._retry_release(held)
+            else:
                 await asyncio.sleep(RETRY_S)
         if held.is_ending:
             self._forget(held)
+
+    async def _retry_release(self, held: HeldEvent) -> EventRequest:
+        """An event is delivered as soon as it is free, so one waits for the other. Returns what was written."""
+        with self._retried_releases.enter(held.message.agent) as is_first:
+            await is_first.wait()
+            while True:
+                request = _request_for(held)
+                if await self._try_write(held, request):
+                    return request
+                await asyncio.sleep(RETRY_S)
+
+    async def _try_write(self, held: HeldEvent, request: EventRequest) -> bool:
+        # Through a peer, as after an outage here, it could overtake the commit that creates the record.
+        follows_commit = self._states.is_committing(held.publisher or "", held.message.key)
+        try:
+            await self._records.ask(held.message.agent, request, self._node_id if follows_commit else None)
+        except UNAVAILABLE:
+            return False
+        return True
 
     def _forget(self, held: HeldEvent) -> None:
         if not held.ended.is_set():

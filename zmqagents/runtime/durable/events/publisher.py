@@ -15,7 +15,7 @@ from collections import OrderedDict
 from collections.abc import Collection, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -53,6 +53,7 @@ MAX_PARKED_AGENTS = 100_000  # about 30 MiB; for the oldest beyond that, a new e
 MAX_UNWRITTEN = 16_384  # dead letters that wait for the store; further ones are only reported
 REMOTE_TRIES = 120  # a minute, for a process with the store to come back
 MAX_LOST_STORES = 8
+BEHIND_S = 5.0  # for a durable event to be stored behind earlier ones that wait for the store
 COUNT_S = 2.0  # for the store to count an attempt
 FLUSH_S = 2.0  # at a stop, for each bit of progress of the last writes
 
@@ -65,6 +66,13 @@ class Upkeep(Protocol):
 
     async def save(self) -> None:
         """Write our subscriptions and announcements a last time."""
+
+
+class _Parked(NamedTuple):
+    """An event that later ones for its recipient must not overtake."""
+
+    created_us: int
+    key: str
 
 
 class DurableEvents:
@@ -93,7 +101,7 @@ class DurableEvents:
         self._upkeep = upkeep
         self._dead_letters = dead_letters
         self._tasks = tasks
-        self._last_parked: OrderedDict[AgentKey, str] = OrderedDict()
+        self._last_parked: OrderedDict[AgentKey, _Parked] = OrderedDict()
         self._unannounced: set[AgentKey] = set()
         """The agents whose last event was parked without their scheduler's knowledge."""
         self._absent: dict[str, list[str]] = {}
@@ -181,14 +189,33 @@ class DurableEvents:
         if last is None:
             return False
         with suppress(*UNAVAILABLE):
-            if last not in self._outbox.keys and not await self._records.ask(agent, EventRequest(is_parked=last)):
+            key = last.key
+            if key not in self._outbox.keys and not await self._records.ask(agent, EventRequest(is_parked=key)):
                 self._parked(agent, None if self._last_parked.get(agent) == last else self._last_parked.get(agent))
         return agent in self._last_parked
 
     async def _park(self, token: str, message: DurableMessage, publisher: AgentKey | None) -> None:
         agent = message.agent
         rescan = agent in self._unannounced
-        self._parked(agent, message.key)
+        earlier = self._last_parked.get(agent)
+        parked = _Parked(message.created_us, message.key)
+        self._parked(agent, parked)
+        if self._outbox.is_releasing(agent):
+            write = self._outbox.release(self._outbox.hold(token, message, publisher))
+            if publisher is None and not (await asyncio.wait([write], timeout=BEHIND_S))[0]:
+                raise StoreError(f"earlier events for {agent} are still waiting for the store")
+            return
+        try:
+            await self._store_parked(token, message, publisher, rescan=rescan)
+        except BaseException:
+            if earlier is not None and self._last_parked.get(agent) is parked:  # its record may not exist
+                self._parked(agent, earlier)
+            raise
+
+    async def _store_parked(
+        self, token: str, message: DurableMessage, publisher: AgentKey | None, *, rescan: bool
+    ) -> None:
+        agent = message.agent
         if self._records.has_host(agent):
             with suppress(*UNAVAILABLE):
                 request = EventRequest(put=message, rescan=rescan)
@@ -202,12 +229,12 @@ class DurableEvents:
         else:  # its handler neither waits nor fails: if this write is late, its commit includes the record
             self._outbox.release(self._outbox.hold(token, message, publisher))
 
-    def _parked(self, agent: AgentKey, key: str | None) -> None:
-        if key is None:
+    def _parked(self, agent: AgentKey, last: _Parked | None) -> None:
+        if last is None:
             self._last_parked.pop(agent, None)
             self._unannounced.discard(agent)
             return
-        self._last_parked[agent] = key
+        self._last_parked[agent] = last
         self._unannounced.add(agent)
         if len(self._last_parked) > MAX_PARKED_AGENTS:
             self._parked(next(iter(self._last_parked)), None)
@@ -238,7 +265,8 @@ class DurableEvents:
             if may_wait and can_have_record and event.token is not None:
                 # A forwarded event gets a record of its own: its holder takes it for finished, and deletes the first.
                 held = held or self._outbox.hold(event.token, self._records.message_of(event, key, new_token()), None)
-                self._parked(key, self._last_parked.get(key, held.message.key))
+                released = _Parked(held.message.created_us, held.message.key)
+                self._parked(key, max(released, self._last_parked.get(key, released)))
                 writes.append(self._outbox.release(held, event.crashes))
                 continue
             self._dead_letters.add_event(replace(event, recipients=[key]), reason)

@@ -225,10 +225,12 @@ class Liveness:
             if await self._rival(agent) is None:
                 self._reserved.add(agent)
             is_reserved = agent in self._reserved
-            return is_reserved
         finally:
             if not is_reserved:
                 self.release(agent)
+        if not is_reserved:  # both sides may have yielded, and must not try again in lockstep
+            await asyncio.sleep(environment.current.random.uniform(0, BEAT_S))
+        return is_reserved
 
     def release(self, agent: AgentKey) -> None:
         """The work for which the agent was reserved has ended."""

@@ -18,7 +18,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Hashable, Sequence
+from collections.abc import Awaitable, Hashable, Sequence
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
@@ -65,6 +65,9 @@ class Owner(Protocol):
 
     def is_leader(self, agent_type: str) -> bool:
         """Whether this process reads the type's queue for the other hosts."""
+
+    def hosts_digest(self, agent_type: str) -> bytes:
+        """Changes with the homes of the type's agents."""
 
     def is_split(self) -> bool:
         """Whether processes that can't notify this one may be storing messages."""
@@ -138,7 +141,8 @@ class DueQueue:
         self._owner = owner
         self._limits = owner.limits
         self.reader = QueueReader(agent_type, storage, tasks, self, owner.share, owner.limits)
-        self.rescan: Callable[[], None] = self.reader.rescan
+        self._hosts_digest = owner.hosts_digest(agent_type)
+        """Of the hosts for which the reader's knowledge holds."""
         self._upcoming: list[tuple[int, int, str]] = []
         """A heap of due time, time of creation and key. An entry is stale unless ``_headers`` agrees."""
         self._headers: dict[str, DurableMessage] = {}
@@ -162,6 +166,15 @@ class DueQueue:
         """By agent: the rank up to which its next lookup reads; None if the one under way is the last."""
 
     # -- for the scheduler -------------------------------------------------------------------------------------
+
+    def rescan(self) -> None:
+        """The homes may have changed, or others may have stored messages: read the queue from its start."""
+        self._hosts_digest = self._owner.hosts_digest(self.agent_type)
+        self.reader.rescan()
+
+    def _has_new_hosts(self) -> bool:
+        """Homes change at once, but ``rescan`` follows only at the end of that iteration of the event loop."""
+        return self._owner.hosts_digest(self.agent_type) != self._hosts_digest
 
     def changed(self, key: str, message: DurableMessage | None, *, in_backlog: bool = False) -> None:
         """A message has been written, or deleted."""
@@ -198,6 +211,8 @@ class DueQueue:
             return False
         # An earlier message may be unread, or due with its timer yet to fire.
         if due_ms > self.reader.complete_ms or (self._upcoming and self._upcoming[0][0] <= due_ms):
+            return False
+        if self._has_new_hosts():
             return False
         agent = self._agents.get(message.agent)
         if agent is not None and (agent.waiting or agent.reading or agent.backlog is not None):
@@ -309,6 +324,8 @@ class DueQueue:
 
     def release(self) -> None:
         """Move the messages that are due to their agents' queues, and set the timer for the next."""
+        if self._has_new_hosts():  # earlier messages may have been passed over as another host's
+            self.rescan()
         reader = self.reader
         upcoming = self._upcoming
         now_ms = self._now_ms()

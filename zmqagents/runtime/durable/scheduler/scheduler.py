@@ -216,6 +216,7 @@ class Scheduler:
         self._warn = services.warn
         self.group_of = services.group_of
         self.is_ceded = services.view.is_ceded
+        self.hosts_digest = services.view.hosts_digest
         self.awaiting_store = services.executor.awaiting_store
         self.limits = LIMITS
         self.backlogs: Backlogs | None = Backlogs(storage, self.limits)
