@@ -11,6 +11,7 @@ from collections import Counter
 
 import msgspec
 
+from tests.simulation.cluster.mutants import MUTANTS
 from tests.simulation.cluster.plan import FAULTS, STORIES, Plan, plan_of
 from tests.simulation.cluster.runner import Simulator
 
@@ -22,7 +23,7 @@ def add_arguments(group):
     group.add_argument("--shrink", action="store_true", help="print the simplest plan that breaks the same rule")
     group.add_argument("--stories", type=_some_of(STORIES), default=STORIES, metavar="LIST", help=", ".join(STORIES))
     group.add_argument("--inject", type=_some_of(FAULTS), default=FAULTS, metavar="LIST", help=", ".join(FAULTS))
-    group.add_argument("--mutant", metavar="NAME", help="plant a bug of tests/simulation/cluster/mutants.py")
+    group.add_argument("--mutant", choices=MUTANTS, metavar="NAME", help=f"plant a bug: {', '.join(MUTANTS)}")
 
 
 def is_asked_for(options):

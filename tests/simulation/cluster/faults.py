@@ -5,8 +5,12 @@ from __future__ import annotations
 import math
 import re
 
+from msgspec.structs import replace
+
 from tests.simulation.cluster.oracle import Waiver
+from tests.simulation.cluster.plan import PARTITIONS
 from tests.simulation.cluster.store import Outage, Trouble, text_of
+from zmqagents.runtime.durable.hosts.heartbeats import BEAT_S, LEASE_S
 
 AIM_S = 2.0  # then an aimed fault strikes without its write
 
@@ -42,6 +46,12 @@ class Injector:
         self._world.disturb_for(fault.for_s)
         getattr(self, fault.kind)(fault, worker)
 
+    def _excuse_silence(self, fault, worker):
+        """Beyond a split, only its heartbeat in the store shows that a worker is alive."""
+        may_split = any(one.kind in (*PARTITIONS, "isolate_for_good") for one in self._world.plan.faults)
+        if may_split and fault.for_s > LEASE_S - BEAT_S:
+            self._world.oracle.excuses[worker.process] = Waiver.SILENT_IN_SPLIT
+
     # -- processes ---------------------------------------------------------------------------------------------
 
     def kill(self, fault, worker):
@@ -70,6 +80,7 @@ class Injector:
         self._network.freeze(worker.process, fault.for_s)
 
     def block(self, fault, worker):
+        self._excuse_silence(fault, worker)
         worker.process.blocked_until_s = max(worker.process.blocked_until_s, self._kernel.now_s + fault.for_s)
 
     def clock_step(self, fault, worker):
@@ -139,13 +150,16 @@ class Injector:
         self._outage(Trouble.FULL, None, fault.for_s)
 
     def store_lost(self, fault, worker):
+        self._excuse_silence(fault, worker)
         self._outage(Trouble.DOWN, worker.machine, fault.for_s)
 
-    def store_lost_for_good(self, _fault, worker):
+    def store_lost_for_good(self, fault, worker):
         if self._has_spare_worker:
+            self._excuse_silence(replace(fault, for_s=math.inf), worker)
             self._outage(Trouble.DOWN, worker.process, math.inf)
 
     def store_hangs(self, fault, worker):
+        self._excuse_silence(fault, worker)
         self._outage(Trouble.HUNG, _chosen((None, worker.machine), fault), fault.for_s)
 
     def store_slow(self, fault, worker):

@@ -6,12 +6,12 @@ the faults or the oracle. ``tools/simulate --mutant NAME`` plants one.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from tests.simulation.cluster.plan import plan_of
+from tests.simulation.cluster.plan import SAVED, Plan, plan_of
 from zmqagents.runtime.activations.rollback import Rollbacks
 from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.dispatch.inbox import Receipts
@@ -24,6 +24,8 @@ from zmqagents.runtime.durable.store import storage
 from zmqagents.runtime.durable.store.message import DurableMessage
 from zmqagents.state.records import Transaction
 
+HUNTED_SEEDS = 60
+
 
 @dataclass(frozen=True)
 class Mutant:
@@ -32,18 +34,20 @@ class Mutant:
     owner: object
     function: str
     wrap: Callable
-    stories: str
-    faults: str
-    """The kinds that expose it."""
-    first_seed: int = 0
-    """Where the hunt begins. A seed that is known to catch it saves the tests' time."""
+    plans: Sequence[Plan]
+    """Those in which it is hunted."""
 
     def plant(self):
         setattr(self.owner, self.function, self.wrap(getattr(self.owner, self.function)))
 
-    def plans(self, count):
-        kinds = tuple(self.stories.split()), tuple(self.faults.split())
-        return [plan_of(seed, *kinds) for seed in range(self.first_seed, self.first_seed + count)]
+
+def seeds(story, fault, first=0):
+    """A ``first`` seed that is known to catch the mutant saves the tests' time."""
+    return [plan_of(seed, (story,), (fault,)) for seed in range(first, first + HUNTED_SEEDS)]
+
+
+def saved(name):
+    return [Plan.load(SAVED / f"{name}.json")]
 
 
 def returning(result):
@@ -85,23 +89,32 @@ def skip_cleanup(_original):
     return DurableMessage.cancelled
 
 
+def drop_steps(original):
+    def append(self, entry, body=b""):
+        if entry.kind != "step":
+            original(self, entry, body)
+
+    return append
+
+
 def drop_journal(original):
     return lambda self, due_ms: replace(original(self, due_ms), entries=0)
 
 
 MUTANTS = {
-    "outcome_follows_state": Mutant(StateManager, "commit", commit_records_afterwards, "jobs", "kill"),
-    "swap_ignores_version": Mutant(storage, "replacement", ignore_version, "jobs", "freeze"),
-    "failed_job_is_kept": Mutant(attempt.Attempt, "_roll_back", keep_activation, "jobs", "kill"),
-    "cut_off_call_is_kept": Mutant(Rollbacks, "undo", resolving_to(None), "calls", "reset"),
-    "journal_is_not_read": Mutant(Journal, "load", resolving_to(None), "saga", "kill"),
-    "resume_drops_journal": Mutant(DurableMessage, "resumed", drop_journal, "repair", "kill"),
-    "cancel_skips_cleanup": Mutant(DurableMessage, "cancel_requested", skip_cleanup, "saga", "kill_all"),
-    "outage_is_a_failure": Mutant(attempt, "outage_in", resolving_to(None), "saga", "store_down"),
-    "heartbeat_never_expires": Mutant(Liveness, "_update", expire_nothing, "jobs", "power_off"),
-    "split_is_not_noticed": Mutant(Liveness, "_publish_split", returning(None), "turns", "split isolate"),
-    "later_jobs_are_not_held_back": Mutant(Executor, "_hold_back", returning(None), "jobs", "freeze"),
-    "receipts_are_not_read": Mutant(Receipts, "find", resolving_to(set()), "events", "kill"),
-    "outbox_is_not_committed": Mutant(StateManager, "attach", returning(None), "events", "kill"),
-    "holders_are_not_asked": Mutant(HolderAudit, "check", returning(None), "events", "store_hangs"),
+    "outcome_follows_state": Mutant(StateManager, "commit", commit_records_afterwards, seeds("jobs", "kill")),
+    "swap_ignores_version": Mutant(storage, "replacement", ignore_version, seeds("jobs", "freeze", 2)),
+    "failed_job_is_kept": Mutant(attempt.Attempt, "_roll_back", keep_activation, seeds("jobs", "kill")),
+    "cut_off_call_is_kept": Mutant(Rollbacks, "undo", resolving_to(None), seeds("calls", "reset", 3)),
+    "step_is_not_stored": Mutant(Journal, "append", drop_steps, seeds("saga", "kill")),
+    "journal_is_not_read": Mutant(Journal, "load", resolving_to(None), seeds("saga", "kill")),
+    "resume_drops_journal": Mutant(DurableMessage, "resumed", drop_journal, seeds("repair", "kill")),
+    "cancel_skips_cleanup": Mutant(DurableMessage, "cancel_requested", skip_cleanup, seeds("saga", "kill_all")),
+    "outage_is_a_failure": Mutant(attempt, "outage_in", resolving_to(None), seeds("saga", "store_down", 14)),
+    "heartbeat_never_expires": Mutant(Liveness, "_update", expire_nothing, seeds("jobs", "power_off", 3)),
+    "split_is_not_noticed": Mutant(Liveness, "_publish_split", returning(None), saved("turns_of_an_isolated_client")),
+    "later_jobs_are_not_held_back": Mutant(Executor, "_hold_back", returning(None), seeds("jobs", "freeze", 2)),
+    "receipts_are_not_read": Mutant(Receipts, "find", resolving_to(set()), seeds("events", "kill", 11)),
+    "outbox_is_not_committed": Mutant(StateManager, "attach", returning(None), seeds("events", "kill")),
+    "holders_are_not_asked": Mutant(HolderAudit, "check", returning(None), saved("late_write_of_a_peer")),
 }

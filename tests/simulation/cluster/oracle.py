@@ -38,6 +38,7 @@ class Waiver(Enum):
         "delivery-guarantees.md",
         "Its agents fail over within 5 seconds, and its running jobs after 10.",
     )
+    SILENT_IN_SPLIT = "delivery-guarantees.md", "if its worker is blocked or without the store for about 10 seconds."
     WITHDRAWN = "delivery-guarantees.md", "Its running jobs are retried elsewhere without using an attempt"
     DRAIN_ENDED = "jobs.md", "It has `drain_timeout_s` to finish its step, and then moves without using an attempt."
     RETRIED = "jobs.md", "A job is overtaken when it waits, is retried or is [blocked]"

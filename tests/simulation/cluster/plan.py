@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Struct
 from msgspec.structs import fields, replace
 
+SAVED = Path(__file__).with_name("plans")
 ACTIVE_S = 8  # stories begin within this time, and faults within two seconds more
 
 STORIES = ("calls", "jobs", "saga", "repair", "events", "reminders", "schedule", "turns")
@@ -107,7 +108,7 @@ class Plan(_Data):
     faults: tuple[Fault, ...] = ()
     settings: Settings = Settings()
     about: str = ""
-    """For a saved plan: the fault that it has shown."""
+    """For a saved plan: what it checks."""
 
     @classmethod
     def load(cls, path):

@@ -124,6 +124,10 @@ class Deduplicator:
             raise
         if outcome.status is not Status.REFUSED and not (activation.discarded and _needs_no_commit(call, outcome)):
             await self._states.commit(activation, identity, b"" if identity is None else self._encode(outcome))
+        is_retried_reminder = call.deduplication_id not in (None, call.context.message_id)
+        if is_retried_reminder and outcome.error is None:  # a late copy of it starts with the first try's identity
+            first_try = self._identity(call.message, call.context.message_id)
+            await self._states.commit(activation, first_try, self._encode(outcome))
         return outcome
 
     async def _invoke_or_roll_back(

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from autogen_core import AgentId
 
-from tests.integration.clusters import eventually
+from tests.integration.clusters import eventually, node_of
 from tests.internals import lifecycle_of, limit_scheduler
 from tests.twins.records import MemoryRecordStore
 from tests.twins.store import MemoryStore
@@ -145,3 +145,19 @@ async def test_reminder_that_is_replaced_while_it_runs_has_both_effects(host):
     await eventually(lambda: len(started) >= 3)
     assert await host.cancel_reminder(WORKER, "it")
     assert (await done_by(host, WORKER))[:3] == ["a", "b", "b"]
+
+
+async def test_new_job_does_not_overtake_stored_ones_before_the_change_of_hosts_is_reported(start_host, monkeypatch):
+    """The runtime hears of the change at the end of the event loop's iteration, but homes change at once."""
+    limit_scheduler(monkeypatch, sweep_s=60)
+    old, new = await start_host(drain_timeout_s=0.1), await start_host()
+    agents = (AgentId("serial", str(number)) for number in range(64))
+    agent = next(one for one in agents if node_of(new).directory.home(str(one)) == node_of(old).node_id)
+    await old.submit(Work("first", gate="go"), agent)
+    await old.submit(Work("second"), agent)
+    await eventually(lambda: started)
+    monkeypatch.setattr(lifecycle_of(new).running.durable.stored, "hosts_changed", lambda: None)
+    await old.stop()
+    gates["go"].set()
+    await (await new.submit(Work("third"), agent)).result()
+    assert started == ["first", "first", "second", "third"]

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from types import NoneType
@@ -468,7 +468,7 @@ class EventRelay:
 
     async def deliver(self, message: DurableMessage) -> DurableMessage | None:
         """Returns what the store holds once the event is finished, released, or taken by another process."""
-        async with AsyncExitStack() as reservation:
+        with ExitStack() as reservation:
             with self._holdings.claiming(message.key), self._order.enter(message.agent) as is_first:
                 is_claimed, latest = await self._claim_patiently(message, reservation)
                 if not is_claimed or latest is None or latest.dead:
@@ -483,18 +483,19 @@ class EventRelay:
             await self._store.delete([latest.key])
         return None if held.is_finished else await self._store.get(latest.key)
 
-    async def _claim_patiently(self, message: DurableMessage, reservation: AsyncExitStack) -> Swap:
-        """An outage is waited out here, where the event keeps its place, until another process is to deliver it."""
+    async def _claim_patiently(self, message: DurableMessage, reservation: ExitStack) -> Swap:
+        """The event keeps its place while it waits for the store, or for another side of a split to free its agent."""
         while self.is_ours(message):
             with suppress(StoreError):
                 latest = await self._store.get(message.key)
                 if latest is None or not latest.is_pending or not self.is_ours(latest):
                     return Swap(applied=False, latest=latest)
                 is_foreign = latest.runner not in (b"", self._view.own)
-                is_held = is_foreign and await self._liveness.status_of(latest) is RunnerStatus.ALIVE  # beyond a split
-                if is_held or not await reservation.enter_async_context(self._liveness.reserve(latest.agent)):
+                if is_foreign and await self._liveness.status_of(latest) is RunnerStatus.ALIVE:  # beyond a split
                     return Swap(applied=False, latest=latest)
-                return await self._claim(latest)
+                if await self._liveness.reserve(latest.agent):
+                    reservation.callback(self._liveness.release, latest.agent)
+                    return await self._claim(latest)
             await asyncio.sleep(RETRY_S)
         return Swap(applied=False, latest=message)
 

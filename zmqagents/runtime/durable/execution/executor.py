@@ -210,7 +210,7 @@ class Executor:
                 continue
             # The message is queued, or its runner is dead.
             if status is not RunnerStatus.ALIVE:
-                if liveness.try_reserve(message.agent) or await liveness.reserve_contested(message.agent):
+                if await liveness.reserve(message.agent):
                     return Swap(applied=True, latest=message)
             elif liveness.is_reachable(message):  # the home has to ask that runner
                 return Swap(applied=False, latest=message)

@@ -21,8 +21,8 @@ import asyncio
 import logging
 import math
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from enum import Enum, auto
 
 import msgspec
@@ -207,15 +207,13 @@ class Liveness:
         """Reserve the agent for durable work, unless that takes the store. If so, ``release`` must follow."""
         if self._non_members and self._is_split and agent not in self._reserved and not self._view.is_keyless(agent):
             return False
-        # After a freeze or an outage. A non-member would take this process for lost, and run the work a second time.
-        is_expiring = self._store is not None and self._now_s() - self._written_s > self._lease_s - BEAT_S
-        if is_expiring:
-            return False
         self._busy[agent] = self._busy.get(agent, 0) + 1
         return True
 
-    async def reserve_contested(self, agent: AgentKey) -> bool:
-        """As ``try_reserve``, with a new heartbeat. False if another side has the agent. Raises StoreError."""
+    async def reserve(self, agent: AgentKey) -> bool:
+        """As ``try_reserve``, also during a split. False if the other side has the agent. Raises StoreError."""
+        if self.try_reserve(agent):
+            return True
         if await self._rival(agent) is not None:
             return False
         self._busy[agent] += 1
@@ -237,16 +235,6 @@ class Liveness:
         self._busy[agent] -= 1
         if not self._busy[agent]:
             self._busy.pop(agent)
-
-    @asynccontextmanager
-    async def reserve(self, agent: AgentKey) -> AsyncIterator[bool]:
-        """Reserve the agent for the block, whose work must not start if this gives False."""
-        is_reserved = self.try_reserve(agent) or await self.reserve_contested(agent)
-        try:
-            yield is_reserved
-        finally:
-            if is_reserved:
-                self.release(agent)
 
     async def wait_until_free(self, agent: AgentKey) -> None:
         """Wait until activating the agent voids no durable work on another side. Raises StateError or StoreError."""
@@ -385,9 +373,12 @@ class Liveness:
     async def _run(self) -> None:
         while self._store is not None:
             interval_s = max(SCAN_S, SCAN_PER_MEMBER_S * self._view.size)
-            with suppress(StoreError):  # whatever needs the store reports it
+            try:
                 await self._scan(max_age_s=0 if self._is_unsettled else interval_s)
                 await self._write(max_age_s=BEAT_S / 2)
+            except StoreError:  # whatever needs the store reports it
+                await asyncio.sleep(POLL_S)  # the heartbeat may be expiring, and running work would be taken over
+                continue
             started_s = self._now_s()
             await asyncio.sleep(BEAT_S)
             # A handler that blocks the event loop will do so again, and would be taken for dead on each side in turn.

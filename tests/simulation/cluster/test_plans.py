@@ -1,0 +1,64 @@
+"""Seeds and saved plans break no rule, and the simulation deserves that trust."""
+
+import os
+
+import pytest
+
+from tests.effort import soak
+from tests.simulation.cluster.mutants import MUTANTS
+from tests.simulation.cluster.oracle import Waiver
+from tests.simulation.cluster.plan import FAULTS, SAVED, STORIES, Plan, plan_of
+from tests.simulation.cluster.runner import ROOT, Simulator
+
+FIXED_SEEDS = range(60)
+FRESH_SEEDS = 100  # in each test of ``--all``
+
+
+@pytest.mark.parametrize("seed", FIXED_SEEDS)
+def test_seed(simulator, seed):
+    assert simulator.run(plan_of(seed)).violations == {}, f"see tools/simulate --seed {seed} --trace"
+
+
+@pytest.mark.parametrize("_batch", soak(*range(10)))
+def test_fresh_seeds(simulator, _batch):
+    first = int.from_bytes(os.urandom(4), "big")
+    reports = {seed: simulator.run(plan_of(seed)) for seed in range(first, first + FRESH_SEEDS)}
+    assert {seed: report.violations for seed, report in reports.items() if report.violations} == {}
+
+
+@pytest.mark.parametrize("path", sorted(SAVED.glob("*.json")), ids=lambda path: path.stem)
+def test_saved_plan(simulator, path):
+    plan = Plan.load(path)
+    assert plan.about, "say what the plan checks"
+    assert simulator.run(plan).violations == {}, plan.about
+
+
+def test_fixed_seeds_have_every_story_and_fault():
+    plans = [plan_of(seed) for seed in FIXED_SEEDS]
+    assert {story.kind for plan in plans for story in plan.stories} == set(STORIES)
+    assert {fault.kind for plan in plans for fault in plan.faults} == set(FAULTS)
+
+
+def test_run_is_the_same_in_another_interpreter(simulator):
+    """Forks of one interpreter share their addresses, which would hide an order that depends on those."""
+    plans = [plan_of(seed) for seed in range(3)]
+    with Simulator() as other:
+        fingerprints = [report.fingerprint for report in other.run_all(reversed(plans))]
+    assert [report.fingerprint for report in simulator.run_all(plans)] == fingerprints[::-1]
+    assert len(set(fingerprints)) == len(plans)
+
+
+@pytest.mark.parametrize("name", MUTANTS)
+def test_mutant_is_caught(simulator, name):
+    for plan in MUTANTS[name].plans:
+        if violations := simulator.run(plan, name).violations:
+            break
+    assert violations, "no plan notices it"
+    assert "the simulation crashes or spins" not in violations
+    assert simulator.run(plan).violations == {}
+
+
+@pytest.mark.parametrize("waiver", Waiver, ids=lambda waiver: waiver.name)
+def test_waiver_quotes_the_manual(waiver):
+    page, sentence = waiver.value
+    assert sentence in " ".join((ROOT / "docs" / page).read_text().split())

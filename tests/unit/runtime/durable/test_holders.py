@@ -1,0 +1,79 @@
+"""No stored event stays under a holder that isn't delivering it, and none is taken from one that is."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest import mock
+
+import pytest
+from msgspec.structs import replace
+
+from tests.integration.clusters import eventually, node_of
+from tests.twins.records import MemoryRecordStore
+from tests.unit.runtime.durable.books import NOTES, Book, Mailer, Note
+from tests.unit.runtime.durable.test_events import booked, stored
+from tests.unit.runtime.durable.workers import gates, started
+from zmqagents.runtime.durable.events.outbox import EventRequest, Outbox
+from zmqagents.runtime.durable.store.message import DurableMessage, Kind
+from zmqagents.runtime.durable.store.storage import MessageStore
+from zmqagents.runtime.tasks import Tasks
+
+BOUND_S = 20
+
+
+@pytest.fixture
+async def event(start_host, data):
+    """The record of an event that has been deleted again."""
+    host = await start_host(Mailer)
+    await host.publish_message(Note(1, gate="go"), NOTES, durable=True)
+    [record] = stored(data)
+    gates["go"].set()
+    await host.stop_when_idle()
+    started.clear()
+    return record
+
+
+@pytest.mark.parametrize("holder", ["client", "client with the store", "subscriber"])
+@pytest.mark.parametrize("subscriber_has_store", [True, False])
+async def test_record_that_its_live_holder_lacks_is_delivered(
+    wired, start_host, data, event, caplog, holder, subscriber_has_store
+):
+    subscriber = await (start_host if subscriber_has_store else wired.host)(Mailer)
+    with_store = await wired.host(state=MemoryRecordStore(data))
+    holders = {"client": await wired.host(), "client with the store": with_store, "subscriber": subscriber}
+
+    await MessageStore(MemoryRecordStore(data)).put(replace(event, runner=node_of(holders[holder]).node_id))
+    await asyncio.sleep(BOUND_S)
+    assert (started, stored(data)) == ([1], [])
+    assert caplog.text.count("which wasn't delivering it") == 1
+
+
+async def test_event_of_a_slow_handler_stays_with_its_holder(wired, start_host, data, caplog):
+    await start_host(Book)
+    publisher = await wired.host()
+    await publisher.publish_message(Note(1, gate="go"), NOTES, durable=True)
+    before = stored(data)
+    await asyncio.sleep(BOUND_S)
+    assert stored(data) == before
+    gates["go"].set()
+    await eventually(lambda: not stored(data))
+    assert (started, booked(data), "wasn't delivering" in caplog.text) == ([1], [1], False)
+
+
+@pytest.mark.parametrize("end", [Outbox.finish, Outbox.release])
+async def test_event_that_is_sent_again_during_its_last_write_is_held_again(end):
+    requests = []
+
+    async def ask(_agent, request, _at):
+        await gates["store"].wait()
+        requests.append(request)
+
+    outbox = Outbox(b"own", mock.Mock(ask=ask), mock.Mock(), Tasks(bool))
+    message = DurableMessage(Kind.EVENT, "book/1", "token", "Note", 1, 1)
+    end(outbox, outbox.hold("token", message, None))
+    await asyncio.sleep(0)
+    held = outbox.hold("token", message, None)
+    gates["store"].set()
+    await held.writing
+    assert outbox.is_delivering("token", "book/1")
+    assert (requests[-1], held.message.runner) == (EventRequest(put=held.message), b"own")
