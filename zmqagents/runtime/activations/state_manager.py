@@ -100,6 +100,8 @@ class Activation:
     """Set while a snapshot is being taken or committed."""
     in_turn: bool = False
     """Whether a handler runs that has the agent to itself (``per_agent=1``). Snapshots wait for its end."""
+    is_turn_due: bool = False
+    """Whether such a handler waits only for the snapshot that others requested before it."""
     other_changes: OtherChanges | None = None
     """Set while that handler may be rolled back alone."""
     other_handlers: list[OtherHandler] = field(default_factory=list)
@@ -118,6 +120,11 @@ class Activation:
     """Whether it ended because the store was unavailable."""
     unstorable: bool = False
     """Whether it ended because its state can't be serialized, or is too large."""
+
+    @property
+    def defers_snapshots(self) -> bool:
+        """Whether a snapshot that is requested now may have to wait for the end of a turn."""
+        return self.in_turn or self.is_turn_due
 
     def uncommitted_outcome(self, message_id: str) -> bytes | None:
         """The outcome of a call, if it is still on its way to the store."""
@@ -411,7 +418,7 @@ class StateManager:
             if len(request.outcomes) + len(request.writes) >= MAX_DEFERRED:
                 self._request(activation)
             return
-        if activation.in_turn:  # an interleaved or re-entrant handler, which that turn may be waiting for
+        if activation.defers_snapshots:  # an interleaved or re-entrant handler, which that turn may be waiting for
             return
         await request.committed()
 
@@ -540,6 +547,16 @@ class StateManager:
         if activation is not None and (activation.request is not None or activation.saving is not None):
             with suppress(StateError):  # the activation has ended, and the turn loads the agent again
                 await self.commit(activation, at_once=True)
+
+    async def clear_for_turn(self, activation: Activation) -> None:
+        """Handlers have ended since ``settle``, and await a snapshot. They must not have to await the turn too."""
+        committed = self._request(activation).committed()
+        activation.is_turn_due = True
+        try:
+            with suppress(StateError):  # the activation has ended, so the turn's commit fails too
+                await committed
+        finally:
+            activation.is_turn_due = False
 
     @contextmanager
     def turn_extended(self, activation: Activation | None) -> Iterator[None]:

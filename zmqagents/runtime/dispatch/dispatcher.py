@@ -278,6 +278,8 @@ class Dispatcher:
             activation = None
         # While a turn is in progress, no other commit may save its unfinished changes.
         if activation is not None:
+            if activation.request is not None and activation.request.waiters and not activation.ended:
+                await self._states.clear_for_turn(activation)
             activation.in_turn = True
         try:
             if self._telemetry.enabled:

@@ -15,7 +15,7 @@ from tests.timeouts import NEVER_S
 from tests.twins.clock import block_loop, wall_s
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, done_by, gates, started
-from zmqagents import StateError
+from zmqagents import StateError, concurrency
 from zmqagents.errors import StoreError
 from zmqagents.runtime.dispatch import failures, inbox
 from zmqagents.runtime.durable.execution import withdrawal
@@ -259,6 +259,31 @@ async def test_waiting_events_follow_their_agent_from_withdrawn_host(start_pair,
     gates["g"].set()
     await eventually(lambda: not any(key.startswith("message/") for key in data.records))
     assert json.loads(data.rows["listener/1"].value)["done"] == ["a", "b"]
+
+
+@concurrency(per_agent=1)
+class SerialListener(Listener):
+    pass
+
+
+async def test_later_events_follow_a_redirected_one_although_the_store_is_back(start_pair, data, monkeypatch):
+    (cut_off, healthy), (store, _) = await start_pair([SerialListener], weight=0)
+    await healthy.add_subscription(TypeSubscription("notes", "seriallistener"))
+    for name in "abc":
+        await healthy.publish_message(name, TopicId("notes", "1"), durable=True)
+    await eventually(lambda: started)
+    redirect = inbox._redirect
+
+    def redirect_and_recover(queue):
+        redirect(queue)
+        store.fault = None
+
+    monkeypatch.setattr(inbox, "_redirect", redirect_and_recover)
+    assert stats_of(cut_off).agents
+    store.fault = "refuses"
+    gates["g"].set()
+    await eventually(lambda: not any(key.startswith("message/") for key in data.records))
+    assert json.loads(data.rows["seriallistener/1"].value)["done"] == ["a", "b", "c"]
 
 
 async def test_agent_in_memory_stays_on_withdrawn_host_until_it_gets_job(start_pair):

@@ -680,7 +680,7 @@ class Attempt:
     async def _commit(self, after: DurableMessage | None, activation: Activation | None) -> DurableMessage | None:
         """Write the outcome, in one transaction with the agent's state if that is persisted."""
         # An interleaved handler's changes are committed by the turn that is in progress, which may be waiting for it.
-        if activation is None or activation.in_turn:
+        if activation is None or activation.defers_snapshots:
             return await self._write(after)
         if self.steps is not None and after is not None:
             writes, after = self.steps.journal.writes_for(after)

@@ -204,7 +204,9 @@ class QueueReader:
         if not self._is_scanning and not self.closed:
             self._is_scanning = True
             self._is_leading = is_leading
-            if self._sink.is_split():
+            # This host was frozen, or without the store. Others may have stored messages that are behind its cursor.
+            is_overdue = self._cursor[0] <= self._now_ms() and not self._was_rewound
+            if is_overdue or self._sink.is_split():
                 self._cursor = START
             self._tasks.spawn(self._scan(), self._tasks.context)
 
