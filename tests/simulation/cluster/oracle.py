@@ -43,6 +43,7 @@ class Waiver(Enum):
     DRAIN_ENDED = "jobs.md", "It has `drain_timeout_s` to finish its step, and then moves without using an attempt."
     RETRIED = "jobs.md", "A job is overtaken when it waits, is retried or is [blocked]"
     EVENT_RETRIED = "events.md", "Later events overtake it"
+    EVENT_MOVED = "events.md", "If its host then stops or is lost, a later event that hasn't waited may overtake it."
     SET_AGAIN = "schedules.md", "An occurrence that is due, running or being retried is still delivered"
     STALE_READ = (
         "delivery-guarantees.md",
@@ -75,6 +76,8 @@ class Oracle(logging.Handler):
         """By id: why an item may have several effects."""
         self.resumable = set()
         """The ids of the failed jobs that an operator continues."""
+        self._claims = Counter()
+        """By the recipient and body of a stored event: how often a scheduler has taken it."""
         self._event_bodies = {}
         self._expected = []
         self._final_checks = []
@@ -95,6 +98,10 @@ class Oracle(logging.Handler):
         if self.runs[what] == 1:
             self.progress_s = self._kernel.now_s
         return self.runs[what]
+
+    def claims_of(self, agent, item_id):
+        quoted = f'"{item_id}"'.encode()
+        return sum(count for (key, body), count in self._claims.items() if key == str(agent) and quoted in body)
 
     def job(self, agent, job_id):
         return self.messages.get(key_of(str(agent), Kind.JOB, job_id))
@@ -121,13 +128,14 @@ class Oracle(logging.Handler):
         self.at_end(lambda: self.check(item_id not in ids[str(agent)], "cancelled job has an effect", item_id))
 
     def expect_order(self, agent, item_ids, rule, waiver_for):
-        """``waiver_for`` says why the item with an id may be overtaken."""
+        """``waiver_for`` takes the ids of two items, and says why the first may be overtaken by the second."""
 
         def check():
             found = [one for one in self.effects[str(agent)] if one in item_ids]
             for position, item_id in enumerate(found):
-                is_overtaken = any(item_ids.index(other) > item_ids.index(item_id) for other in found[:position])
-                self.check(not is_overtaken, rule, f"{agent}: {found}", unless=waiver_for(item_id))
+                for other in found[:position]:
+                    is_in_order = item_ids.index(other) <= item_ids.index(item_id)
+                    self.check(is_in_order, rule, f"{agent}: {found}", unless=waiver_for(item_id, other))
 
         self.at_end(check)
 
@@ -167,6 +175,8 @@ class Oracle(logging.Handler):
         self.check(not after.dead, f"dead letter: {after.kind.value}", f"{after.label}: {after.error}")
         if after.kind is Kind.EVENT and record.body is not None:
             self._event_bodies[key] = record.body
+        if after.kind is Kind.EVENT and before is not None and after.runner and after.starts > before.starts:
+            self._claims[after.agent, self._event_bodies[key]] += 1
         has_failed = after.status == "failed" and not after.dead
         self.check(not has_failed or "BrokenError" in after.error, "job fails", f"{after.label}: {after.error}")
         if after.kind is Kind.JOB and before is not None:

@@ -62,7 +62,7 @@ async def jobs(user):
         oracle.expect_effect(user.agent, job.id, await user.persevere(job.result))
     if not story.shared:
         ids = [job.id for job in handles]
-        oracle.expect_order(user.agent, ids, "jobs out of order", lambda one: _why_overtaken(oracle, one))
+        oracle.expect_order(user.agent, ids, "jobs out of order", partial(_why_job_is_overtaken, oracle))
 
 
 def _submit(item, agent, runtime):
@@ -76,7 +76,7 @@ def _as_newest_class(user, item):
     return Refund(item.id, item.work_s, item.flaky) if is_handled else item
 
 
-def _why_overtaken(oracle, job_id):
+def _why_job_is_overtaken(oracle, job_id, _later_id):
     return Waiver.RETRIED if job_id in oracle.postponed else None
 
 
@@ -112,8 +112,16 @@ async def events(user):
     for item_id in ids:
         oracle.expect_effect(AgentId("billing", story.key), item_id)
         oracle.expect_effect(AgentId("archive", story.key), item_id)
-    waivers = {ids[0]: Waiver.EVENT_RETRIED} if story.flaky else {}
-    oracle.expect_order(AgentId("billing", story.key), ids, "events out of order", waivers.get)
+    oracle.expect_order(
+        AgentId("billing", story.key), ids, "events out of order", partial(_why_event_is_overtaken, user)
+    )
+
+
+def _why_event_is_overtaken(user, item_id, later_id):
+    if user.story.flaky and item_id == user.items[0].id:
+        return Waiver.EVENT_RETRIED
+    claims = partial(user.oracle.claims_of, AgentId("billing", user.story.key))
+    return Waiver.EVENT_MOVED if claims(item_id) > 1 and not claims(later_id) else None
 
 
 async def _in_script(user, work):
