@@ -548,15 +548,18 @@ class StateManager:
             with suppress(StateError):  # the activation has ended, and the turn loads the agent again
                 await self.commit(activation, at_once=True)
 
-    async def clear_for_turn(self, activation: Activation) -> None:
-        """Handlers have ended since ``settle``, and await a snapshot. They must not have to await the turn too."""
-        committed = self._request(activation).committed()
-        activation.is_turn_due = True
-        try:
-            with suppress(StateError):  # the activation has ended, so the turn's commit fails too
-                await committed
-        finally:
-            activation.is_turn_due = False
+    async def begin_turn(self, activation: Activation) -> None:
+        """Take no snapshot until ``end_turn``."""
+        request = activation.request
+        # Interleaved handlers have ended since ``settle``, and await a snapshot. They must not await the turn too.
+        if request is not None and request.waiters and not activation.ended:
+            activation.is_turn_due = True
+            try:
+                with suppress(StateError):  # the activation has ended, so the turn's commit fails too
+                    await request.committed()
+            finally:
+                activation.is_turn_due = False
+        activation.in_turn = True
 
     @contextmanager
     def turn_extended(self, activation: Activation | None) -> Iterator[None]:

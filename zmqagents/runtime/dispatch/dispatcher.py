@@ -278,9 +278,7 @@ class Dispatcher:
             activation = None
         # While a turn is in progress, no other commit may save its unfinished changes.
         if activation is not None:
-            if activation.request is not None and activation.request.waiters and not activation.ended:
-                await self._states.clear_for_turn(activation)
-            activation.in_turn = True
+            await self._states.begin_turn(activation)
         try:
             if self._telemetry.enabled:
                 with self._span_of(agent, identity, message, delivery):

@@ -35,10 +35,8 @@ async def event(start_host, data):
 
 @pytest.mark.parametrize("holder", ["client", "client with the store", "subscriber"])
 @pytest.mark.parametrize("subscriber_has_store", [True, False])
-async def test_record_that_its_live_holder_lacks_is_delivered(
-    wired, start_host, data, event, caplog, holder, subscriber_has_store
-):
-    subscriber = await (start_host if subscriber_has_store else wired.host)(Mailer)
+async def test_record_that_its_live_holder_lacks_is_delivered(wired, data, event, caplog, holder, subscriber_has_store):
+    subscriber = await wired.host(Mailer, state=MemoryRecordStore(data) if subscriber_has_store else None)
     with_store = await wired.host(state=MemoryRecordStore(data))
     holders = {"client": await wired.host(), "client with the store": with_store, "subscriber": subscriber}
 
