@@ -24,8 +24,10 @@ from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.dispatch.interventions import Interventions
 from zmqagents.runtime.dispatch.ordering import Quarantine
 from zmqagents.runtime.durable.events.holders import HolderAudit, Holdings
-from zmqagents.runtime.durable.events.outbox import EventRecords, EventRelay, EventServer, Outbox
+from zmqagents.runtime.durable.events.outbox import Outbox
 from zmqagents.runtime.durable.events.publisher import DurableEvents
+from zmqagents.runtime.durable.events.records import EventRecords, EventServer
+from zmqagents.runtime.durable.events.relay import EventRelay
 from zmqagents.runtime.durable.execution.attempt import AttemptServices
 from zmqagents.runtime.durable.execution.executor import Executor
 from zmqagents.runtime.durable.execution.parts import PartBuffers

@@ -13,7 +13,8 @@ from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.books import NOTES, Book, Mailer, Note
 from tests.unit.runtime.durable.test_events import booked, stored
 from tests.unit.runtime.durable.workers import gates, started
-from zmqagents.runtime.durable.events.outbox import EventRequest, Outbox
+from zmqagents.runtime.durable.events.outbox import Outbox
+from zmqagents.runtime.durable.events.records import EventRequest
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.tasks import Tasks

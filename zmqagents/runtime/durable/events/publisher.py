@@ -29,14 +29,13 @@ from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.failures import Action, Cause, History, Work, decide
 from zmqagents.runtime.dispatch.inbox import base_of
-from zmqagents.runtime.durable.events.outbox import (
+from zmqagents.runtime.durable.events.outbox import HeldEvent, Outbox
+from zmqagents.runtime.durable.events.records import (
     ABSENT_SUBSCRIBERS,
     RETRY_S,
     UNAVAILABLE,
     EventRecords,
     EventRequest,
-    HeldEvent,
-    Outbox,
 )
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers, outage_in
 from zmqagents.runtime.durable.store.message import MAX_ERROR_CHARS, DurableMessage
@@ -53,7 +52,6 @@ MAX_PARKED_AGENTS = 100_000  # about 30 MiB; for the oldest beyond that, a new e
 MAX_UNWRITTEN = 16_384  # dead letters that wait for the store; further ones are only reported
 REMOTE_TRIES = 120  # a minute, for a process with the store to come back
 MAX_LOST_STORES = 8
-BEHIND_S = 5.0  # for a durable event to be stored behind earlier ones that wait for the store
 COUNT_S = 2.0  # for the store to count an attempt
 FLUSH_S = 2.0  # at a stop, for each bit of progress of the last writes
 
@@ -200,10 +198,8 @@ class DurableEvents:
         earlier = self._last_parked.get(agent)
         parked = _Parked(message.created_us, message.key)
         self._parked(agent, parked)
-        if self._outbox.is_releasing(agent):
-            write = self._outbox.release(self._outbox.hold(token, message, publisher))
-            if publisher is None and not (await asyncio.wait([write], timeout=BEHIND_S))[0]:
-                raise StoreError(f"earlier events for {agent} are still waiting for the store")
+        if self._outbox.would_be_overtaken(agent):
+            await self._park_later(token, message, publisher)
             return
         try:
             await self._store_parked(token, message, publisher, rescan=rescan)
@@ -211,6 +207,15 @@ class DurableEvents:
             if earlier is not None and self._last_parked.get(agent) is parked:  # its record may not exist
                 self._parked(agent, earlier)
             raise
+
+    async def _park_later(self, token: str, message: DurableMessage, publisher: AgentKey | None) -> None:
+        """Until then it is stored as held. If an earlier publication has sent it, that decides about it."""
+        was_sent = self._outbox.is_delivering(token, message.agent)
+        held = self._outbox.hold(token, message, publisher)
+        if not was_sent:
+            self._outbox.release_in_order(held)
+        if publisher is None:
+            await self._put(held.message)
 
     async def _store_parked(
         self, token: str, message: DurableMessage, publisher: AgentKey | None, *, rescan: bool

@@ -1,0 +1,220 @@
+"""Events as durable messages, and how a process reaches them: in its own store, or through a member that has one."""
+
+from __future__ import annotations
+
+import asyncio
+from types import NoneType
+
+from autogen_core.exceptions import UndeliverableException
+from msgspec import Struct
+from msgspec.structs import replace
+
+from zmqagents.errors import MessageTooLargeError, StateError, ZmqAgentsError
+from zmqagents.protocol.causality.ancestry import DETACHED
+from zmqagents.protocol.wire.frames import Event, Operation
+from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.protocol.wire.records import STORES_EVENTS, Phase, Record
+from zmqagents.runtime.cluster.view import ClusterView
+from zmqagents.runtime.dispatch.inbox import is_stored
+from zmqagents.runtime.durable.hosts.absent_types import Subscribers
+from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
+from zmqagents.runtime.durable.store.message import Body, DurableMessage, EventHeader, Kind, decode_body, encode
+from zmqagents.runtime.durable.store.storage import Clock
+from zmqagents.runtime.events.storage import OUTBOX
+from zmqagents.runtime.operations.flow_control import limit_bytes
+from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec
+
+UNAVAILABLE = (ZmqAgentsError, UndeliverableException)
+"""The failures of a store or a member that a retry may outlast: ``NO_RESPONSE`` without a plain ValueError."""
+RETRY_S = 0.5
+SYNC_US = 60_000_000  # how long a process without a store relies on its offset from the store's clock
+SYNC_TIMEOUT_S = 5.0
+MAX_DRIFT_US = 1_000_000  # a smaller change of the offset doesn't disturb the order of events
+
+
+class EventRequest(Struct, omit_defaults=True):
+    """The argument of STORE_EVENT, with one of the first three members."""
+
+    put: DurableMessage | None = None
+    delete: str | None = None
+    is_parked: str | None = None
+    rescan: bool = False
+    """Whether earlier events for the type were stored without the receiver's knowledge."""
+
+
+STORE_EVENT = OperationSpec[EventRequest, bool](Operation.STORE_EVENT, EventRequest, bool, background=True)
+ABSENT_SUBSCRIBERS = OperationSpec[str, list[str]](Operation.ABSENT_SUBSCRIBERS, str, list[str], background=True)
+STORE_TIME = OperationSpec[None, int](Operation.STORE_TIME, NoneType, int, background=True)
+
+
+class EventRecords:
+    """``identity`` is that of this process's store; None if it has none with records."""
+
+    def __init__(
+        self, view: ClusterView, operations: Operations, clock: Clock, identity: str | None, max_message_bytes: int
+    ) -> None:
+        self._view = view
+        self._operations = operations
+        self._clock = clock
+        self._offset_us = 0
+        self._synced: tuple[NodeId | None, int] = None, 0
+        self._syncing = asyncio.Lock()  # events pass in order
+        self._max_message_bytes = max_message_bytes
+        self.has_store = identity is not None
+        self._feature = STORES_EVENTS + (identity or "")
+        self._members: set[NodeId] = set()
+        self._members_version = -1
+        self._created_us = 0
+
+    def has_our_store(self, record: Record) -> bool:
+        """For a process without a store, any will do."""
+        return any(feature.startswith(self._feature) for feature in record.features)
+
+    def members(self) -> set[NodeId]:
+        """The active members that have our store."""
+        if self._members_version != self._view.members_version:
+            self._members_version = self._view.members_version
+            active = (record for record in self._view.members() if record.phase is Phase.ACTIVE)
+            self._members = {record.node_id for record in active if self.has_our_store(record)}
+        return self._members
+
+    def has_host(self, agent: AgentKey) -> bool:
+        """Whether an active process can have the agent."""
+        return bool(self._view.hosts(agent_type_of(agent)) or self._view.pinned_at(agent))
+
+    def scheduler_of(self, agent: AgentKey) -> NodeId | None:
+        """Who delivers the agent's stored events: its home, or a stand-in if that lacks the store."""
+        home = self._view.home(agent)
+        members = self.members()
+        return home if home in members else min(members, default=None)
+
+    def any_store(self, agent: AgentKey = "/") -> NodeId:
+        """A process that has the store. Raises StateError if there is none."""
+        own = self._view.own if self.has_store else None
+        is_reachable = self.has_store and self.has_our_store(self._view.node.record)  # not while it has withdrawn
+        node_id = own if is_reachable else self.scheduler_of(agent) or own
+        if node_id is None:
+            raise StateError(
+                "a durable event needs a store, and no running process has one: set `state` (ZMQAGENTS_STATE) to an"
+                " SQLite, Redis or PostgreSQL URL in the subscribers' processes, and in the publisher's if it is to"
+                " publish while they are all down",
+                committed=False,
+            )
+        return node_id
+
+    async def ask(self, agent: AgentKey, request: EventRequest, at: NodeId | None = None) -> bool:
+        """Perform the request. Raises one of ``UNAVAILABLE``."""
+        node_id = at or self.any_store(agent)
+        limit = limit_bytes(self._max_message_bytes, self._view.member(node_id)) // 2  # it travels in JSON
+        if request.put is not None and request.put.size_bytes > limit:
+            if not self.has_store:
+                raise MessageTooLargeError(request.put.size_bytes, limit)
+            node_id = self._view.own
+        return await self._operations.ask(node_id, STORE_EVENT, request)
+
+    async def sync_clock(self) -> None:
+        """Without a store, learn its time from a member. Must precede ``now_us`` and ``message_of``."""
+        if self.has_store:
+            return
+        async with self._syncing:
+            member = min(self.members(), default=None)
+            synced_with, synced_us = self._synced
+            if member is None or (member == synced_with and abs(self._clock.now_us() - synced_us) < SYNC_US):
+                return
+            store_us = await self._operations.try_ask(member, STORE_TIME, None, timeout_s=SYNC_TIMEOUT_S)
+            if not isinstance(store_us, NoResponse):  # an earlier release doesn't serve it
+                self._offset_us = store_us - self._clock.now_us()
+                if self._created_us > store_us + MAX_DRIFT_US:
+                    self._created_us = store_us
+            self._synced = member, self._clock.now_us()
+
+    def now_us(self) -> int:
+        """The store's time."""
+        return self._clock.now_us() + self._offset_us
+
+    def next_us(self) -> int:
+        """As ``now_us``, but later than each earlier result, which orders this process's events."""
+        self._created_us = max(self.now_us(), self._created_us + 1)
+        return self._created_us
+
+    def message_of(self, event: Event, recipient: AgentKey, record_id: str) -> DurableMessage:
+        """An event for one recipient, queued behind all that this process has created before."""
+        created_us = self.next_us()
+        payload = bytes(event.payload)
+        header = EventHeader(event.topic_type, event.topic_source, event.message_id, event.token or record_id)
+        body = Body((event.type_name, event.content_type, payload), event.sender, event.context, event=header)
+        times = created_us, created_us // 1_000
+        return DurableMessage(
+            Kind.EVENT, recipient, record_id, event.type_name, *times, len(payload), body=encode(body)
+        )
+
+
+class EventServer:
+    """The receiving end of ``EventRecords``."""
+
+    def __init__(self, scheduler: Scheduler, subscribers: Subscribers) -> None:
+        self._store = scheduler.storage
+        self._scheduler = scheduler
+        self._subscribers = subscribers
+
+    def handlers(self) -> list[Handler]:
+        """The operations that it serves."""
+        return [
+            STORE_EVENT.served_by(self._perform),
+            ABSENT_SUBSCRIBERS.served_by(self._absent),
+            STORE_TIME.served_by(self._time),
+        ]
+
+    async def _time(self, _: None) -> int:
+        return self._store.clock.now_us()
+
+    async def _absent(self, topic_type: str) -> list[str]:
+        return self._subscribers.stored_for_peer(topic_type)
+
+    async def _perform(self, request: EventRequest) -> bool:
+        if request.is_parked is not None:
+            message = await self._store.get(request.is_parked)
+            return message is not None and message.is_pending and not message.runner
+        if request.delete is not None:
+            await self._store.delete([request.delete])
+        elif request.put is not None and request.put.dead:
+            await self._add_dead_letter(request.put)
+        elif request.put is not None:
+            message = await self._store.put(request.put)
+            agent_type = agent_type_of(message.agent)
+            self._subscribers.recipients.add(agent_type)
+            if request.rescan:
+                self._scheduler.queue(agent_type).rescan()
+            if not message.runner:  # else its holder is delivering it
+                self._scheduler.written(message)
+        return True
+
+    async def _add_dead_letter(self, letter: DurableMessage) -> None:
+        """Its id is the event's message id, unless another event has that too."""
+        _, stored = await self._store.insert(letter)
+        if stored is None or stored.created_us != letter.created_us:
+            await self._store.put(replace(letter, id=f"{letter.id}~{letter.created_us:x}"))
+
+
+def event_of(message: DurableMessage) -> Event:
+    """The frame of a stored event. Raises ValueError if its body is damaged."""
+    body = decode_body(message.body or b"")
+    if body.event is None:
+        raise ValueError("it has no topic")
+    type_name, content_type, payload = body.message
+    return Event(
+        topic_type=body.event.topic_type,
+        topic_source=body.event.topic_source,
+        message_id=body.event.message_id,
+        sender=body.sender,
+        recipients=[message.agent],
+        type_name=type_name,
+        content_type=content_type,
+        hops=0,
+        context=body.trace,
+        payload=payload,
+        losses=min(message.starts, 1),
+        cause=DETACHED,
+        token=body.event.token if is_stored(body.event.token) else body.event.token + OUTBOX,
+        crashes=message.crashes or None,
+    )

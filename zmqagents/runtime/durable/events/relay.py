@@ -1,0 +1,150 @@
+"""The scheduler's attempt at a stored event: hold its record, and send it as its publisher would have.
+
+So stored and live events share one path to their handlers, and a subscriber needs neither the store nor this release.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import ExitStack, suppress
+
+from msgspec import DecodeError
+from msgspec.structs import replace
+
+from zmqagents.driver import Driver
+from zmqagents.errors import SerializationError, StoreError
+from zmqagents.protocol.agents.event_order import MAX_CRASHES, MAX_REPORTED_LOSSES, POISON
+from zmqagents.protocol.wire.frames import Event
+from zmqagents.runtime.cluster.view import ClusterView
+from zmqagents.runtime.dispatch.inbox import base_of
+from zmqagents.runtime.dispatch.ordering import Lanes
+from zmqagents.runtime.durable.events.holders import HolderAudit, Holdings
+from zmqagents.runtime.durable.events.outbox import Outbox
+from zmqagents.runtime.durable.events.records import RETRY_S, EventRecords, event_of
+from zmqagents.runtime.durable.hosts.heartbeats import Liveness, RunnerStatus
+from zmqagents.runtime.durable.store.message import DurableMessage
+from zmqagents.runtime.durable.store.schema import RECEIPT
+from zmqagents.runtime.durable.store.storage import MessageStore, Swap
+from zmqagents.runtime.events.dead_letters import DeadLetters
+from zmqagents.runtime.serialization.content_types import read_as
+from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.serialization.tagged.compiler import simplified
+
+
+class EventRelay:
+    """Delivers the stored events that nobody holds."""
+
+    def __init__(
+        self,
+        driver: Driver,
+        store: MessageStore,
+        records: EventRecords,
+        outbox: Outbox,
+        payloads: PayloadRegistry,
+        dead_letters: DeadLetters,
+        *,
+        view: ClusterView,
+        liveness: Liveness,
+        holdings: Holdings,
+        audit: HolderAudit,
+    ) -> None:
+        self._holdings = holdings
+        self._audit = audit
+        self._driver = driver
+        self._view = view
+        self._store = store
+        self._liveness = liveness
+        self._records = records
+        self._outbox = outbox
+        self._payloads = payloads
+        self._dead_letters = dead_letters
+        self._order = Lanes()
+
+    def is_held(self, message: DurableMessage) -> bool:
+        """Whether a live process is delivering it."""
+        if message.runner == self._view.own:
+            return message.key in self._outbox.keys
+        return self._view.is_member(message.runner)
+
+    def is_ours(self, message: DurableMessage) -> bool:
+        """Whether this process is to deliver it."""
+        agent = message.agent
+        records = self._records
+        is_free = not self.is_held(message) and records.has_host(agent)
+        return is_free and records.scheduler_of(agent) == self._view.own
+
+    def passed_over(self, message: DurableMessage) -> None:
+        """An event that is not ours was read. Its holder, and whoever would deliver it instead, check on it."""
+        own = self._view.own
+        if message.runner and own in (message.runner, self._records.scheduler_of(message.agent)):
+            self._audit.check(message)
+
+    async def deliver(self, message: DurableMessage) -> DurableMessage | None:
+        """Returns what the store holds once the event is finished, released, or taken by another process."""
+        with ExitStack() as reservation:
+            with self._holdings.claiming(message.key), self._order.enter(message.agent) as is_first:
+                is_claimed, latest = await self._claim_patiently(message, reservation)
+                if not is_claimed or latest is None or latest.dead:
+                    return latest
+                event = self._readable(event_of(latest))
+                await is_first.wait()
+                held = self._outbox.hold(event.token or "", latest, None)
+                self._driver.node.deliver(event, self._driver.now_s)
+                self._driver.perform()
+            await held.ended.wait()
+        if held.is_finished and held.message.key != latest.key:  # a second record of the same event
+            await self._store.delete([latest.key])
+        return None if held.is_finished else await self._store.get(latest.key)
+
+    async def _claim_patiently(self, message: DurableMessage, reservation: ExitStack) -> Swap:
+        """The event keeps its place while it waits for the store, or for another side of a split to free its agent."""
+        while self.is_ours(message):
+            with suppress(StoreError):
+                latest = await self._store.get(message.key)
+                if latest is None or not latest.is_pending or not self.is_ours(latest):
+                    return Swap(applied=False, latest=latest)
+                is_foreign = latest.runner not in (b"", self._view.own)
+                if is_foreign and await self._liveness.status_of(latest) is RunnerStatus.ALIVE:  # beyond a split
+                    return Swap(applied=False, latest=latest)
+                if await self._liveness.reserve(latest.agent):
+                    reservation.callback(self._liveness.release, latest.agent)
+                    return await self._claim(latest)
+            await asyncio.sleep(RETRY_S)
+        return Swap(applied=False, latest=message)
+
+    async def _claim(self, message: DurableMessage) -> Swap:
+        try:
+            event = event_of(message)
+        except (ValueError, DecodeError) as error:
+            return await self.dead_letter(message, f"its record can't be read: {error}")
+        if message.runner == self._view.own:
+            self._audit.report(message)
+        is_orphan = message.runner not in (b"", self._view.own)
+        if message.crashes >= MAX_CRASHES or message.failures >= MAX_REPORTED_LOSSES:
+            [receipt] = await self._store.store.get_records([RECEIPT.of(message.agent) + base_of(event.token or "")])
+            return await (self.dead_letter(message, POISON) if receipt is None else self._store.swap(message, None))
+        counted = replace(message, crashes=max(message.crashes, int(is_orphan)), failures=message.failures + is_orphan)
+        return await self._store.swap(message, replace(counted, runner=self._view.own, starts=message.starts + 1))
+
+    async def dead_letter(self, message: DurableMessage, reason: str) -> Swap:
+        """Make a stored event, which has its body, a dead letter. Raises StoreError."""
+        released = replace(message, runner=b"", attempts=max(message.starts, message.crashes))
+        swap = await self._store.swap(message, released.dead_lettered(reason, self._store.clock.now_ms()))
+        if swap.applied:
+            try:
+                self._dead_letters.add_event(event_of(message), reason)
+            except (ValueError, DecodeError):
+                self._dead_letters.add_stored(message.agent, message.kind.value, message.id, message.type_name, reason)
+        return swap
+
+    def _readable(self, event: Event) -> Event:
+        """The event in a content type that its recipient's host reads, which was not known when it was stored."""
+        host = self._view.member(self._view.home(event.recipients[0]) or b"")
+        if host is None or event.content_type in (read_as(host.readable, event.type_name) or [event.content_type]):
+            return event
+        try:
+            message = self._payloads.decode(event.type_name, event.content_type, event.payload)
+            _, content_type, payload = self._payloads.encode(message, host.readable)
+        except SerializationError:
+            content_type, payload = simplified(event.content_type, bytes(event.payload))
+        return replace(event, content_type=content_type, payload=payload)
