@@ -83,7 +83,7 @@ class EventRelay:
         """Returns what the store holds once the event is finished, released, or taken by another process."""
         with ExitStack() as reservation:
             with self._holdings.claiming(message.key), self._order.enter(message.agent) as is_first:
-                is_claimed, latest = await self._claim_patiently(message, reservation)
+                is_claimed, latest = await self._claim_patiently(message, is_first, reservation)
                 if not is_claimed or latest is None or latest.dead:
                     return latest
                 event = self._readable(event_of(latest))
@@ -96,18 +96,23 @@ class EventRelay:
             await self._store.delete([latest.key])
         return None if held.is_finished else await self._store.get(latest.key)
 
-    async def _claim_patiently(self, message: DurableMessage, reservation: ExitStack) -> Swap:
-        """The event keeps its place while it waits for the store, or for another side of a split to free its agent."""
+    async def _claim_patiently(self, message: DurableMessage, is_first: asyncio.Event, reservation: ExitStack) -> Swap:
+        """The event keeps its place while it waits for the store, or for another side of a split."""
+        agent = message.agent
+        liveness = self._liveness
         while self.is_ours(message):
+            if self._view.is_split:  # an earlier one may wait for the other side, which must not wait for this one
+                await is_first.wait()
             with suppress(StoreError):
                 latest = await self._store.get(message.key)
                 if latest is None or not latest.is_pending or not self.is_ours(latest):
                     return Swap(applied=False, latest=latest)
                 is_foreign = latest.runner not in (b"", self._view.own)
-                if is_foreign and await self._liveness.status_of(latest) is RunnerStatus.ALIVE:  # beyond a split
+                is_held = is_foreign and await liveness.status_of(latest) is RunnerStatus.ALIVE
+                if is_held and liveness.is_busy(agent):  # its holder may be waiting for the work that is behind it here
                     return Swap(applied=False, latest=latest)
-                if await self._liveness.reserve(latest.agent):
-                    reservation.callback(self._liveness.release, latest.agent)
+                if not is_held and await liveness.reserve(agent):
+                    reservation.callback(liveness.release, agent)
                     return await self._claim(latest)
             await asyncio.sleep(RETRY_S)
         return Swap(applied=False, latest=message)
