@@ -156,7 +156,8 @@ class Replay:
     async def work(self, name, failures=0, factor=1.0):
         """The function of a step. Each run has another result."""
         world, label = self._world, f"{self.id} {name}"
-        world.oracle.check(name not in self._returned_before, "step runs after it has returned", label)
+        waiver = Waiver.RESUMED if name in self._returned_before and world.oracle.has_moved(self.id) else None
+        world.oracle.check(name not in self._returned_before, "step runs after it has returned", label, unless=waiver)
         runs = world.oracle.ran(label)
         await asyncio.sleep(self.work_s * factor)
         if runs <= failures:

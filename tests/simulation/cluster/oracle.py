@@ -38,6 +38,7 @@ class Waiver(Enum):
         "delivery-guarantees.md",
         "Its agents fail over within 5 seconds, and its running jobs after 10.",
     )
+    RESUMED = "steps.md", "If that worker resumes, it may run the step once more"
     SILENT_IN_SPLIT = "delivery-guarantees.md", "if its worker is blocked or without the store for about 10 seconds."
     WITHDRAWN = "delivery-guarantees.md", "Its running jobs are retried elsewhere without using an attempt"
     DRAIN_ENDED = "jobs.md", "It has `drain_timeout_s` to finish its step, and then moves without using an attempt."
@@ -78,6 +79,8 @@ class Oracle(logging.Handler):
         """The ids of the failed jobs that an operator continues."""
         self._claims = Counter()
         """By the recipient and body of a stored event: how often a scheduler has taken it."""
+        self._starters = {}
+        """By key: the process that has started the message's latest attempt."""
         self._event_bodies = {}
         self._expected = []
         self._final_checks = []
@@ -98,6 +101,12 @@ class Oracle(logging.Handler):
         if self.runs[what] == 1:
             self.progress_s = self._kernel.now_s
         return self.runs[what]
+
+    def has_moved(self, job_id):
+        """Whether the current process was frozen or cut off, and another has taken the job over."""
+        process = self._kernel.current
+        writers = (self._starters.get(key) for key, one in self.messages.items() if one.id == job_id)
+        return process in self.excuses and any(writer not in (None, process) for writer in writers)
 
     def claims_of(self, agent, item_id):
         quoted = f'"{item_id}"'.encode()
@@ -155,10 +164,10 @@ class Oracle(logging.Handler):
 
     # -- after each transaction --------------------------------------------------------------------------------
 
-    def committed(self, _process, transaction):
+    def committed(self, process, transaction):
         for key, _, record in transaction.writes:
             if key.startswith(MESSAGE.prefix):
-                self._message_written(key, record)
+                self._message_written(process, key, record)
         for change in transaction.changes:
             if change.value:
                 self._state_written(change.key, json.loads(change.value).get("ids", []))
@@ -166,7 +175,7 @@ class Oracle(logging.Handler):
             if (message := self.messages.get(key)) is not None and message.kind is Kind.JOB:
                 self._check_atomic(message)
 
-    def _message_written(self, key, record):
+    def _message_written(self, process, key, record):
         before = self.messages.pop(key, None)
         if record is None:
             self._event_bodies.pop(key, None)
@@ -177,6 +186,8 @@ class Oracle(logging.Handler):
             self._event_bodies[key] = record.body
         if after.kind is Kind.EVENT and before is not None and after.runner and after.starts > before.starts:
             self._claims[after.agent, self._event_bodies[key]] += 1
+        if after.starts > (0 if before is None else before.starts):
+            self._starters[key] = process
         has_failed = after.status == "failed" and not after.dead
         self.check(not has_failed or "BrokenError" in after.error, "job fails", f"{after.label}: {after.error}")
         if after.kind is Kind.JOB and before is not None:
