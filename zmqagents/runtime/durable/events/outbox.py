@@ -10,9 +10,12 @@ more. ``holders.py`` releases that, and a copy is delivered.
 from __future__ import annotations
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import takewhile
+from operator import attrgetter
 
 from msgspec.structs import replace
 
@@ -39,6 +42,8 @@ class HeldEvent:
     crashes: int
     """Unlike that of ``message``, it leaves out the attempt under way."""
     is_finished: bool = False
+    is_deferred: bool = False
+    """Whether it was not sent, and waits to be released."""
     writing: asyncio.Task[None] | None = None
     ended: asyncio.Event = field(default_factory=asyncio.Event)
 
@@ -66,22 +71,22 @@ class Outbox:
         """By token and recipient."""
         self.keys: set[str] = set()
         """The keys of the held events' records."""
-        self._by_recipient: dict[AgentKey, dict[HeldEvent, None]] = {}
-        self._deferred: dict[AgentKey, dict[HeldEvent, None]] = {}
-        """Those that are not sent, and are released once the recipient's earlier ones have ended."""
+        self._by_recipient: dict[AgentKey, OrderedDict[HeldEvent, None]] = {}
         self._retried_releases = Lanes()
         self.left_behind: set[tuple[str, AgentKey]] = set()
         """What ``release_all`` has released, by token and recipient."""
 
     def is_delivering(self, token: str, recipient: AgentKey) -> bool:
-        """Whether the event is held, and neither finished nor released."""
+        """Whether the event is held, and on its way to its recipient."""
         held = self._held.get((token, recipient))
-        return held is not None and not held.is_ending
+        return held is not None and not (held.is_ending or held.is_deferred)
 
     def would_be_overtaken(self, recipient: AgentKey) -> bool:
         """Whether events are held that are yet to be released, or may be, so that parking a later one must wait."""
-        is_stranded = recipient in self._by_recipient and not self._records.has_host(recipient)
-        return is_stranded or recipient in self._deferred or recipient in self._retried_releases.busy
+        last = next(reversed(self._by_recipient.get(recipient, ())), None)
+        if last is None:
+            return False
+        return last.is_deferred or recipient in self._retried_releases.busy or not self._records.has_host(recipient)
 
     def hold(self, token: str, message: DurableMessage, publisher: AgentKey | None) -> HeldEvent:
         """Without a ``publisher``, the caller writes the record. Nothing changes if it ``is_delivering`` the event."""
@@ -90,13 +95,13 @@ class Outbox:
             message = replace(message, runner=self._node_id, starts=max(message.starts, 1))
             held = HeldEvent(token, message, publisher, publisher is None, message.crashes)
             self._held[token, message.agent] = held
-            self._by_recipient.setdefault(message.agent, {})[held] = None
+            self._by_recipient.setdefault(message.agent, OrderedDict())[held] = None
             self.keys.add(message.key)
-        elif held.is_ending:  # it is sent again before its last write has ended; ``_write`` goes on with this state
+        elif held.is_ending or held.is_deferred:  # it is published again; ``_write`` goes on with this state
             self._states.detach(held.publisher or "", held.message.key)
             held.message = replace(held.message, runner=self._node_id)
             held.publisher = publisher
-            held.is_finished = False
+            held.is_finished = held.is_deferred = False
         else:
             return held
         if publisher is not None:
@@ -106,6 +111,7 @@ class Outbox:
     def finish(self, held: HeldEvent) -> None:
         """The event needs no record any more."""
         held.is_finished = True
+        held.is_deferred = False
         self._states.detach(held.publisher or "", held.message.key)
         if held.is_written:
             self._write_soon(held)
@@ -115,7 +121,7 @@ class Outbox:
     def withdraw(self, held: HeldEvent) -> None:
         """Publishing has failed. A record stays, since an earlier publication with the same token may rely on it."""
         if held.is_written:
-            self.release(held)
+            self.release_in_order(held)
         else:
             self._forget(held)
 
@@ -127,24 +133,18 @@ class Outbox:
 
     def release(self, held: HeldEvent, crashes: int | None = None) -> asyncio.Task[None]:
         """Leave it to the recipient's scheduler."""
+        held.is_deferred = False
         held.message = replace(held.message, runner=b"", crashes=crashes or held.crashes)
         return self._write_soon(held)
 
     def release_in_order(self, held: HeldEvent) -> None:
-        """As ``release``, for an event that was not sent: once its recipient's other events have ended."""
-        agent = held.message.agent
-        if agent not in self._deferred:
-            self._deferred[agent] = {}
-            earlier = [one for one in self._by_recipient[agent] if one is not held]
-            self._tasks.spawn(self._release_after(agent, earlier), self._tasks.context)
-        self._deferred[agent][held] = None
+        """As ``release``, for an event that was not sent: once its recipient's earlier events have ended."""
+        held.is_deferred = True
+        self._release_deferred(held.message.agent)
 
-    async def _release_after(self, agent: AgentKey, earlier: list[HeldEvent]) -> None:
-        for held in earlier:
-            await held.ended.wait()
-        for held in self._deferred.pop(agent):
-            if not held.is_ending:  # as after ``release_all``
-                self.release(held)
+    def _release_deferred(self, agent: AgentKey) -> None:
+        for held in takewhile(attrgetter("is_deferred"), self._by_recipient.get(agent, ())):
+            self.release(held)
 
     def release_all(self) -> Sequence[asyncio.Task[None]]:
         """This process stops, which is no event's fault."""
@@ -200,6 +200,7 @@ class Outbox:
             self.keys.discard(held.message.key)
             self._states.detach(held.publisher or "", held.message.key)
             held.ended.set()
+            self._release_deferred(agent)
 
 
 def _write_with_state(held: HeldEvent) -> Write:

@@ -6,7 +6,8 @@ So stored and live events share one path to their handlers, and a subscriber nee
 from __future__ import annotations
 
 import asyncio
-from contextlib import ExitStack, suppress
+from collections import Counter
+from contextlib import ExitStack
 
 from msgspec import DecodeError
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from zmqagents.driver import Driver
 from zmqagents.errors import SerializationError, StoreError
 from zmqagents.protocol.agents.event_order import MAX_CRASHES, MAX_REPORTED_LOSSES, POISON
 from zmqagents.protocol.wire.frames import Event
+from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.inbox import base_of
 from zmqagents.runtime.dispatch.ordering import Lanes
@@ -59,6 +61,8 @@ class EventRelay:
         self._payloads = payloads
         self._dead_letters = dead_letters
         self._order = Lanes()
+        self._claimed: Counter[AgentKey] = Counter()
+        """By agent: the claimed events that wait for an earlier one."""
 
     def is_held(self, message: DurableMessage) -> bool:
         """Whether a live process is delivering it."""
@@ -87,7 +91,7 @@ class EventRelay:
                 if not is_claimed or latest is None or latest.dead:
                     return latest
                 event = self._readable(event_of(latest))
-                await is_first.wait()
+                await self._wait_claimed(message.agent, is_first)
                 held = self._outbox.hold(event.token or "", latest, None)
                 self._driver.node.deliver(event, self._driver.now_s)
                 self._driver.perform()
@@ -96,26 +100,47 @@ class EventRelay:
             await self._store.delete([latest.key])
         return None if held.is_finished else await self._store.get(latest.key)
 
+    async def _wait_claimed(self, agent: AgentKey, is_first: asyncio.Event) -> None:
+        self._claimed[agent] += 1
+        try:
+            await is_first.wait()
+        finally:
+            self._claimed[agent] -= 1
+            if not self._claimed[agent]:
+                del self._claimed[agent]
+
     async def _claim_patiently(self, message: DurableMessage, is_first: asyncio.Event, reservation: ExitStack) -> Swap:
         """The event keeps its place while it waits for the store, or for another side of a split."""
-        agent = message.agent
-        liveness = self._liveness
-        while self.is_ours(message):
+        while True:
             if self._view.is_split:  # an earlier one may wait for the other side, which must not wait for this one
                 await is_first.wait()
-            with suppress(StoreError):
-                latest = await self._store.get(message.key)
-                if latest is None or not latest.is_pending or not self.is_ours(latest):
-                    return Swap(applied=False, latest=latest)
-                is_foreign = latest.runner not in (b"", self._view.own)
-                is_held = is_foreign and await liveness.status_of(latest) is RunnerStatus.ALIVE
-                if is_held and liveness.is_busy(agent):  # its holder may be waiting for the work that is behind it here
-                    return Swap(applied=False, latest=latest)
-                if not is_held and await liveness.reserve(agent):
-                    reservation.callback(liveness.release, agent)
-                    return await self._claim(latest)
+            try:
+                if (swap := await self._try_claim(message.key, reservation)) is not None:
+                    return swap
+            except StoreError:
+                if self._records.scheduler_of(message.agent) != self._view.own:  # as after a withdrawal
+                    return Swap(applied=False, latest=message)
             await asyncio.sleep(RETRY_S)
-        return Swap(applied=False, latest=message)
+
+    async def _try_claim(self, key: str, reservation: ExitStack) -> Swap | None:
+        """None if it has to be tried again. ``reservation`` gets that of the agent, if the claim succeeds."""
+        latest = await self._store.get(key)
+        if latest is None or not latest.is_pending or not self.is_ours(latest):
+            return Swap(applied=False, latest=latest)
+        agent = latest.agent
+        is_foreign = latest.runner not in (b"", self._view.own)
+        if is_foreign and await self._liveness.status_of(latest) is RunnerStatus.ALIVE:  # beyond a split
+            # Its holder may be waiting for the agent, which later events have reserved before the split was noticed.
+            return Swap(applied=False, latest=latest) if self._claimed[agent] else None
+        if not await self._liveness.reserve(agent):
+            return None
+        with ExitStack() as attempt:
+            attempt.callback(self._liveness.release, agent)
+            swap = await self._claim(latest)
+            if not swap.applied and swap.latest is not None:  # its holder may only have released it once more
+                return None
+            reservation.push(attempt.pop_all())
+            return swap
 
     async def _claim(self, message: DurableMessage) -> Swap:
         try:

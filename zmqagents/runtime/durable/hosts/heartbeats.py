@@ -230,10 +230,6 @@ class Liveness:
             await asyncio.sleep(environment.current.random.uniform(0, BEAT_S))
         return is_reserved
 
-    def is_busy(self, agent: AgentKey) -> bool:
-        """Whether the agent is reserved here."""
-        return agent in self._busy
-
     def release(self, agent: AgentKey) -> None:
         """The work for which the agent was reserved has ended."""
         self._busy[agent] -= 1
