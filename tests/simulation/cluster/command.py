@@ -58,8 +58,8 @@ def run(options, seeds):
         if options.trace:
             report = simulator.run(plans[0], options.mutant, is_traced=True)
             print(plans[0].as_json(), *report.trace, sep="\n")
-            return _summarize(plans, [report], fingerprints=True)
-        return _summarize(plans, simulator.run_all(plans, options.mutant), fingerprints=options.fingerprints)
+            return _summarize(plans, [report], options)
+        return _summarize(plans, simulator.run_all(plans, options.mutant), options)
 
 
 def _shrink(simulator, plan, mutant):
@@ -74,26 +74,37 @@ def _shrink(simulator, plan, mutant):
     return 1
 
 
-def _summarize(plans, reports, *, fingerprints):
+def _summarize(plans, reports, options):
     """A line for each broken rule as it is found, and a closing line."""
     failed, waived, simulated_s, started_s = [], Counter(), 0.0, time.monotonic()
     for number, (plan, report) in enumerate(zip(plans, reports, strict=True), 1):
         _show_progress("")
         for rule, example in report.violations.items():
             print(f"seed {plan.seed}: {rule}: {example:.{EXAMPLE_CHARS}}", flush=True)
-        if fingerprints:
+        if options.fingerprints or options.trace:
             print(f"seed {plan.seed} has the fingerprint {report.fingerprint}", flush=True)
         failed += [plan.seed] * bool(report.violations)
         waived.update(report.waived.keys())
         simulated_s += report.simulated_s
         _show_progress(f"{number:,} of {len(plans):,} runs, {len(failed):,} failed")
     _show_progress("")
-    verdict = (
-        f"{len(failed):,} FAILED; see one with --seed {failed[0]} --trace, or --shrink" if failed else "none failed"
-    )
+    verdict = f"{len(failed):,} FAILED" if failed else "none failed"
+    if failed and not options.trace:
+        verdict += f"; see one with {_arguments_for(failed[0], options)}--trace, or --shrink"
     took = f"{simulated_s:,.0f} simulated seconds in {time.monotonic() - started_s:,.0f} s"
     print(f"{len(plans):,} runs, {took}, {waived.total():,} waivers used: {verdict}")
     return 1 if failed else 0
+
+
+def _arguments_for(seed, options):
+    """Those that repeat a run; each ends with a space."""
+    given = {
+        "--seed": None if options.plan else str(seed),
+        "--stories": None if options.stories == STORIES else ",".join(options.stories),
+        "--inject": None if options.inject == FAULTS else ",".join(options.inject) or "''",
+        "--mutant": options.mutant,
+    }
+    return "".join(f"{name} {value} " for name, value in given.items() if value is not None)
 
 
 def _show_progress(text):

@@ -50,7 +50,7 @@ class Waiver(Enum):
         "delivery-guarantees.md",
         "may see a state that the other side has replaced up to half a second earlier.",
     )
-    STEP_ADDED = "steps.md", "If a deploy has put a new step before a finished one, the replay ends there"
+    STEP_ADDED = "steps.md", "If a deploy has put a new step before the point that the job had reached, the replay ends"
     REPLACED = "schedules.md", "A new reminder replaces the agent's reminder of the same `name`."
     CANCELLED_LATE = "steps.md", "If it fails, or the last step had already finished, `status().last_error` says so."
 

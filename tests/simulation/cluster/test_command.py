@@ -24,6 +24,12 @@ def test_clean_seeds_give_one_line():
     assert re.fullmatch(r"2 runs, .*: none failed\n", ran.stdout)
 
 
+def test_failure_says_how_to_repeat_its_run():
+    ran = simulate("--seeds", "0-1", *FOCUS, *MUTANT)
+    assert ran.returncode == 1
+    assert f"see one with --seed 0 {' '.join(FOCUS + MUTANT)} --trace" in ran.stdout.splitlines()[-1]
+
+
 def test_failing_seed_shrinks_to_a_plan_whose_trace_shows_the_violation(tmp_path):
     shrunk = simulate("--seed", "0", "--shrink", *FOCUS, *MUTANT)
     path = tmp_path / "plan.json"

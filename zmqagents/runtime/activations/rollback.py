@@ -86,8 +86,9 @@ class Rollbacks:
         if name not in self._warned:
             self._warned.add(name)
             logger.warning(
-                "%s %s, so its changes to %s were discarded: its retry makes them again. If it stores its progress,"
-                " write @persistent(roll_back=False) above the class. This is logged once for each handler",
+                "%s %s, so its changes to %s were discarded, for a retry to make them again. Its events and jobs are"
+                " not undone. If the changes must last, as progress, a count of failures or a number that it has handed"
+                " out, write @persistent(roll_back=False) above the class. This is logged once for each handler",
                 handler,
                 what,
                 _listed(keys),

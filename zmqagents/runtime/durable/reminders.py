@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from zmqagents._platform import environment
 from zmqagents._text import check_text
 from zmqagents.config import RuntimeConfig
-from zmqagents.errors import StateError, StateStoreError, StoreError, UnsupportedError
+from zmqagents.errors import PeerLost, StateError, StateStoreError, StoreError, UnsupportedError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime import validation
@@ -30,6 +30,7 @@ from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.store.cron import UTC, Cron
 from zmqagents.runtime.durable.store.message import (
+    DAY_MS,
     DETACHED,
     Body,
     DurableMessage,
@@ -39,19 +40,22 @@ from zmqagents.runtime.durable.store.message import (
     encode,
 )
 from zmqagents.runtime.durable.store.occurrences import detached, has_open_occurrence, replace_reminder
-from zmqagents.runtime.durable.store.schema import key_of
+from zmqagents.runtime.durable.store.schema import RECEIPT, RECEIPTS, key_of
 from zmqagents.runtime.durable.store.storage import Clock
 from zmqagents.runtime.operations.flow_control import check_size
 from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
+from zmqagents.runtime.serialization.exceptions import AgentNotFound
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.telemetry.tracing import Telemetry
 from zmqagents.state.clock import host_now_us
+from zmqagents.state.records import ABSENT, StoredRecord, Write
 
 ResultT = TypeVar("ResultT")
 
 LATEST_MS = 2 * 10**14  # the year 8307: release 0.1.0 stored any time, also one that no record can hold
 RETRY = RetryPolicy(attempts=8)  # the last attempt comes about two minutes after the first
 MAX_LOST_HOMES = 8  # during one request
+RECEIPT_MS = DAY_MS  # for how long a lost home may resume without undoing what has happened since
 REROUTE_S = 0.05  # for the loss of a home to become known here
 
 
@@ -94,6 +98,8 @@ class RemindRequest(Struct, omit_defaults=True):
     """The due time by the sender's clock, which is the same in every repetition of the request."""
     request_id: bytes = b""
     """Identifies its repetitions. It is stored as the body's ``submitter``, which a reminder has no other use for."""
+    is_repeated: bool = False
+    """Whether it was sent to a lost home before, which may still apply it."""
 
 
 class _Listed(Struct):
@@ -195,6 +201,7 @@ class ReminderClient:
                 planned_ms = self._clock.now_ms() + timing.in_ms
             else:
                 request.in_ms = planned_ms - self._clock.now_ms()
+                request.is_repeated = True
             request.planned_ms = planned_ms
             request.request_id = request_id
             await self._operations.ask(host, REMIND, request, timeout_s=self._timeout_s)
@@ -229,13 +236,20 @@ class ReminderClient:
 
     async def _at_home(self, agent: AgentKey, ask: Callable[[NodeId], Awaitable[ResultT]]) -> ResultT:
         """If the home is lost during the request, the next one is asked."""
+        is_in_doubt = False
         try:
             for _ in range(MAX_LOST_HOMES - 1):
                 host = await self._server_of(agent)
-                with suppress(*UNREACHABLE):
+                try:
                     return await ask(host)
+                except UNREACHABLE as error:
+                    is_in_doubt |= isinstance(error, PeerLost) and error.executed is not False
                 await asyncio.sleep(REROUTE_S)
             return await ask(await self._server_of(agent))
+        except AgentNotFound as error:
+            if is_in_doubt:  # the lost home may have applied the request, or may yet
+                error.executed = None
+            raise
         except StoreError as error:
             raise StateStoreError(str(error), committed=error.committed) from error
 
@@ -314,6 +328,7 @@ class ReminderServer:
 
     async def _replace(self, given: RemindRequest) -> None:
         scheduler = await self._legacy.scheduler_for(given.agent, given.name)
+        guards = [self._receipt_of(given)] if given.request_id and not scheduler.storage.is_legacy else []
         written: list[DurableMessage] = []
         while not written:  # until no attempt and no other request changes the record between the read and the write
             old = await scheduler.storage.get(key_of(given.agent, Kind.REMINDER, given.name))
@@ -324,9 +339,17 @@ class ReminderServer:
                 await scheduler.announce(old)  # the home that stored it may not have got to that
                 return
             occurrence = detached(old) if old is not None and self._must_detach(old, now_us // 1_000) else None
-            written = await replace_reminder(scheduler.storage, old, _reminder_for(given, now_us), occurrence)
+            written = await replace_reminder(scheduler.storage, old, _reminder_for(given, now_us), occurrence, guards)
+            if not written and guards and any(await scheduler.storage.store.get_records([guards[0].key])):
+                return
         for reminder in written:
             await scheduler.announce(reminder)
+
+    def _receipt_of(self, given: RemindRequest) -> Write:
+        """A repetition leaves a receipt, which refuses a late original: the reminder may have changed again by then."""
+        key = f"{RECEIPT.of(given.agent)}remind {given.request_id.hex()}"
+        receipt = StoredRecord(key, 1, RECEIPTS.name, self._clock.now_ms() + RECEIPT_MS, b"\x01", b"")
+        return Write(key, ABSENT, receipt if given.is_repeated else None)
 
     async def _is_declared(self, given: RemindRequest) -> bool:
         """Whether this very cron reminder is stored. Raises if it is not, and can't be."""
@@ -397,8 +420,8 @@ def _reminder_for(given: RemindRequest, now_us: int) -> DurableMessage:
         every_ms=validation.as_milliseconds("every_s", given.every_ms / 1_000),
     )
     reminder = replace(reminder, cron=given.cron)
-    # It may be delivered and deleted before another copy of the request arrives: the repetition, or the original at a
-    # home that was frozen. The same planned time gives the same message id, which the agent deduplicates.
+    # It may be delivered and deleted before the request is repeated, or before the original arrives at a home of an
+    # earlier release. The same planned time gives the same message id, which the agent deduplicates.
     if not reminder.repeats and 0 < given.planned_ms <= LATEST_MS:
         return replace(reminder, planned_ms=given.planned_ms)
     return reminder

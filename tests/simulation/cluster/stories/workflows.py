@@ -102,7 +102,7 @@ def _check_released(user, job):
     error = user.oracle.job(job.agent, job.id).error
     has_reserved = "reserve" in user.world.returned[job.id]
     has_released = bool(user.world.finished[f"{job.id} release"])
-    is_reported = "before it had reached step" in (error or "")
+    is_reported = "before it had reached" in (error or "")
     user.oracle.check(user.world.fleet.release > 1 or not is_reported, "clean-up is reported as incomplete", job.id)
     waiver = Waiver.CANCELLED_LATE if error == CANCELLED_LATE else Waiver.STEP_ADDED if is_reported else None
     user.oracle.check(has_released or not has_reserved, "no clean-up", f"{job.id}: {error}", unless=waiver)

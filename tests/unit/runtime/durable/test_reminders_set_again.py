@@ -197,3 +197,49 @@ async def test_reminder_is_delivered_once_when_its_home_dies_during_the_request(
     assert await within(request) == "it"
     await eventually(lambda: calls and len(stored(data)) == bool(every_s))
     assert texts() == ["once"]
+
+
+@pytest.fixture
+async def frozen_home(wired, start_host, monkeypatch):
+    """Holds the first REMIND, and is lost meanwhile. Gives the caller, its request, and the event that resumes it."""
+    home, caller = await start_host(Clerk), await wired.host()
+    store, has_arrived, resume = reminders.ReminderServer._replace, asyncio.Event(), asyncio.Event()
+
+    async def store_late(server, given):
+        await resume.wait()
+        await store(server, given)
+
+    async def replace_late(server, given):
+        if has_arrived.is_set():
+            return await store(server, given)
+        has_arrived.set()
+        return await asyncio.shield(store_late(server, given))
+
+    monkeypatch.setattr(reminders.ReminderServer, "_replace", replace_late)
+    request = asyncio.ensure_future(caller.remind(CLERK, Note("old"), in_s=60, name="it"))
+    await has_arrived.wait()
+    wired.kill(home)
+    yield caller, request, resume
+    resume.set()
+
+
+@pytest.mark.parametrize("then", ["cancel", "replace"])
+async def test_late_original_of_a_repeated_request_changes_nothing(frozen_home, start_host, then):
+    caller, request, resume = frozen_home
+    await start_host(Clerk)
+    await within(request)
+    if then == "cancel":
+        assert await caller.cancel_reminder(CLERK, "it")
+    else:
+        await caller.remind(CLERK, Note("new"), in_s=HOUR_S, name="it")
+    before = await caller.reminders(CLERK)
+    resume.set()
+    await asyncio.sleep(1)
+    assert await caller.reminders(CLERK) == before
+
+
+async def test_error_after_a_lost_home_leaves_open_whether_the_reminder_is_set(frozen_home):
+    _, request, _ = frozen_home
+    with pytest.raises(LookupError) as raised:
+        await request
+    assert raised.value.executed is None

@@ -35,7 +35,7 @@ from zmqagents.runtime.durable.execution.parts import PartBuffer, PartBuffers, l
 from zmqagents.runtime.durable.execution.steps import StepRunner
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, outage_in, unavailable_in
 from zmqagents.runtime.durable.store.approvals import JobRun
-from zmqagents.runtime.durable.store.journal_records import Entry, rechecked
+from zmqagents.runtime.durable.store.journal_records import Entry, label_of, rechecked
 from zmqagents.runtime.durable.store.message import (
     CANCELLED_LATE,
     CLEANUP_FAILED,
@@ -141,8 +141,8 @@ class Attempt:
         self.steps: StepRunner | None = None
         """Created when a job first needs it."""
         self._standing_back_ms: int | None = None
-        self._missed_step: Entry | None = None
-        """A finished step that the handler of a cancelled job has not replayed."""
+        self._missed_entry: Entry | None = None
+        """A step or a wait that the handler of a cancelled job has not replayed."""
         self.cleans_up = True
         """If False, a cancellation ends the handler at once, also while it replays its journal."""
         self.shows_message = True
@@ -410,7 +410,7 @@ class Attempt:
         if self._tokens and self._has_raised:  # a retry will publish these events again
             steps = self._create_steps()
         if steps is not None:
-            self._missed_step = steps.control.order.unreached_step() if is_cancelled and self.cleans_up else None
+            self._missed_entry = steps.control.missed_entry() if is_cancelled and self.cleans_up else None
             steps.control.close()
             await steps.journal.settle()
             self._message = replace(steps.journal.job, cleanup="running") if is_cancelled else steps.journal.job
@@ -561,11 +561,11 @@ class Attempt:
 
     def _cleaned_up(self, cancelled: DurableMessage) -> DurableMessage:
         """A cancelled job runs no new step, so one that a deploy has added ends its replay early."""
-        if (step := self._missed_step) is None:
+        if (entry := self._missed_entry) is None:
             return cancelled
         error = (
-            f"{CLEANUP_FAILED}the replay was cancelled before it had reached step {step.name!r}, which an earlier"
-            " attempt had finished. The handler has changed since, so check whether that step has to be undone"
+            f"{CLEANUP_FAILED}the replay was cancelled before it had reached {label_of(entry)}, as an earlier"
+            " attempt had. The handler has changed since, so check what remains to be undone"
         )
         logger.error("%s: %s", cancelled.label, error)
         return replace(cancelled, error=error)

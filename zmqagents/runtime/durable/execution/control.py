@@ -227,9 +227,17 @@ class Control:
 
     def has_unreached_wait(self) -> bool:
         """Whether an earlier attempt has begun a wait that this one has not."""
+        return self._unreached_wait() is not None
+
+    def _unreached_wait(self) -> Entry | None:
         names = self._journal.names_in(())
         begun = (entry for counts in names.values() for entry in counts.values() if not entry.outcome)
-        return any(one.kind not in ("step", "job", "note") and not self.identities.is_claimed(one) for one in begun)
+        waits = (one for one in begun if one.kind not in ("step", "job", "note"))
+        return next((one for one in waits if not self.identities.is_claimed(one)), None)
+
+    def missed_entry(self) -> Entry | None:
+        """A finished step or a begun wait of an earlier attempt, which this one has not reached."""
+        return self.order.unreached_step() or self._unreached_wait()
 
     # -- idleness ----------------------------------------------------------------------------------------------
 

@@ -12,6 +12,7 @@ an earlier release would drop it.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 
 from msgspec.structs import replace
@@ -19,7 +20,7 @@ from msgspec.structs import replace
 from zmqagents.errors import StoreError
 from zmqagents.runtime.durable.store.message import DETACHED, DurableMessage
 from zmqagents.runtime.durable.store.storage import MessageStore, Swap, record_of, replacement, versioned
-from zmqagents.state.records import Transaction, Write
+from zmqagents.state.records import ABSENT, Transaction, Write
 
 MAX_DEAD_OCCURRENCES = 10  # of one reminder, which may fail every few minutes for weeks; the oldest are deleted
 
@@ -35,24 +36,29 @@ def detached(reminder: DurableMessage) -> DurableMessage:
 
 
 async def replace_reminder(
-    storage: MessageStore, old: DurableMessage | None, new: DurableMessage, occurrence: DurableMessage | None
+    storage: MessageStore,
+    old: DurableMessage | None,
+    new: DurableMessage,
+    occurrence: DurableMessage | None,
+    guards: Sequence[Write] = (),
 ) -> list[DurableMessage]:
-    """Store ``new`` and the detached ``occurrence``, and return them; nothing if ``old`` has changed meanwhile."""
+    """Store ``new`` and the detached ``occurrence``, and return them.
+
+    Returns nothing if ``old`` has changed meanwhile, or the condition of one of the ``guards`` fails.
+    """
     if storage.is_legacy:
         return await _replace_row(storage, old, new, occurrence)
-    if old is None:
-        applied, latest = await storage.insert(new)
-        if latest is None:  # a record that can't be read is replaced
-            return [await storage.put(new)]
-        return [latest] if applied else []
     new = versioned(new)
     written = [new]
-    writes = [Write(new.key, old.version, record_of(new))]
+    others = list(guards)
     if occurrence is not None:
         occurrence = versioned(occurrence)
         written.insert(0, occurrence)
-        writes.append(Write(occurrence.key, None, record_of(occurrence)))
-    [applied] = await storage.store.transact([Transaction(writes)])
+        others.append(Write(occurrence.key, None, record_of(occurrence)))
+    write = Write(new.key, ABSENT if old is None else old.version, record_of(new))
+    [applied] = await storage.store.transact([Transaction([write, *others])])
+    if not applied and old is None and await storage.get(new.key) is None:  # a record that can't be read is replaced
+        [applied] = await storage.store.transact([Transaction([write._replace(expected=None), *others])])
     return written if applied else []
 
 

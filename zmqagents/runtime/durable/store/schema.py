@@ -177,7 +177,7 @@ WAIT_APPROVAL = RecordKind("approval/wait/", (WAIT_INBOXES, DECIDED), Owner.AGEN
 """The same for a job's wait; see ``approvals_of``."""
 APPROVALS = (TURN_APPROVAL, WAIT_APPROVAL)
 RECEIPT = RecordKind("receipt/", (RECEIPTS,), Owner.AGENT, AgentInKey.COUNTED)
-"""Shows that the agent has handled an event. The key ends with the event's token."""
+"""Shows that the agent has handled an event, or that a repeated REMIND was applied. The key ends with its token."""
 USAGE = RecordKind("@expire/", (LAST_USES,), Owner.AGENT, AgentInKey.ALONE)
 """When an agent with ``expire_s`` was last used."""
 PIN = RecordKind("pin/", (OWNED,), Owner.JOB)

@@ -76,13 +76,16 @@ async def test_job_that_is_cancelled_after_its_last_step_says_so(host):
     assert (await job.status()).last_error == message.CANCELLED_LATE
 
 
-async def test_clean_up_that_a_new_step_prevents_is_reported(host, caplog):
-    is_deployed = False
+@pytest.mark.parametrize(("place", "missed"), [("first", "'reserve'"), ("before the wait", "'go'")])
+async def test_clean_up_that_a_new_step_prevents_is_reported(host, caplog, place, missed):
+    added = None
 
     async def book(_):
-        if is_deployed:
+        if added == "first":
             await step("audit", paid, "audit")
         await step("reserve", paid, "reserve")
+        if added == "before the wait":
+            await step("audit", paid, "audit")
         try:
             await wait_for_signal("go")
         except asyncio.CancelledError:
@@ -91,10 +94,10 @@ async def test_clean_up_that_a_new_step_prevents_is_reported(host, caplog):
 
     job = await host.submit(script(book), ACTOR)
     await reach(job, "waiting")
-    is_deployed = True
+    added = place
     await job.cancel()
-    await eventually(lambda: "before it had reached step 'reserve'" in caplog.text and is_idle(host))
-    assert "before it had reached step 'reserve'" in (await job.status()).last_error
+    await eventually(lambda: "before it had reached" in caplog.text and is_idle(host))
+    assert missed in (await job.status()).last_error
     assert (calls["audit"], calls["release"]) == (0, 0)
 
 
