@@ -17,6 +17,7 @@ from zmqagents.errors import SerializationError, StoreError
 from zmqagents.protocol.agents.event_order import MAX_CRASHES, MAX_REPORTED_LOSSES, POISON
 from zmqagents.protocol.wire.frames import Event
 from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.inbox import base_of
 from zmqagents.runtime.dispatch.ordering import Lanes
@@ -71,11 +72,12 @@ class EventRelay:
         return self._view.is_member(message.runner)
 
     def is_ours(self, message: DurableMessage) -> bool:
-        """Whether this process is to deliver it."""
+        """Whether this process is to deliver it. If its holder is stopping, it takes its place in line already."""
         agent = message.agent
         records = self._records
-        is_free = not self.is_held(message) and records.has_host(agent)
-        return is_free and records.scheduler_of(agent) == self._view.own
+        holder = self._view.member(message.runner)
+        is_free = not self.is_held(message) or (holder is not None and holder.phase is Phase.LEAVING)
+        return is_free and records.has_host(agent) and records.scheduler_of(agent) == self._view.own
 
     def passed_over(self, message: DurableMessage) -> None:
         """An event that is not ours was read. Its holder, and whoever would deliver it instead, check on it."""
@@ -127,6 +129,8 @@ class EventRelay:
         latest = await self._store.get(key)
         if latest is None or not latest.is_pending or not self.is_ours(latest):
             return Swap(applied=False, latest=latest)
+        if self.is_held(latest):  # by a process that will finish or release it before it has stopped
+            return None
         agent = latest.agent
         is_foreign = latest.runner not in (b"", self._view.own)
         if is_foreign and await self._liveness.status_of(latest) is RunnerStatus.ALIVE:  # beyond a split
