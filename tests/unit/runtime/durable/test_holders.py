@@ -10,9 +10,10 @@ from msgspec.structs import replace
 
 from tests.integration.clusters import eventually, node_of
 from tests.twins.records import MemoryRecordStore
-from tests.unit.runtime.durable.books import NOTES, Book, Mailer, Note
+from tests.unit.runtime.durable.books import NOTES, Book, Desk, Mailer, Note
 from tests.unit.runtime.durable.test_events import booked, stored
 from tests.unit.runtime.durable.workers import gates, started
+from zmqagents import MessageTooLargeError
 from zmqagents.runtime.durable.events.outbox import Outbox
 from zmqagents.runtime.durable.events.records import EventRequest
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
@@ -76,3 +77,18 @@ async def test_event_that_is_sent_again_during_its_last_write_is_held_again(end)
     await held.writing
     assert outbox.is_delivering("token", "book/1")
     assert (requests[-1], held.message.runner) == (EventRequest(put=held.message), b"own")
+
+
+async def test_event_that_is_too_large_holds_up_none_of_those_that_wait_for_a_host(wired, start_host, data):
+    await start_host(Desk)
+    book, publisher = await start_host(Book), await wired.host(max_message_bytes=100_000)
+    await publisher.publish_message(Note(1, gate="go"), NOTES, durable=True)
+    await eventually(lambda: started)
+    await book.stop()
+    with pytest.raises(MessageTooLargeError):
+        await publisher.publish_message(Note(2, desk_gate="x" * 70_000), NOTES, durable=True)
+    await publisher.publish_message(Note(3), NOTES, durable=True)
+    gates["go"].set()
+    await start_host(Book)
+    await eventually(lambda: not stored(data))
+    assert booked(data) == [1, 3]

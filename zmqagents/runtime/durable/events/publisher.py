@@ -132,7 +132,7 @@ class DurableEvents:
                 is_absent = message.agent not in event.recipients
                 if is_absent or await self._must_park(message.agent):
                     parked.append(message.agent)
-                    await self._park(token, message, publisher)
+                    await self._park(token, message, publisher, added)
                     continue
                 # An earlier publication of the same event may hold it already, and must not be withdrawn if this fails.
                 is_new = not self._outbox.is_delivering(token, message.agent)
@@ -192,30 +192,30 @@ class DurableEvents:
                 self._parked(agent, None if self._last_parked.get(agent) == last else self._last_parked.get(agent))
         return agent in self._last_parked
 
-    async def _park(self, token: str, message: DurableMessage, publisher: AgentKey | None) -> None:
+    async def _park(
+        self, token: str, message: DurableMessage, publisher: AgentKey | None, added: list[HeldEvent]
+    ) -> None:
+        """``added`` gets what has to be withdrawn if this fails."""
         agent = message.agent
         rescan = agent in self._unannounced
         earlier = self._last_parked.get(agent)
         parked = _Parked(message.created_us, message.key)
         self._parked(agent, parked)
-        if self._outbox.would_be_overtaken(agent):
-            await self._park_later(token, message, publisher)
-            return
         try:
-            await self._store_parked(token, message, publisher, rescan=rescan)
+            if not self._outbox.would_be_overtaken(agent):
+                await self._store_parked(token, message, publisher, rescan=rescan)
+                return
+            was_sent = self._outbox.is_delivering(token, agent)  # by an earlier publication, which then ends it
+            held = self._outbox.hold(token, message, publisher)
+            added += [] if was_sent else [held]
+            if publisher is None:
+                await self._put(held.message)
+            if not was_sent:
+                self._outbox.release_in_order(added.pop())
         except BaseException:
             if earlier is not None and self._last_parked.get(agent) is parked:  # its record may not exist
                 self._parked(agent, earlier)
             raise
-
-    async def _park_later(self, token: str, message: DurableMessage, publisher: AgentKey | None) -> None:
-        """Until then it is stored as held. If an earlier publication has sent it, that decides about it."""
-        was_sent = self._outbox.is_delivering(token, message.agent)
-        held = self._outbox.hold(token, message, publisher)
-        if not was_sent:
-            self._outbox.release_in_order(held)
-        if publisher is None:
-            await self._put(held.message)
 
     async def _store_parked(
         self, token: str, message: DurableMessage, publisher: AgentKey | None, *, rescan: bool
