@@ -14,6 +14,7 @@ from tests.twins.store import MemoryStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Work, Worker, done_by, gates, started
 from zmqagents import JobCancelledError, JobFailedError, Placement
 from zmqagents.runtime.dispatch import failures
+from zmqagents.runtime.durable.execution.order import RESEND_S
 from zmqagents.runtime.durable.store import message, storage
 from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.telemetry.metrics import metrics_of
@@ -161,3 +162,14 @@ async def test_new_job_does_not_overtake_stored_ones_before_the_change_of_hosts_
     gates["go"].set()
     await (await new.submit(Work("third"), agent)).result()
     assert started == ["first", "first", "second", "third"]
+
+
+async def test_repeated_submission_of_a_finished_job_delays_no_other(host):
+    await (await host.submit(Work("done"), SERIAL, job_id="done")).result()
+    running = await host.submit(Work("running", gate="go"), SERIAL)
+    await host.submit(Work("done"), SERIAL, job_id="done")
+    later = await host.submit(Work("later"), SERIAL)
+    gates["go"].set()
+    await running.result()
+    await asyncio.sleep(RESEND_S / 5)
+    assert (await later.status()).state == "succeeded"

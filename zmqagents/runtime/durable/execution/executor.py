@@ -122,7 +122,8 @@ class Executor:
             if message.kind is Kind.REMINDER and (under_way := self._attempt_before_detaching(message)) is not None:
                 await asyncio.wait([under_way])
                 return await storage.get(key)
-            if self._closed or not self._returned.admit(message):
+            is_void = storage.has_rejected and not message.version
+            if self._closed or is_void or not self._returned.admit(message):
                 return message
             attempt = Attempt(self._services, storage, message, dispatch)
             self._asked[key] = message
@@ -161,7 +162,8 @@ class Executor:
             if not is_reserved:
                 is_reserved, message = await self._admit_in_order(attempt, storage, asked)
             latest = await attempt.run(message) if is_reserved and message is not None else message
-            if latest is not None and latest.is_pending and latest.rank == asked.rank:
+            is_void = storage.has_rejected and latest is not None and not latest.version  # it won't come again
+            if latest is not None and latest.is_pending and latest.rank == asked.rank and not is_void:
                 is_retried = message is not None and latest.outages > message.outages
                 if is_retried or self.is_serial(agent):
                     self._hold_back(asked)

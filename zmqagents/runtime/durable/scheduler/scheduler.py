@@ -61,8 +61,8 @@ class Insertion(MessageStore):
     If the attempt gets to its first write without waiting for anything, that write inserts the job. Otherwise the
     scheduler inserts it as queued. ``on_written`` is called when the write has ended, before the attempt continues.
 
-    If the insertion fails, the attempt ends at once. The job may be submitted again, and would otherwise start only
-    after this attempt, behind later ones. If it was stored all the same, that submission or a sweep finds it.
+    If the insertion fails, the attempt ends at once, or never begins. The job may be submitted again, and would
+    otherwise start only after this attempt, behind later ones. If it is in the store, the stored job takes its place.
     """
 
     def __init__(self, records: MessageStore, job: DurableMessage, on_written: Callable[[Insertion], None]) -> None:
@@ -77,8 +77,6 @@ class Insertion(MessageStore):
         self.is_scheduled = False
         """If it isn't, and the write has not failed, the stored job has to be announced."""
         self.error: StoreError | None = None
-        self.is_refused = False
-        """Whether the key was taken."""
 
     def begin(self, job: DurableMessage | None = None, queue: str | None = None) -> asyncio.Future[Sequence[bool]]:
         """Start the write, unless it has begun; with ``queue``, into that instead of the job's own."""
@@ -91,11 +89,11 @@ class Insertion(MessageStore):
     def _written(self, write: asyncio.Future[Sequence[bool]]) -> None:
         try:
             [self.is_applied] = write.result()
-            self.is_refused = not self.is_applied
         except StoreError as error:
             self.error = error
         except asyncio.CancelledError:  # together with the attempt, at a stop
             self.error = StoreError("the request was interrupted while the job was being stored")
+        self.has_rejected = not self.is_applied
         self._on_written(self)
 
     async def get(self, key: str) -> DurableMessage | None:
@@ -490,11 +488,11 @@ class Scheduler:
                 if unavailable_in(error) is None:  # it may be the only one that fails, whereas an outage holds all
                     self._order.remove(key)
                 message = None
-            if isinstance(storage, Insertion) and storage.error is not None:
-                return None
-            if isinstance(storage, Insertion) and storage.is_refused and message is not None and not message.version:
-                message = None  # the stored job takes its place at once, or later ones would overtake it
+            if storage.has_rejected and message is not None and not message.version:
+                message = None  # a stored job takes its place at once, or later ones would overtake it
                 continue
+            if isinstance(storage, Insertion) and storage.error is not None and message is None:
+                return None
             await asyncio.sleep(pause_s)
             pause_s = min(2 * pause_s, MAX_PAUSE_S)
         return message

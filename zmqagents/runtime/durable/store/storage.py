@@ -132,6 +132,8 @@ class MessageStore:
     """Identifies it to another process."""
     is_legacy = False
     """True for the rows of ``legacy/reminders.py``, which can neither be blocked nor be looked up by agent."""
+    has_rejected = False
+    """Whether this stands for the insertion of a new job, which has failed or was refused; see ``Insertion``."""
 
     def __init__(self, store: RecordStore) -> None:
         self.store = store
