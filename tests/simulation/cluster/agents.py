@@ -366,6 +366,5 @@ async def register(runtime, world, release):
     for name, cls in zip(TYPES, classes, strict=True):
         await cls.register(runtime, name, partial(cls, world))
     for topic, name in (("orders", "billing"), ("bills", "archive")):
-        # AutoGen would draw the id from the operating system.
-        await runtime.add_subscription(TypeSubscription(topic, name, id=f"{topic} of {runtime.config.instance_id}"))
+        await runtime.add_subscription(TypeSubscription(topic, name))
     await host(runtime, Parrot(world), name="parrot", adapter=ParrotAdapter)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import uuid
 from collections import defaultdict
 
 from msgspec.structs import replace
@@ -65,6 +66,8 @@ class World:
         logging.root.handlers = [self.oracle]
         logging.getLogger("zmqagents").setLevel(logging.INFO)
         scheduler.LIMITS = SMALL_QUEUES if settings.small_queues else SchedulerLimits()
+        ids = self.kernel.random("ids of subscriptions")  # AutoGen draws them from the operating system
+        uuid.uuid4 = lambda: uuid.UUID(int=ids.getrandbits(128), version=4)
 
     @property
     def is_calm(self):
