@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
-from tests.internals import registry_of
+from tests.internals import lifecycle_of, registry_of
 from tests.simulation.cluster import agents
 from tests.simulation.cluster.kernel import Machine, Process
 from tests.simulation.cluster.network import SimulatedTransport, endpoint_of
@@ -86,6 +86,18 @@ class Fleet:
         )
 
     # -- clients -----------------------------------------------------------------------------------------------
+
+    @property
+    def has_unnoticed_split(self):
+        """Whether a worker has neither met another one that runs, nor learnt of a split from the store."""
+        started = (lifecycle_of(one.runtime).running for one in self.workers if one.process.is_alive and one.runtime)
+        views = [running.view for running in started if running is not None]
+        return any(
+            not view.is_split and not view.is_member(other.own)
+            for view in views
+            for other in views
+            if other is not view
+        )
 
     def new_client(self, name):
         machine = self._new_machine()

@@ -43,6 +43,7 @@ class Waiver(Enum):
     WITHDRAWN = "delivery-guarantees.md", "Its running jobs are retried elsewhere without using an attempt"
     DRAIN_ENDED = "jobs.md", "It has `drain_timeout_s` to finish its step, and then moves without using an attempt."
     RETRIED = "jobs.md", "A job is overtaken when it waits, is retried or is [blocked]"
+    UNNOTICED_SPLIT = "jobs.md", "In the seconds before a split is noticed, a job from another process may overtake"
     EVENT_RETRIED = "events.md", "Later events overtake it"
     EVENT_MOVED = "events.md", "If its host then stops or is lost, a later event that hasn't waited may overtake it."
     SET_AGAIN = "schedules.md", "An occurrence that is due, running or being retried is still delivered"

@@ -36,6 +36,7 @@ class Visitor:
         """What must be the same without faults, unless a race has ended differently."""
         self.races = {}
         self._clients = cycle(world.fleet.clients if story.roams else world.fleet.clients[:1])
+        self._last_client = None
 
     def note(self, text):
         self.world.kernel.note(f"{self.story.id} {text}")
@@ -62,6 +63,10 @@ class Visitor:
     async def through_next_client(self, request):
         """As ``persevere``, behind a load balancer. ``request`` takes the client's runtime."""
         client = next(self._clients)
+        if self._last_client not in (None, client) and self.world.fleet.has_unnoticed_split:
+            self.oracle.check(False, "user stays with one client", self.story.id, unless=Waiver.UNNOTICED_SPLIT)
+            client = self._last_client
+        self._last_client = client
         await self.until(lambda: client.runtime is not None)
         return await client.process.perform(self.persevere(request, client.runtime))
 
