@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from tests.simulation.cluster.oracle import Waiver
 from tests.simulation.cluster.plan import PARTITIONS
-from tests.simulation.cluster.store import Outage, Trouble, text_of
+from tests.simulation.cluster.store import SLOWDOWN, Outage, Trouble, text_of
 from zmqagents.runtime.durable.hosts.heartbeats import BEAT_S, LEASE_S
 
 AIM_S = 2.0  # then an aimed fault strikes without its write
@@ -163,7 +163,11 @@ class Injector:
         self._outage(Trouble.HUNG, _chosen((None, worker.machine), fault), fault.for_s)
 
     def store_slow(self, fault, worker):
-        self._outage(Trouble.SLOW, _chosen((None, worker.machine), fault), fault.for_s)
+        victim = _chosen((None, worker.machine), fault)
+        if SLOWDOWN * self._world.database.latency_s >= 1:  # a heartbeat waits behind several such requests
+            for one in self._fleet.workers if victim is None else [worker]:
+                self._excuse_silence(fault, one)
+        self._outage(Trouble.SLOW, victim, fault.for_s)
 
     def _outage(self, trouble, victim, duration_s):
         self._kernel.note(f"the store is {trouble.name} for {'all' if victim is None else 'that worker'}")

@@ -39,7 +39,7 @@ class Waiver(Enum):
         "Its agents fail over within 5 seconds, and its running jobs after 10.",
     )
     RESUMED = "steps.md", "If that worker resumes, it may run the step once more"
-    SILENT_IN_SPLIT = "delivery-guarantees.md", "if its worker is blocked or without the store for about 10 seconds."
+    SILENT_IN_SPLIT = "delivery-guarantees.md", "if its worker is blocked, or can't renew its heartbeat in the store"
     WITHDRAWN = "delivery-guarantees.md", "Its running jobs are retried elsewhere without using an attempt"
     DRAIN_ENDED = "jobs.md", "It has `drain_timeout_s` to finish its step, and then moves without using an attempt."
     RETRIED = "jobs.md", "A job is overtaken when it waits, is retried or is [blocked]"

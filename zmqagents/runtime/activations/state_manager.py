@@ -393,14 +393,15 @@ class StateManager:
         message_id: str | None = None,
         outcome: bytes = b"",
         *,
+        alias: str | None = None,
         at_once: bool = False,
         writes: Sequence[Write] = (),
     ) -> None:
         """Return once all that the agent's handlers have changed so far is committed. Raises StateError.
 
-        With ``message_id``, the outcome of that call is committed too. ``writes`` share the state's transaction: if one
-        of their conditions fails, nothing is committed and the activation ends. For an agent with ``every_s``, all this
-        is deferred until its next snapshot, unless ``at_once`` is set.
+        With ``message_id``, the outcome of that call is committed too, and also under ``alias``. ``writes`` share the
+        state's transaction: if one of their conditions fails, nothing is committed and the activation ends. For an
+        agent with ``every_s``, all this is deferred until its next snapshot, unless ``at_once`` is set.
         """
         if activation.ended:
             raise _not_committed(activation)
@@ -411,6 +412,8 @@ class StateManager:
             request = self._request(activation)
         if message_id is not None:
             request.outcomes[message_id] = outcome
+        if alias is not None:
+            request.outcomes[alias] = outcome
         for write in writes:
             request.add(write)
         if is_deferred:

@@ -7,6 +7,9 @@ that is killed between the commit and the response therefore makes no difference
 A handler that is cut off has no outcome, so its retry runs, as does that of a reminder that raises. Both are rolled
 back where that is possible; see ``activations/rollback.py``.
 
+Each retry of a reminder has an identity of its own, and its success is also stored under that of the first attempt. So
+every attempt finds the success of any other, even of an earlier one that a frozen process has finished late.
+
 Agents may pass their message id on, so one id can stand for several calls. The payload is part of the identity.
 """
 
@@ -93,6 +96,8 @@ class Deduplicator:
         ended = self._running[name] = asyncio.Event()
         try:
             stored = None if is_first or activation.discarded else await self._lookup(activation, identity)
+            if stored is None and not activation.discarded:
+                stored = await self._earlier_success(activation, call)
             if stored is not None:
                 return self._decode(stored)
             return None if activation.discarded else await self._run(activation, call, identity, invoke)
@@ -109,6 +114,16 @@ class Deduplicator:
         digest = hashlib.blake2b(payload, key=type_name.encode()[:64], digest_size=8).hexdigest()
         return f"{message_id} {digest}"
 
+    def _first_identity(self, call: Delivery) -> str | None:
+        """For the retry of a reminder, the identity of its first attempt."""
+        is_retried_reminder = call.deduplication_id not in (None, call.context.message_id)
+        return self._identity(call.message, call.context.message_id) if is_retried_reminder else None
+
+    async def _earlier_success(self, activation: Activation, call: Delivery) -> bytes | None:
+        first = self._first_identity(call)
+        stored = None if first is None else await self._lookup(activation, first)
+        return stored if stored is not None and isinstance(_decode(stored), _StoredResponse) else None
+
     async def _lookup(self, activation: Activation, identity: str) -> bytes | None:
         uncommitted = activation.uncommitted_outcome(identity)
         if uncommitted is None:
@@ -123,11 +138,9 @@ class Deduplicator:
             self._states.touch(activation)
             raise
         if outcome.status is not Status.REFUSED and not (activation.discarded and _needs_no_commit(call, outcome)):
-            await self._states.commit(activation, identity, b"" if identity is None else self._encode(outcome))
-        is_retried_reminder = call.deduplication_id not in (None, call.context.message_id)
-        if is_retried_reminder and outcome.error is None:  # a late copy of it starts with the first try's identity
-            first_try = self._identity(call.message, call.context.message_id)
-            await self._states.commit(activation, first_try, self._encode(outcome))
+            encoded = b"" if identity is None else self._encode(outcome)
+            alias = self._first_identity(call) if outcome.error is None else None
+            await self._states.commit(activation, identity, encoded, alias=alias)
         return outcome
 
     async def _invoke_or_roll_back(
