@@ -187,7 +187,8 @@ class RuntimeConfig:
     call_timeout_s: float | None = None
     """The deadline of calls that don't set their own. None means no deadline, as in AutoGen."""
     send_timeout_s: float = 30.0
-    """How long a message waits for a peer that has no capacity, before BackpressureError is raised."""
+    """How long a message waits for a peer that has no capacity, before BackpressureError is raised; or for a member
+    that this process can't connect to, before it is undeliverable."""
     weight: int = 100
     """This process's share of the agents and messages of each type, relative to the other processes that host it:
     200 gets twice as much as 100, and 0 gets nothing while another process has weight. Environment:

@@ -16,6 +16,7 @@ from typing import Any, Protocol
 from msgspec.structs import astuple
 
 from zmqagents._tasks import raise_if_interrupted
+from zmqagents._text import printable
 from zmqagents.errors import BackpressureError
 from zmqagents.protocol import effects as e
 from zmqagents.protocol.agents.locations import NOWHERE
@@ -320,6 +321,8 @@ class Driver:
             label = self.node.label(effect.peer)
             logger.error("%s and this process can't talk: %s", label, effect.text)
             self.drop_log.note(label, f"{label} and this process can't talk: {effect.text}", self.loop.time())
+        elif isinstance(effect, e.PeerUnreachable):
+            logger.warning("Messages are waiting: %s", printable(self.node.why_cut_off(effect.peer)))
         elif isinstance(effect, e.CensusDelayed):
             self._log_silence(effect)
         elif isinstance(effect, e.ForwarderGained):

@@ -30,6 +30,8 @@ NESTING = "nesting"
 """A handler of a text that begins so calls the first agent that the text names, with the rest of it, after LATE_S at
 most; so an agent that is named again is called back."""
 LATE_S = 2.0
+FETCH = "fetch"
+"""A call of this text and a number is answered with so many bytes."""
 READ = "read"
 """A call of this text changes nothing."""
 MEETING = "meeting"
@@ -102,6 +104,7 @@ class Application(Shell):
         self.dead: list[tuple[AgentKey, str]] = []
         """Events that this node gave up: recipients and message ids."""
         self.evicted: list[e.Evicted] = []
+        self.unreachable: list[tuple[float, e.PeerUnreachable]] = []
         self.refusals: list[e.PeerRefused] = []
         self.strays: list[e.MessageRejected] = []
         self.serving_ended: list[int] = []
@@ -133,6 +136,12 @@ class Application(Shell):
         elif isinstance(effect, e.MemberChanged):
             tombstone_version = self.node.membership.tombstone_version(effect.change.record.node_id)
             self.seen.append(Seen(self.network.now_s, effect.change, tombstone_version))
+        else:
+            self._log(effect)
+
+    def _log(self, effect: e.Effect) -> None:
+        if isinstance(effect, e.PeerUnreachable):
+            self.unreachable.append((self.network.now_s, effect))
         elif isinstance(effect, e.PeerRefused):
             self.refusals.append(effect)
         elif isinstance(effect, e.MessageRejected):
@@ -178,7 +187,7 @@ class Application(Shell):
                 self.worked(other, reply(other.call_id, f"{self.name} {MEETING}"))
         self.ran.append((handler.key, handler.message_id))
         self.agents[handler.key] = self.agents.get(handler.key, 0) + 1
-        answer = reply(handler.call_id, f"{self.name} {handler.text}")
+        answer = reply(handler.call_id, response_to(handler.text, self.name))
         if handler.text.startswith(NESTING):
             late_s = self.network.random.uniform(0, LATE_S)
             self.network.after(late_s, lambda: self.do(lambda: self.nest(handler, answer)))
@@ -256,6 +265,11 @@ class Application(Shell):
             self.node.respond(peer, f.Reply(frame.call_id, "", "application/json", b""))
 
         self._after(SAVE_S, settle_in)
+
+
+def response_to(text: str, host: str | None) -> str:
+    """What a process responds to a call."""
+    return f"{host} {text}".ljust(int(text.split()[1]) if text.startswith(FETCH) else 0)
 
 
 def describe(effect: e.Effect, names: Mapping[NodeId, str]) -> str:

@@ -49,7 +49,8 @@ class AgentCall:
     def __post_init__(self) -> None:
         self.begun_s = self.process.network.now_s
         deadline_s = None if self.deadline_s is None else self.process.now_s + self.deadline_s
-        self._way = CallRoute(self.process.node.agents, self.key, self.chain, deadline_s, DISCOVERY_TIMEOUT_S)
+        router, now_s = self.process.node.agents, self.process.now_s
+        self._way = CallRoute(router, self.key, self.chain, deadline_s, DISCOVERY_TIMEOUT_S, began_s=now_s)
         if self.deadline_s is not None:
             self.process.after(self.deadline_s, self._expire)
 

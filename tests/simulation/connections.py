@@ -7,7 +7,7 @@ lost, duplicated or late envelopes.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence, Sized
 from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 from zmqagents.protocol.wire.ids import NodeId
@@ -67,12 +67,20 @@ class Connection:
         self._base_s = network.random.uniform(0, network.base_s) if network.base_s else 0.0
         self._last_s = {dialler.name: 0.0, listener.name: 0.0}
         self._held: list[tuple[Host, Callback]] = []
+        self.crossing = network.crossing_of(self)
+        """None unless one end is behind a slow link."""
 
-    def send(self, to: Host, arrive: Callback, *, sure: bool = False) -> None:
+    def send(self, to: Host, parts: Sequence[Sized], arrive: Callback, *, sure: bool = False) -> None:
         """Have ``arrive`` run at ``to`` after a delay, unless the connection breaks before, or by chance.
 
         What a forwarder and a node say to each other is ``sure``; what is relayed may not fit in its queues.
         """
+        if self.crossing is None:
+            self._travel(to, arrive, sure=sure)
+        else:
+            self.crossing.carry(to, [len(part) for part in parts], lambda: self._travel(to, arrive, sure=sure))
+
+    def _travel(self, to: Host, arrive: Callback, *, sure: bool) -> None:
         network = self._network
         at_s = max(network.now_s + self._base_s + network.delay_s(), self._last_s[to.name])
         if self.dial.kind == "gossip":

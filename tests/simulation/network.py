@@ -12,6 +12,7 @@ import random
 from collections import Counter, deque
 from collections.abc import Callable
 
+from tests.simulation.bottleneck import Bottleneck, Crossing
 from tests.simulation.connections import (
     FIRST_DIAL_WAIT_S,
     HANDSHAKE_S,
@@ -62,6 +63,8 @@ class Network:
         self.names: dict[NodeId, str] = {}
         """What the processes are called in the record."""
         self.envelopes = 0
+        self.timeouts = 0
+        """Connections that ZMTP has closed because a slow link has delayed their heartbeats."""
         self.tracer: Callable[[str], None] | None = None
         """Is given every line of the record as it is made."""
         self.slowest_s = slowest_s
@@ -73,6 +76,10 @@ class Network:
         self._apart: dict[tuple[str, str], bool] = {}
         """Who can never dial whom, and whether that is refused."""
         self._hidden: frozenset[str] = frozenset()
+        self._firewalled: set[str] = set()
+        """Endpoints at which all dials are dropped."""
+        self._slow: dict[str, tuple[Bottleneck, Bottleneck]] = {}
+        """By place: the uplink and the downlink."""
         self._fingerprint = hashlib.sha256()
         self._story: deque[str] = deque(maxlen=40)
 
@@ -217,8 +224,31 @@ class Network:
         self._hidden = frozenset(names)
 
     def is_hidden(self, endpoint: str, dialler: Host) -> bool:
-        """Whether the endpoint is behind the router, and who dials it is not."""
-        return bool(self._hidden) and endpoint.rpartition("/")[2] in self._hidden and dialler.name not in self._hidden
+        """Whether the endpoint is behind a firewall, or behind the router while who dials it is not."""
+        is_inside = dialler.name in self._hidden or dialler.place in self._hidden
+        return endpoint in self._firewalled or (endpoint.rpartition("/")[2] in self._hidden and not is_inside)
+
+    def firewall(self, *endpoints: str) -> None:
+        """Drop all dials to these endpoints, as for the gossip port of a cloud VM."""
+        self._firewalled.update(endpoints)
+
+    def throttle(self, place: str, bits_per_s: float, *, burst_bytes: int = 0) -> None:
+        """Put a place behind a slow link, also its open connections."""
+        self.note(f"{place} has {bits_per_s:g} bit/s")
+        uplink, downlink = (Bottleneck(self, bits_per_s / 8, burst_bytes) for _ in range(2))
+        self._slow[place] = uplink, downlink
+        for connection in self.connections:
+            connection.crossing = connection.crossing or self.crossing_of(connection)
+
+    def crossing_of(self, connection: Connection) -> Crossing | None:
+        """The way of a connection through the slow link of either end; None if there is none."""
+        if connection.dialler.place in self._slow:
+            to_listener, to_dialler = self._slow[connection.dialler.place]
+        elif connection.listener.place in self._slow:
+            to_dialler, to_listener = self._slow[connection.listener.place]
+        else:
+            return None
+        return Crossing(self, connection, to_listener=to_listener, to_dialler=to_dialler)
 
     def _between(self, one: str, other: str) -> list[Connection]:
         return [

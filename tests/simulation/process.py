@@ -21,9 +21,11 @@ from zmqagents.protocol.connections.idle import CLOSES_IDLE
 from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, ChainId, NodeId, short
-from zmqagents.protocol.wire.records import CENSUS_REPORTS, HostedType, Phase, SubscriptionKind
+from zmqagents.protocol.wire.records import CENSUS_REPORTS, LINK_GOSSIP, SEGMENTS, HostedType, Phase, SubscriptionKind
 from zmqagents.runtime.identities import is_generated_id
 
+FEATURES_OF_0_4 = frozenset({CLOSES_IDLE, CENSUS_REPORTS})
+FEATURES = FEATURES_OF_0_4 | {LINK_GOSSIP, SEGMENTS}
 JOIN_TIMEOUT_S = 3.0
 DRAIN_TIMEOUT_S = 10.0  # the default of the runtime
 POLL_S = 0.05
@@ -65,6 +67,7 @@ class Process(Application):
     """A process named ``name`` that listens at ``port``, and serves what comes in after ``handler_s`` (None: never).
 
     One that doesn't listen has no endpoints: others reach it on the connections that it has dialled.
+    One with a mapped port has no gossip endpoint, like a container that advertises ``host:port``.
     One that joins is no host before it has heard what the others know, as in the runtime.
     """
 
@@ -86,6 +89,8 @@ class Process(Application):
         clock: Clock | None = None,
         joining: bool = False,
         listens: bool = True,
+        has_mapped_port: bool = False,
+        features: frozenset[str] = FEATURES,
     ) -> None:
         place = port or name
         clock = clock or Clock()
@@ -99,12 +104,12 @@ class Process(Application):
             label=name if label is None else label,
             cluster=cluster,
             endpoints=(f"data://{place}",) if listens else (),
-            gossip_endpoints=(f"gossip://{place}",) if listens else (),
+            gossip_endpoints=(f"gossip://{place}",) if listens and not has_mapped_port else (),
         )
         record = replace(
             record,
             protocol=protocol,
-            features=frozenset({CLOSES_IDLE, CENSUS_REPORTS}),
+            features=features,
             node_id=identity,
             started_ms=clock.wall_ms(network.now_s),
             types=record.types if hosted is None else hosted,
@@ -232,12 +237,12 @@ class Process(Application):
         self.node.cancel(call.call_id)
         self._settle()
 
-    def publish(self, target: Process | NodeId, message_id: str) -> None:
+    def publish(self, target: Process | NodeId, message_id: str, text: str = "") -> None:
         """Send an event to an agent that the other process has for good. LocalProtocolError if that is no member."""
         target_id = target if isinstance(target, bytes) else target.node_id
         if target_id not in self.node.membership:
             raise LocalProtocolError(f"node {short(target_id)} is not a member")
-        self.node.deliver(make_event(message_id, [agent_at(target_id)]), self.now_s)
+        self.node.deliver(make_event(message_id, [agent_at(target_id)], text), self.now_s)
         self._settle()
 
     def inject(self, target: Process, parts: list[f.Part]) -> None:

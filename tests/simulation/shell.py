@@ -43,7 +43,7 @@ class Dialler(Program):
         self.network.envelopes += 1
         if isinstance(path, int):
             listener = connection.listener
-            connection.send(listener, lambda: accept(listener, self.node_id, connection, parts), sure=sure)
+            connection.send(listener, parts, lambda: accept(listener, self.node_id, connection, parts), sure=sure)
         else:
             answer(connection, parts)
         return True
@@ -159,7 +159,7 @@ class Shell(Dialler):
         for connection in self.network.connections:
             if connection.listener is self and connection.dial.endpoint == self.gossip_endpoint:
                 listening = connection.dialler
-                connection.send(listening, lambda listening=listening: listening.receive_gossip([*parts]))  # type: ignore[misc]
+                connection.send(listening, parts, lambda listening=listening: listening.receive_gossip([*parts]))  # type: ignore[misc]
 
 
 def accept(listener: object, source: NodeId, connection: Connection, parts: list[Part]) -> None:
@@ -178,7 +178,7 @@ def answer(connection: Connection, parts: list[Part], *, sure: bool = False) -> 
         if path is not None:
             dialler.receive(path, parts)
 
-    connection.send(dialler, arrive, sure=sure)
+    connection.send(dialler, parts, arrive, sure=sure)
 
 
 @dataclass

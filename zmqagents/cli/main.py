@@ -457,8 +457,8 @@ def doctor(*, target: Target, wait: DiscoveryWait = 2.0, as_json: AsJson = False
     """Diagnose settings and connectivity, and suggest fixes.
 
     Checks this host's settings, key, interfaces, multicast, ports, open-file limit and clock. Then joins the cluster to
-    find rejected peers, mismatched protocol versions, size limits, clocks, policies or state stores, workers that
-    have lost the store, and a split cluster. Fails if a check fails.
+    find rejected peers, pairs that can't connect, mismatched protocol versions, size limits, clocks, policies or state
+    stores, workers that have lost the store, and a split cluster. Fails if a check fails.
     """
     from zmqagents.cli.doctor import diagnose
 

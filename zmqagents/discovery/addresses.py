@@ -10,6 +10,8 @@ The setting ``"all"`` means the interfaces at which other hosts reach this one. 
   (169.254.0.0/16) are a last resort, as two hosts on one cable may have no others;
 * addresses that can't be bound now, for instance while another host is still being asked for them.
 
+A wildcard also accepts connections through tunnels, so it advertises those too, last.
+
 Processes on this host connect to the same addresses; the packets don't leave the host. With ``"all"``, loopback is
 bound but not advertised, so that ``tcp://127.0.0.1:port`` works as a seed.
 
@@ -28,7 +30,7 @@ from typing import NamedTuple
 from zmqagents._platform.threads import resolve_tcp
 from zmqagents._secrets import quoted
 from zmqagents.discovery.advert import MAX_ENDPOINTS
-from zmqagents.discovery.interfaces import MAX_INTERFACES, VIRTUAL_PREFIXES, NetworkInterface
+from zmqagents.discovery.interfaces import MAX_INTERFACES, TUNNEL_PREFIXES, VIRTUAL_PREFIXES, NetworkInterface
 from zmqagents.endpoints import Endpoint, ip_or_none, parse_endpoint
 from zmqagents.errors import ConfigError
 
@@ -83,7 +85,7 @@ def to_advertise(bound: Sequence[str], host: HostNetwork) -> tuple[str, ...]:
         if name not in _ANY:
             found.append(endpoint)
             continue
-        suitable = _suitable(host) or ([LOOPBACK] if name == _ANY[0] else [LOOPBACK, "::1"])
+        suitable = [*_suitable(host), *_tunnels(host)] or ([LOOPBACK] if name == _ANY[0] else [LOOPBACK, "::1"])
         found += [str(Endpoint(one, port)) for one in suitable if name == "::" or _is_ipv4(one)]
     beyond = [endpoint for endpoint in found if not ipaddress.ip_address(parse_endpoint(endpoint)[0]).is_loopback]
     return tuple(dict.fromkeys(beyond or found))[:MAX_ENDPOINTS]
@@ -196,6 +198,13 @@ def _suitable(host: HostNetwork) -> list[str]:
             last.append([str(one) for one in beyond if one.version == 4])
     chosen = [address for group in (real or virtual or last)[:MAX_INTERFACES] for address in group]
     return sorted(chosen, key=lambda address: not _is_ipv4(address))
+
+
+def _tunnels(host: HostNetwork) -> list[str]:
+    tunnels = [adapter for adapter in host.adapters if adapter.name.startswith(TUNNEL_PREFIXES)]
+    addresses = [address for adapter in tunnels[:MAX_INTERFACES] for address in adapter.addresses]
+    routed = [address for address in map(ipaddress.ip_address, addresses) if not address.is_link_local]
+    return [str(address) for address in routed if host.usable(str(address))]
 
 
 def _of_interface(name: str, host: HostNetwork) -> list[str]:

@@ -30,9 +30,10 @@ MAX_INTERFACES = 8
 
 # Interfaces with these prefixes lead to containers, virtual machines or tunnels. Docker calls its networks "br-...";
 # a bridge made by an administrator ("br0") carries the host's own address, and is not excluded.
+TUNNEL_PREFIXES = ("tailscale", "tap", "tun", "utun", "wg", "zt")
 VIRTUAL_PREFIXES = (
     "awdl", "br-", "cali", "cni", "docker", "dummy", "flannel", "ifb", "kube", "llw", "lxc", "lxd", "podman",
-    "tailscale", "tap", "tun", "utun", "vEthernet", "vbox", "veth", "virbr", "vmnet", "vnet", "wg", "zt",
+    "vEthernet", "vbox", "veth", "virbr", "vmnet", "vnet", *TUNNEL_PREFIXES,
 )  # fmt: skip
 
 

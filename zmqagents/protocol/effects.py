@@ -172,6 +172,12 @@ class PeerRefused(Effect, frozen=True):
     text: str
 
 
+class PeerUnreachable(Effect, frozen=True):
+    """To report: messages have waited for a connection with this member for ``NodeLimits.host_wait_s``."""
+
+    peer: NodeId
+
+
 class ForwarderGained(Effect, frozen=True):
     """To report: the forwarder at ``endpoint`` now relays for this node."""
 

@@ -33,7 +33,6 @@ node that has dialled ours.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
@@ -45,6 +44,7 @@ from zmqagents.protocol.connections.dialling import ConnectionManager
 from zmqagents.protocol.connections.greeting import Greeter
 from zmqagents.protocol.connections.lost import LostConnections
 from zmqagents.protocol.effects import CallFailure, Effect, MemberChanged
+from zmqagents.protocol.gossip.listening import LinkGossip
 from zmqagents.protocol.gossip.subscriptions import GossipSubscriptions
 from zmqagents.protocol.gossip.sync import Sync
 from zmqagents.protocol.link.calls import Adoption
@@ -58,10 +58,10 @@ from zmqagents.protocol.receiving import MessageRouter
 from zmqagents.protocol.state import NodeLimits, NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import encode_envelope
-from zmqagents.protocol.wire.ids import NodeId, PathId, short
+from zmqagents.protocol.wire.ids import NodeId, PathId
 from zmqagents.protocol.wire.records import Phase, Record
 
-MAX_CONTROLS = 64  # frames in one envelope of control frames: their records are 64 MiB at most
+MAX_CONTROLS = 32  # frames in one envelope of control frames: with 32 parts each, half the limit on parts
 MAX_DONE = 1_024  # numbers in one EVENT_DONE: its header stays small
 
 
@@ -108,9 +108,12 @@ class Node:
         self._sync = Sync(
             state, self._listening, traffic.router.record_changed, self._member_changed, self._doubts_death, now_s
         )
+        self._link_gossip = LinkGossip(state, dialling.gossip, dialling.reachable, self._sync.poll)
         self._restarts = Restarts(state, self._declare_dead)
         self._departures = Departures(state, lost.forget)
-        self._receiving = MessageRouter(state, self._greeter, dialling, lost, self._sync, traffic)
+        self._receiving = MessageRouter(
+            state, self._greeter, dialling, lost, sync=self._sync, link_gossip=self._link_gossip, traffic=traffic
+        )
         self._left = False
         self._bye_recipients: list[Peer] = []
         """The peers to send BYE to after the next transmission."""
@@ -130,6 +133,8 @@ class Node:
         self.path_down, self.path_refused, self.send_failed = lost.path_down, lost.path_refused, lost.send_failed
         self.gossip_down, self.gossip_refused = lost.gossip_down, lost.gossip_refused
         self.add_forwarder, self.missing_forwarders = dialling.attachments.add, dialling.attachments.missing
+        self.label, self.why_cut_off = state.label, state.why_cut_off
+        self.is_cut_off, self.is_out_of_patience = state.is_cut_off, state.is_out_of_patience
         self.has_forwarder = dialling.attachments.is_attached
         self.unanswered_seeds = dialling.seeds.unanswered
         self.remove_seed, self.remove_forwarder = dialling.remove_seed, dialling.attachments.withdraw
@@ -151,13 +156,15 @@ class Node:
     def tick(self, now_s: float) -> None:
         """Run the timers that are due. Safe to call early or twice."""
         state = self._state
-        state.wake_s = math.inf
+        state.loop.tick(now_s)
+        state.wake_s = state.loop.due_s
         self._traffic.tick(now_s)
         reports = self.agents.claims.reporter.take(now_s)
         if reports is not None:
             self._sync.publish(replace(self.record, censuses=reports))
         self._lost.tick(now_s)
         self._sync.tick(now_s)
+        self._link_gossip.tick(now_s)
         self._departures.tick(now_s)
         self._greeter.greet_again(now_s)
         for peer in state.peers.values():
@@ -199,6 +206,8 @@ class Node:
             if due_s is not None and due_s < state.wake_s:
                 state.wake_s = due_s
         state.dirty.clear()
+        if state.loop.due_s < state.wake_s:  # noqa: PLR1730 - faster than ``min``
+            state.wake_s = state.loop.due_s
         for peer in self._bye_recipients:
             if peer.path is not None:
                 messages.append((peer.path, encode_envelope(peer.link.envelope([f.Bye(0, "left")]))))
@@ -243,16 +252,11 @@ class Node:
         self.publish_record(replace(self.record, phase=Phase.LEFT))
         self._left = True
         self._bye_recipients = [peer for peer in self._state.peers.values() if peer.link.up]
+        for peer in self._bye_recipients:
+            peer.link.stop_pacing()
         self._state.dirty.update(dict.fromkeys(self._state.peers))
 
     # -- status ------------------------------------------------------------------------------------------------
-
-    def label(self, node_id: NodeId) -> str:
-        """A node's name for logs and errors."""
-        record = self.membership.get(node_id)
-        if record is None or not record.instance_id:
-            return short(node_id)
-        return f"{record.instance_id} ({short(node_id)})"
 
     def is_synchronised(self) -> bool:
         """Whether every discovered peer that is reachable has sent us its membership table."""

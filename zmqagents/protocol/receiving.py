@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -12,17 +13,22 @@ from zmqagents.protocol.connections.greeting import PROBE_TOKEN, REFUSALS, Greet
 from zmqagents.protocol.connections.idle import CLOSE_TOKEN
 from zmqagents.protocol.connections.lost import LostConnections
 from zmqagents.protocol.effects import MessageRejected, PeerRefused
+from zmqagents.protocol.gossip.listening import LinkGossip
 from zmqagents.protocol.gossip.sync import Sync
 from zmqagents.protocol.link.peer import Peer
+from zmqagents.protocol.link.violations import GAP_TOKEN, check_dropped, check_gap
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import GOSSIP_PREFIX, Heartbeat, decode_envelope, decode_gossip, is_greeting
-from zmqagents.protocol.wire.ids import ANYONE, PathId, short
+from zmqagents.protocol.wire.ids import ANYONE, NodeId, PathId, short
+from zmqagents.protocol.wire.records import SEGMENTS
 
 _LinkHandler = Callable[[Peer, PathId, f.Envelope, Any, float], None]
 _MembershipHandler = Callable[[Peer, Any, float], None]
 
-_UNREADABLE = (WireCode.BAD_FIELD, WireCode.MALFORMED, WireCode.UNKNOWN_KIND)
+_MISTAKES = (WireCode.BAD_FIELD, WireCode.MALFORMED, WireCode.UNKNOWN_KIND, WireCode.MISSING_PAYLOAD)
+MAX_TEXT_CHARS = 1_000
+EXPLAIN_EVERY_S = 0.1  # two implementations that can't read each other's BYE must not exchange them without a pause
 
 
 class MessageRouter:
@@ -34,7 +40,9 @@ class MessageRouter:
         greeter: Greeter,
         dialling: ConnectionManager,
         lost: LostConnections,
+        *,
         sync: Sync,
+        link_gossip: LinkGossip,
         traffic: Traffic,
     ) -> None:
         self._state = state
@@ -43,11 +51,14 @@ class MessageRouter:
         self._dialling = dialling
         self._lost = lost
         self._sync = sync
+        self._link_gossip = link_gossip
         self._traffic = traffic
+        self._explained_s = -math.inf
         self._link_handlers: dict[type[Any], _LinkHandler] = {
             f.Hello: self._hello,
             f.Welcome: self._welcome,
             f.Ack: self._ack,
+            f.SegmentAck: self._segment_ack,
             f.Ping: self._ping,
             f.Pong: self._pong,
             f.Bye: self._bye,
@@ -55,6 +66,7 @@ class MessageRouter:
         self._membership_handlers: dict[type[Any], _MembershipHandler] = {
             f.SyncPull: sync.pulled,
             f.SyncPush: sync.pushed,
+            f.Listen: link_gossip.asked,
             f.Probe: lost.detector.suspicions.asked,
             f.Probed: lost.detector.suspicions.answered,
             f.Seek: lost.detector.seeking.asked,
@@ -69,13 +81,24 @@ class MessageRouter:
                 raise RemoteProtocolError(WireCode.BAD_FIELD, "the source is not the routing id of the connection")
             self._accept(path, envelope, now_s)
         except RemoteProtocolError as error:
-            if envelope is None and self._dialling.attachments.owns(path) and parts[:1] == [GOSSIP_PREFIX]:
-                self.gossip(parts, now_s, forwarded=True)  # checked only here, so that envelopes pay nothing
+            if envelope is None and parts[:1] == [GOSSIP_PREFIX]:  # checked only here, so that envelopes pay nothing
+                self._gossip_on_path(path, parts, now_s)
             else:
                 self._reject(path, parts, error, now_s)
 
-    def gossip(self, parts: Sequence[f.Part], now_s: float, *, forwarded: bool = False) -> None:
-        """Handle gossip, from its author's PUB or a forwarder. An invalid message is reported as MessageRejected."""
+    def _gossip_on_path(self, path: PathId, parts: Sequence[f.Part], now_s: float) -> None:
+        peer = self._peer_on(path)
+        if peer is not None:
+            self._link_gossip.heard(peer, now_s)
+        elif not self._dialling.attachments.owns(path):
+            return  # from a node that was declared dead here, and doesn't know yet
+        self.gossip(parts, now_s, from_pub=False)
+
+    def _peer_on(self, path: PathId) -> Peer | None:
+        return self._state.peers.get(path) if isinstance(path, bytes) else self._dialling.data.peer_on(path)
+
+    def gossip(self, parts: Sequence[f.Part], now_s: float, *, from_pub: bool = True) -> None:
+        """Handle gossip, from a PUB, a forwarder or a link. An invalid message is reported as MessageRejected."""
         if parts[1:2] == [GOSSIP_PREFIX]:
             # libzmq truncates a message whose sender disconnects mid-read, and prepends its prefix to the next one.
             parts = parts[1:]
@@ -84,7 +107,7 @@ class MessageRouter:
             if gossip.source == self._state.node_id:
                 return
             peer = self._state.peers.get(gossip.source)
-            if peer is not None and not forwarded:
+            if peer is not None and from_pub:
                 peer.gossip_heard_s = now_s
             if isinstance(gossip, Heartbeat):
                 out_of_sync = self._sync.heartbeat(gossip, now_s)
@@ -116,12 +139,17 @@ class MessageRouter:
             return
         fresh = link.receive(envelope, now_s)
         self._state.dirty[peer.node_id] = None
+        if was_up and envelope.first and len(fresh) < len(envelope.frames):
+            check_dropped(self._state, peer, envelope, len(fresh))
         if not was_up or not link.up or envelope.session > link.peer_session:
-            self._reconcile_link(peer, envelope, now_s, was_up=was_up)
+            self._reconcile_link(peer, path, envelope, now_s, was_up=was_up)
         if envelope.first:
             if fresh:
                 self._traffic.receive(peer, fresh, now_s)
             return
+        self._on_controls(peer, path, envelope, now_s)
+
+    def _on_controls(self, peer: Peer, path: PathId, envelope: f.Envelope, now_s: float) -> None:
         for control in envelope.frames:
             kind = type(control)
             if kind in self._link_handlers:
@@ -131,17 +159,30 @@ class MessageRouter:
             else:
                 raise RemoteProtocolError(WireCode.ILLEGAL_NOW, f"{kind.__name__}, which is for forwarders alone")
 
-    def _reconcile_link(self, peer: Peer, envelope: f.Envelope, now_s: float, *, was_up: bool) -> None:
+    def _reconcile_link(self, peer: Peer, path: PathId, envelope: f.Envelope, now_s: float, *, was_up: bool) -> None:
         """Greet the peer if the envelope shows that the two ends disagree about the link."""
         if peer.link.up and not was_up:  # the envelope counts as a WELCOME
             peer.greeting.due_s = None
-            self._sync.link_up(peer, now_s)
+            self._link_up(peer, path, now_s)
         elif peer.greeting.due_s is not None or peer.path is None:
             return  # a HELLO has been sent or scheduled, or can't be sent
         elif not peer.link.up and envelope.first:
             self._greeter.greet(peer, peer.path, now_s, forget=True)  # it uses a link that we have lost
         elif peer.link.up and not isinstance(envelope.frames[0], (f.Hello, f.Welcome, f.Bye)):
             self._greeter.greet(peer, peer.path, now_s)  # it has a newer session, whose greeting was lost
+
+    def _link_up(self, peer: Peer, path: PathId, now_s: float) -> None:
+        """A greeting has brought the link up, or moved it to this path."""
+        peer.bad_greeting = ""
+        self._use_features(peer, path, now_s)
+        self._sync.link_up(peer, now_s)
+
+    def _use_features(self, peer: Peer, path: PathId, now_s: float) -> None:
+        record = self._membership.get(peer.node_id)
+        if record is not None and SEGMENTS in record.features:
+            is_local = self._membership.shares_host(record) and not self._dialling.attachments.owns(path)
+            peer.link.start_pacing(now_s, may_be_slow=not is_local)
+        self._link_gossip.link_up(peer, now_s)
 
     def _is_introduced(self, peer: Peer, envelope: f.Envelope) -> bool:
         """Whether the peer's record is known or in this envelope. If not, a greeting was lost and will be repeated."""
@@ -159,7 +200,7 @@ class MessageRouter:
             self._state.send_on_path(
                 path, envelope.source, f.Bye(WireCode.ILLEGAL_NOW, "this is a node, not a forwarder")
             )
-            raise RemoteProtocolError(WireCode.ILLEGAL_NOW, "it handle_own this node for a forwarder")
+            raise RemoteProtocolError(WireCode.ILLEGAL_NOW, "it takes this node for a forwarder")
         self._state.send_on_path(
             path, envelope.source, f.Bye(WireCode.WRONG_NODE, "another process has this endpoint now")
         )
@@ -172,7 +213,10 @@ class MessageRouter:
         if self._dialling.attachments.handle_own(path, envelope, now_s):
             return None
         if isinstance(first, f.Hello):
-            return self._state.peer(source)
+            is_stranger = self._greeter.is_unidentified(source)
+            newcomer = self._state.peer(source)
+            newcomer.link.is_first = is_stranger and not first.known_session
+            return newcomer
         if isinstance(first, f.Pong) and not envelope.session:
             self._dialling.candidates.answered(first.token, source, now_s)
             return None
@@ -189,7 +233,7 @@ class MessageRouter:
 
     def _reject(self, path: PathId, parts: Sequence[f.Part], error: RemoteProtocolError, now_s: float) -> None:
         self._state.counters.invalid_messages += 1
-        peer = self._state.peers.get(path) if isinstance(path, bytes) else self._dialling.data.peer_on(path)
+        peer = self._peer_on(path)
         author = self._dialling.attachments.author(path, parts)
         if author is not None:
             peer = self._state.peers.get(author)
@@ -197,25 +241,39 @@ class MessageRouter:
         self._state.effects.append(
             MessageRejected(peer.node_id if peer is not None else routing_id, error.code, str(error))
         )
-        sender = peer.node_id if peer is not None else author or routing_id
-        if (
-            sender
-            and error.code in _UNREADABLE
-            and self._greeter.is_unidentified(sender)
-            and is_greeting(parts, sender)
-        ):
-            self._greeter.refuse_incompatible(sender, path)
-        if peer is None or error.code is WireCode.WRONG_NODE:
+        if error.code is WireCode.WRONG_NODE:
             return
-        if peer.link.up:
+        if peer is not None and peer.link.up:
             self._close_link(peer, error, now_s)
-        elif self._membership.get(peer.node_id) is None:
+            return
+        sender = peer.node_id if peer is not None else author or routing_id
+        if sender is not None and error.code in _MISTAKES:
+            self._explain(sender, path, parts, error, now_s)
+        if peer is not None and peer.node_id not in self._membership:
             self._lost.refused(peer)
+
+    def _explain(
+        self, sender: NodeId, path: PathId, parts: Sequence[f.Part], error: RemoteProtocolError, now_s: float
+    ) -> None:
+        """Tell a node without a link what was wrong with its message."""
+        if is_greeting(parts, of_prerelease=True):
+            self._greeter.refuse_incompatible(sender, path)
+        elif is_greeting(parts):
+            text = f"invalid greeting from {self._state.label(sender)}: {str(error)[:MAX_TEXT_CHARS]}"
+            self._greeter.refuse(sender, path, error.code, text)
+            peer = self._state.peers.get(sender)
+            if peer is not None and sender in self._membership:  # else the calls that wait for its link would hang
+                peer.bad_greeting = text
+                self._state.reset_link(peer)
+                self._greeter.greet_later(peer, now_s)
+        elif now_s - self._explained_s >= EXPLAIN_EVERY_S:
+            self._explained_s = now_s
+            self._state.send_on_path(path, sender, f.Bye(error.code, str(error)[:MAX_TEXT_CHARS]))
 
     def _close_link(self, peer: Peer, error: RemoteProtocolError, now_s: float) -> None:
         """Reset the link after a protocol error: send the reason, and greet again a little later."""
         if peer.path is not None:
-            self._state.send_on_link(peer.path, peer, f.Bye(error.code, str(error)[:1_000]))
+            self._state.send_on_link(peer.path, peer, f.Bye(error.code, str(error)[:MAX_TEXT_CHARS]))
         self._state.reset_link(peer)
         self._greeter.greet_later(peer, now_s)
 
@@ -223,30 +281,41 @@ class MessageRouter:
 
     def _hello(self, peer: Peer, path: PathId, envelope: f.Envelope, frame: f.Hello, now_s: float) -> None:
         self._greeter.check(peer, path, frame)
+        if not envelope.session:
+            raise RemoteProtocolError(WireCode.BAD_FIELD, "a HELLO needs a session of 1 or more")
         if self._dialling.attachments.owns(path):
             peer.accepted = False  # it would have used its own connection to our ROUTER
         self._sync.merge_from(peer.node_id, frame.payload, now_s)
         peer = self._state.peer(peer.node_id)
         if self._greeter.hello(peer, path, envelope.session, frame, now_s):
-            self._sync.link_up(peer, now_s)
+            self._link_up(peer, path, now_s)
 
     def _welcome(self, peer: Peer, path: PathId, envelope: f.Envelope, frame: f.Welcome, now_s: float) -> None:
         self._dialling.data.met(path)
+        was_unknown = peer.node_id not in self._membership
         self._sync.merge_from(peer.node_id, frame.payload, now_s)
         if self._greeter.welcome(peer, path, envelope.session, frame, now_s):
-            self._sync.link_up(peer, now_s)
+            self._link_up(peer, path, now_s)
+        elif was_unknown and peer.link.up:  # the envelope's header has brought it up, before the record was read
+            self._use_features(peer, path, now_s)
 
     def _ack(self, peer: Peer, path: PathId, envelope: f.Envelope, frame: f.Ack, now_s: float) -> None:
         del path, now_s
         if envelope.ack_session == peer.link.session:
             peer.link.peer_acks(frame)
 
+    def _segment_ack(self, peer: Peer, path: PathId, envelope: f.Envelope, frame: f.SegmentAck, now_s: float) -> None:
+        del path
+        link = peer.link
+        if (envelope.session, envelope.ack_session) == (link.peer_session, link.session):
+            link.segments_acked(frame, envelope.ack, now_s)
+
     def _ping(self, peer: Peer, path: PathId, envelope: f.Envelope, frame: f.Ping, now_s: float) -> None:
         del envelope
         if frame.token == CLOSE_TOKEN:
             self._lost.idle.proposed(peer, path, now_s)
         else:
-            self._state.send_on_link(path, peer, f.Pong(frame.token))
+            self._state.send_on_link(path, peer, *peer.link.response_to(frame, now_s))
 
     def _pong(self, peer: Peer, path: PathId, envelope: f.Envelope, frame: f.Pong, now_s: float) -> None:
         if not envelope.session and frame.token == PROBE_TOKEN and self._greeter.is_unanswered(peer, path):
@@ -256,10 +325,12 @@ class MessageRouter:
         if not envelope.session:
             self._dialling.candidates.answered(frame.token, peer.node_id, now_s)
         if envelope.ack_session == peer.link.session:
-            peer.link.pong(frame, envelope.ack)
+            peer.link.pong(frame, envelope.ack, now_s)
             self._lost.redundant.answered(peer, path, now_s)
             if frame.token == CLOSE_TOKEN:
                 self._lost.idle.agreed(peer, path)
+            elif frame.token == GAP_TOKEN:
+                check_gap(peer, now_s)
 
     def _bye(self, peer: Peer, path: PathId, envelope: f.Envelope, frame: f.Bye, now_s: float) -> None:
         if frame.code == WireCode.WRONG_NODE:
@@ -269,7 +340,7 @@ class MessageRouter:
         if (peer.link.up and envelope.session != peer.link.peer_session) or (frame.code and of_another_session):
             return  # it refers to an earlier session
         if frame.code:
-            self._state.effects.append(PeerRefused(peer.node_id, frame.code, frame.text[:1_000]))
+            self._state.effects.append(PeerRefused(peer.node_id, frame.code, frame.text[:MAX_TEXT_CHARS]))
         member = self._membership.get(peer.node_id) is not None
         peer.said_bye = frame.code not in REFUSALS  # a peer that refuses us may never have adopted our session
         if frame.code and member:

@@ -13,13 +13,16 @@ from zmqagents.protocol.link.calls import Adoption, CallLimits, PendingCalls, Se
 from zmqagents.protocol.link.events import EventInbox, EventLimits, EventOutbox, Sent
 from zmqagents.protocol.link.fragments import BufferFactory, Reassembler, in_memory
 from zmqagents.protocol.link.link import Link, LinkLimits
+from zmqagents.protocol.link.pacing import LoopWatch
 from zmqagents.protocol.link.peer import Peer, SyncProgress
 from zmqagents.protocol.members.directory import Directory
 from zmqagents.protocol.members.membership import Membership
 from zmqagents.protocol.wire.codec import DEFAULT_MAX_PAYLOAD_BYTES, encode_envelope
 from zmqagents.protocol.wire.frames import Agent, ControlFrame, Envelope, MessagePayload, Part, Request
-from zmqagents.protocol.wire.ids import NodeId, PathId
+from zmqagents.protocol.wire.ids import NodeId, PathId, short
 from zmqagents.protocol.wire.records import Record
+
+MAX_NAMED_ENDPOINTS = 3
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -33,6 +36,8 @@ class NodeLimits:
     heartbeat_s: float = 1.0
     host_wait_s: float = 0.0
     """How long an event waits for a host of its recipient's type, and a subscription outlives its node."""
+    reach_wait_s: float = 30.0
+    """How long a message waits for a connection with a member."""
 
 
 class NodeCounters(Struct):
@@ -70,6 +75,9 @@ class NodeState:
         self.pending: PendingCalls[Any] = PendingCalls(limits.calls)
         self.served: ServedCalls[Any] = ServedCalls(limits.calls)
         self.peers: dict[NodeId, Peer] = {}
+        self.listeners: dict[NodeId, Peer] = {}
+        """Peers that get our gossip on their links."""
+        self.loop = LoopWatch(now_s)
         self.dirty: dict[NodeId, None] = {}
         """Peers whose link or controls may have something to transmit."""
         self.direct: list[tuple[PathId, list[Part]]] = []
@@ -84,9 +92,10 @@ class NodeState:
         peer = self.peers.get(node_id)
         if peer is None:
             record = self.membership.get(node_id)
+            session, max_bytes = self._take_session(), self.limits.max_payload_bytes
             peer = self.peers[node_id] = Peer(
                 node_id,
-                Link(self.node_id, node_id, self._take_session(), self.limits.link),
+                Link(self.node_id, node_id, session, self.limits.link, loop=self.loop, max_payload_bytes=max_bytes),
                 EventOutbox(self.limits.events),
                 Reassembler(self.limits.link.fragments, self.gather),
                 record.instance_id if record is not None else "",
@@ -114,17 +123,20 @@ class NodeState:
         return self._last_path
 
     def publish(self, parts: list[bytes]) -> None:
-        """Send gossip to all subscribers, directly or at a forwarder."""
+        """Send gossip to all subscribers: on the PUB, at forwarders and on links."""
         self.effects.append(Publish(parts))
         self.direct += [(path, [*parts]) for path in self.forwarders]
+        for peer in self.listeners.values():
+            if peer.has_direct_path and peer.path is not None:
+                self.direct.append((peer.path, [*parts]))
 
     def send_on_path(self, path: PathId, node_id: NodeId, frame: ControlFrame) -> None:
         """Send ``frame`` on that path, without requiring a link with the node."""
         self.direct.append((path, encode_envelope(Envelope(self.node_id, node_id, 0, 0, 0, 0, [frame]))))
 
-    def send_on_link(self, path: PathId, peer: Peer, frame: ControlFrame) -> None:
-        """Send ``frame`` on that path, with the session and acknowledgement of the peer's link."""
-        self.direct.append((path, encode_envelope(peer.link.envelope([frame]))))
+    def send_on_link(self, path: PathId, peer: Peer, *frames: ControlFrame) -> None:
+        """Send the frames on that path, with the session and acknowledgement of the peer's link."""
+        self.direct.append((path, encode_envelope(peer.link.envelope(frames))))
 
     def control(self, peer: Peer, frame: ControlFrame) -> None:
         """Send ``frame`` on the peer's best path with the next transmission; dropped if there is none, or no link.
@@ -149,6 +161,37 @@ class NodeState:
         peer = self.peers.get(node_id)
         return peer is not None and peer.unreachable
 
+    def is_cut_off(self, node_id: NodeId) -> bool:
+        """See ``Peer.is_cut_off``."""
+        peer = self.peers.get(node_id)
+        return peer is not None and peer.is_cut_off
+
+    def is_out_of_patience(self, node_id: NodeId, since_s: float, now_s: float) -> bool:
+        """Whether a message from that time has waited for a connection with the member for ``reach_wait_s``."""
+        peer = self.peers.get(node_id)
+        if peer is None or not peer.is_cut_off or peer.liveness.needed_since_s is None:
+            return False
+        return now_s - max(since_s, peer.liveness.needed_since_s) >= self.limits.reach_wait_s
+
+    def label(self, node_id: NodeId) -> str:
+        """A node's name for logs and errors."""
+        record = self.membership.get(node_id)
+        if record is None or not record.instance_id:
+            return short(node_id)
+        return f"{record.instance_id} ({short(node_id)})"
+
+    def why_cut_off(self, node_id: NodeId) -> str:
+        """The cause and the remedy, for logs and errors."""
+        peer, record = self.peers.get(node_id), self.membership.get(node_id)
+        if peer is not None and peer.bad_greeting:
+            return f"{self.label(node_id)} and this process can't complete a handshake: {peer.bad_greeting}"
+        endpoints = ", ".join(record.endpoints[:MAX_NAMED_ENDPOINTS]) if record is not None else ""
+        return (
+            f"{self.label(node_id)} is a member, but this process can't connect to it ({endpoints or 'no address'}),"
+            " nor the reverse. If NAT, a firewall or client isolation is between them, run a forwarder that both can"
+            " reach, and set broker_url"
+        )
+
     def wake_by(self, at_s: float) -> None:
         """``tick`` is due at ``at_s``, if not before."""
         self.wake_s = min(self.wake_s, at_s)
@@ -158,6 +201,7 @@ class NodeState:
         was_up = peer.link.up
         abandoned = peer.link.reset(self._take_session())
         peer.sync = SyncProgress()
+        self.listeners.pop(peer.node_id, None)
         peer.handling = EventInbox(self.limits.events)
         peer.reassembler = Reassembler(self.limits.link.fragments, self.gather)
         peer.controls.clear()

@@ -25,7 +25,7 @@ SAGA_MOVES = (
 TURN_MOVES = ("submit", "submit", "submit", "send", "ask", "approve", "stop", "cancel", "replace")
 
 CRASHES = ("kill", "kill_all", "power_off", "freeze", "stop_then_kill")
-"""A third crash makes a dead letter by design, so a plan has at most two."""
+"""A third crash makes a dead letter by design, so a plan has at most two, counting that of a publisher."""
 PERMANENT = ("store_lost_for_good", "isolate_for_good")
 """The other workers must suffice, so a plan has at most one."""
 PARTITIONS = ("isolate", "isolate_client", "split", "cut_pair", "cut_one_way")
@@ -149,7 +149,7 @@ def plan_of(seed, stories=STORIES, faults=FAULTS):
     fault_kinds = draw.sample(faults, min(draw.randint(1, 4), len(faults)))
     settings = _settings(draw)
     drawn = tuple(_story(draw, draw.choice(story_kinds), number) for number in range(draw.randint(4, 9)))
-    return Plan(seed, drawn, _faults(draw, fault_kinds), settings)
+    return Plan(seed, drawn, _faults(draw, fault_kinds, drawn), settings)
 
 
 def _settings(draw):
@@ -201,7 +201,8 @@ def _story(draw, kind, number):
     return story
 
 
-def _faults(draw, kinds):
+def _faults(draw, kinds, stories):
+    has_killed_script = any(story.variant == "script is killed" for story in stories)
     faults = []
     for _ in range(draw.randint(2, 6) if kinds else 0):
         fault = Fault(
@@ -212,7 +213,8 @@ def _faults(draw, kinds):
             aim=draw.choice(AIMS),
         )
         so_far = [one.kind for one in (*faults, fault)]
-        if sum(kind in CRASHES for kind in so_far) <= 2 and sum(kind in PERMANENT for kind in so_far) <= 1:
+        crashes = has_killed_script + sum(kind in CRASHES for kind in so_far)
+        if crashes <= 2 and sum(kind in PERMANENT for kind in so_far) <= 1:
             faults.append(fault)
     return tuple(sorted(faults, key=lambda fault: fault.at_s))
 

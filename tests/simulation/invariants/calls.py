@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from tests.simulation.application import name_of
+from tests.simulation.application import name_of, response_to
 from tests.simulation.clients import AgentCall
 from tests.simulation.invariants.base import Invariant, Run
 from tests.simulation.process import Process
@@ -71,7 +71,7 @@ class Executed(Invariant):
         outcome = call.outcomes[0] if call.outcomes else None
         where = self._where.get(call.message_id)
         if isinstance(outcome, f.Reply):
-            if bytes(outcome.payload).decode() != f"{where} {call.text}":
+            if bytes(outcome.payload).decode() != response_to(call.text, where):
                 raise self.fail(f"{caller.name}'s {call} was answered {outcome}, and ran at {where}")
         elif outcome is CallFailure.UNDELIVERABLE and where is not None:
             raise self.fail(f"{caller.name}'s {call} is undeliverable, yet {where} ran it")

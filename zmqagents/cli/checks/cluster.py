@@ -22,7 +22,7 @@ CLUSTER, REJECTED, VERSION, SIZES, CLOCKS, POLICIES, STORES = (
     "cluster", "kept out", "versions", "message sizes", "others' clocks", "policies", "stores",
 )  # fmt: skip
 STORE_ACCESS, SPLIT, SHARED_STORE = "store access", "split", "shared store"
-NEIGHBOURS = "other clusters"
+NEIGHBOURS, PAIRS = "other clusters", "connections"
 
 REJECTED_PREFIX = "no connection with "
 INCOMPATIBLE = "and this process can't talk: "
@@ -74,7 +74,7 @@ async def join_and_observe(target: Target, wait_s: float) -> ClusterView:
             await asyncio.sleep(wait_s)
             peers = tuple(runtime.peers())
             neighbours = tuple(runtime.neighbours())
-            stats = await asyncio.gather(*(_stats_of(runtime, peer) for peer in peers if peer.hosted or peer.pinned))
+            stats = await asyncio.gather(*(_stats_of(runtime, peer) for peer in peers if not peer.guest))
         return ClusterView(peers, tuple(collector.lines), tuple(filter(None, stats)), neighbours)
     finally:
         logger.removeHandler(collector)
@@ -107,6 +107,18 @@ def check_cluster(config: RuntimeConfig, view: ClusterView) -> Finding:
         )
     seen = f"{count}: {_names(_label(peer) for peer in view.peers)}{logged}"
     return warn(CLUSTER, seen, "see the log") if other else ok(CLUSTER, seen)
+
+
+def check_pairs(view: ClusterView) -> Finding:
+    """Whether any two members can't connect, although both reach others."""
+    pairs = {" and ".join(sorted((stats.process, other))) for stats in view.stats for other in stats.unreachable}
+    if not pairs:
+        return ok(PAIRS, "no process reports a member that it can't connect to")
+    return fail(
+        PAIRS,
+        f"no connection between {_names(sorted(pairs))}",
+        "let one of each pair dial the other, or run a forwarder that both can reach, and set broker_url (BROKER_URL)",
+    )
 
 
 def check_neighbours(config: RuntimeConfig, view: ClusterView) -> Finding:

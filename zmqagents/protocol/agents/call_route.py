@@ -1,8 +1,9 @@
 """Routing of one call to its agent (SPEC.md section 8.2): where to send it next, how long to wait, when to give up.
 
 The agent may be anywhere, may move meanwhile, or may not be active yet. As long as a call was certainly not executed,
-it follows the agent. It ends at its deadline, or after ``patience_s`` without a node that hosts the type. The time that
-nodes take to respond doesn't count towards ``patience_s``, since they may be busy.
+it follows the agent. It ends at its deadline, after ``patience_s`` without a node that hosts the type, or after
+``NodeLimits.reach_wait_s`` without a connection with that node. The time that nodes take to respond doesn't count,
+since they may be busy.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ class End(Enum):
     LATE = auto()  # its deadline has passed
     NO_HOST = auto()  # no node has hosted the agent's type for ``patience_s``
     CONFLICT = auto()  # the type's hosts name different policies
+    UNREACHABLE = auto()  # there has been no connection with ``CallRoute.unreachable`` for too long
 
 
 Step: TypeAlias = "NodeId | RouteWait | End"
@@ -47,6 +49,7 @@ class CallRoute:
 
     __slots__ = (
         "_asked_s",
+        "_began_s",
         "_give_up_s",
         "_patience_s",
         "_pauses",
@@ -59,6 +62,7 @@ class CallRoute:
         "is_ordered",
         "key",
         "type_name",
+        "unreachable",
     )
 
     def __init__(
@@ -69,6 +73,7 @@ class CallRoute:
         deadline_s: float | None,
         patience_s: float,
         *,
+        began_s: float = 0.0,
         type_name: str = "",
         cause: Cause | None = None,
         is_ordered: bool = False,
@@ -85,6 +90,9 @@ class CallRoute:
         self.chain = chain
         self.deadline_s = math.inf if deadline_s is None else deadline_s
         self._patience_s = patience_s
+        self._began_s = began_s
+        self.unreachable: NodeId = b""
+        """The node that the call has waited for, after ``End.UNREACHABLE``."""
         self._give_up_s: float | None = None
         """When to stop waiting for a host; None before the first wait."""
         self._asked_s = 0.0
@@ -123,6 +131,9 @@ class CallRoute:
                 self._refuses(target, now_s)
         if target is None:
             return self._wait(now_s, math.inf if self._refused is None else self._refused[1])
+        if router.state.is_out_of_patience(target, self._began_s, now_s):
+            self.unreachable = target
+            return End.UNREACHABLE
         self._asked_s = now_s
         return target
 

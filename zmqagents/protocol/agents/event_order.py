@@ -10,10 +10,10 @@ unfinished at one node, a further one that belongs elsewhere, or here, either
 - follows them to that node, if it has made one, since links preserve order.
 
 So events never wait for each other in a cycle: an event waits only for events that were forwarded, and those wait
-nowhere, unless their agent's type has no host. Then they wait for one in order, as calls do, so restarting the only
-subscriber loses no event. Rejected: always following, since a publisher that never pauses would use the old route for
-ever. Rejected: identifying flows by the previous hop alone. Nodes that disagree may forward an event in a circle, and
-it would then follow itself, or wait for itself.
+nowhere, unless their agent has no host that can be reached. Then they wait for one in order, as calls do, so neither a
+restart of the only subscriber nor a short partition loses an event. Rejected: always following, since a publisher that
+never pauses would use the old route for ever. Rejected: identifying flows by the previous hop alone. Nodes that
+disagree may forward an event in a circle, and it would then follow itself, or wait for itself.
 
 An event that has made many hops is probably in such a circle. It pauses before each further hop, for a fixed time, so
 that its hops last until the nodes agree.
@@ -97,7 +97,8 @@ class EventOrder:
         """The number of queued events, counted once per recipient."""
         self.homeless = Load()
         """Those that wait for a host."""
-        self._homeless_flows: dict[_Flow, None] = {}
+        self._homeless_flows: dict[_Flow, float] = {}
+        """When each last had a host that could not be reached."""
         self._paused_until_s: dict[_Flow, float] = {}
         self._flushing = False
         self._now_s = 0.0
@@ -192,6 +193,8 @@ class EventOrder:
         homeless: list[AgentKey] = []
         for key in event.recipients:
             node_id = self._target(key, event.type_name)
+            if node_id is not None and self._state.is_cut_off(node_id):
+                node_id = None
             route = self.flows.get(_flow(key, origin))
             if route is not None and (route.waiting or route.node_id != node_id):
                 self._follow_or_queue(replace(event, recipients=[key]), origin)
@@ -222,13 +225,13 @@ class EventOrder:
     # -- without a host ----------------------------------------------------------------------------------------
 
     def _wait_for_host(self, event: Event, origin: Origin | None) -> None:
-        """Queue an event for one agent whose type has no host."""
-        if not self._state.limits.host_wait_s:
+        """Queue an event for one agent whose type has no host, or whose host can't be reached."""
+        if not self._state.limits.host_wait_s and self._target(event.recipients[0]) is None:
             self.dead_letter(event, origin, _NO_HOST, may_wait=True)
             return
         flow = _flow(event.recipients[0], origin)
         route = self.flows[flow] = _Route(NOWHERE)
-        self._homeless_flows[flow] = None
+        self._homeless_flows[flow] = -math.inf
         self._enqueue(route, event, origin)
 
     def hosts_changed(self) -> None:
@@ -243,10 +246,24 @@ class EventOrder:
         wait_s = self._state.limits.host_wait_s
         for flow in list(self._homeless_flows):
             key = flow if isinstance(flow, str) else flow[0]
-            if self._target(key) is not None:
+            node_id = self._target(key)
+            if node_id is None:
+                if now_s - self._homeless_flows[flow] >= wait_s:
+                    self._expire(flow, now_s - wait_s, f"no process has hosted its type for {wait_s:g} s")
+            elif self._state.is_cut_off(node_id):
+                self._wait_for_connection(flow, node_id, now_s)
+            else:
                 self._send_all(self._take_homeless(flow))
-                continue
-            self._expire(flow, now_s - wait_s, f"no process has hosted its type for {wait_s:g} s")
+
+    def _wait_for_connection(self, flow: _Flow, node_id: NodeId, now_s: float) -> None:
+        state = self._state
+        self._homeless_flows[flow] = now_s
+        state.peers[node_id].liveness.has_held_events = True
+        waiting = self.flows[flow].waiting
+        if waiting and now_s - waiting[0].since_s >= (wait_s := state.limits.reach_wait_s):
+            self._expire(
+                flow, now_s - wait_s, f"it has waited {wait_s:g} s for a connection: {state.why_cut_off(node_id)}"
+            )
 
     def give_up(self, reason: str) -> None:
         """This node has left: its unsent events are dead letters, unless a previous hop retains them."""

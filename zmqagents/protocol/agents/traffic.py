@@ -7,6 +7,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
+from zmqagents.errors import RemoteProtocolError, WireCode
 from zmqagents.protocol.agents.locations import NOWHERE
 from zmqagents.protocol.agents.parts import Parts
 from zmqagents.protocol.agents.router import AgentRouter
@@ -16,6 +17,7 @@ from zmqagents.protocol.effects import CallEnded, CallFailure, EventsAbandoned, 
 from zmqagents.protocol.link.calls import SMALL, Adoption, Window, window_of
 from zmqagents.protocol.link.events import SMALL_BYTES, Origin, Receipt, Sent
 from zmqagents.protocol.link.peer import Peer
+from zmqagents.protocol.link.violations import check_response
 from zmqagents.protocol.link.windows import RECIPIENT_WEIGHT_BYTES, weight_bytes, weight_of_event
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
@@ -63,6 +65,7 @@ class Traffic:
             f.EventDone: self._events_done,
             f.Large: self._announced,
             f.Piece: self._on_fragment,
+            f.Segment: _reject_stray_segment,
             **dict.fromkeys(_DIRECTORY_FRAMES, self._on_directory_frame),
             **dict.fromkeys((f.EventQuery, f.EventSettled), self._on_order_frame),
             **dict.fromkeys((f.IdleQuery, f.IdleReport), self._on_activity_frame),
@@ -222,12 +225,13 @@ class Traffic:
     def can_publish(self, node_id: NodeId, *, small: bool = False) -> bool:
         """Whether the link and the event window have capacity for an event.
 
-        ``small``: it weighs at most SMALL_BYTES. For NOWHERE: whether another event may wait for a host.
+        ``small``: it weighs at most SMALL_BYTES. For NOWHERE or an unreachable member: whether another event may wait
+        for a host.
         """
         routes = self.router.routes
-        if node_id == NOWHERE:
-            return routes.homeless.fits(self._state.limits.events.window_events, self._state.limits.events.window_bytes)
         peer = self._state.peers.get(node_id)
+        if node_id == NOWHERE or (peer is not None and not peer.link.up and peer.is_cut_off):
+            return routes.homeless.fits(self._state.limits.events.window_events, self._state.limits.events.window_bytes)
         if routes.waiting - routes.homeless.count >= MAX_WAITING:
             return False
         if peer is None:
@@ -262,11 +266,16 @@ class Traffic:
     def _on_response(self, peer: Peer, _number: int, frame: f.Reply | f.Error) -> None:
         if peer.reassembler.held and peer.reassembler.holds(None, frame):
             return
-        pending = self._state.pending.end(frame.call_id, peer.node_id)
+        calls = self._state.pending
+        if frame.call_id not in calls.calls and not calls.is_unanswered(frame.call_id, peer.node_id):
+            check_response(self._state, peer, frame)
+        pending = calls.end(frame.call_id, peer.node_id)
         if pending is not None:
             self._end_call(pending.token, peer.node_id, frame)
 
     def _on_call(self, peer: Peer, _number: int, frame: f.Request | f.Agent) -> None:
+        if frame.call_id > peer.highest_call_id:  # noqa: PLR1730 - faster than ``max``
+            peer.highest_call_id = frame.call_id
         window = window_of(len(frame.payload), frame.chain)
         self._state.served.arrived(peer.node_id, frame.call_id, weight_bytes(frame), window)
         if peer.credit is not None:
@@ -373,3 +382,7 @@ class Traffic:
             state.wake_by(deadline_s)
         self.router.tick(now_s)
         self.order.tick(now_s)
+
+
+def _reject_stray_segment(_peer: Peer, _number: int, _segment: f.Segment) -> None:
+    raise RemoteProtocolError(WireCode.BAD_FIELD, "SEGMENTs share an envelope with other frames")

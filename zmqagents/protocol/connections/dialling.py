@@ -185,6 +185,9 @@ class ConnectionManager:
 
     def listens_to(self, node_id: NodeId) -> bool:
         """Whether heartbeats of the node should arrive here."""
+        peer = self._state.peers.get(node_id)
+        if peer is not None and peer.sync.listen_again_s is not None:
+            return True
         return self.gossip.is_up(node_id) or self.attachments.relays_gossip_of(node_id)
 
     def restart(self, now_s: float) -> None:

@@ -6,6 +6,7 @@ from zmqagents.errors import RemoteProtocolError, WireCode
 from zmqagents.protocol.effects import PeerRefused
 from zmqagents.protocol.link.link import Greeting
 from zmqagents.protocol.link.peer import Peer
+from zmqagents.protocol.link.violations import check_ignored_welcome
 from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import ANYONE, NodeId, PathId
@@ -78,7 +79,7 @@ class Greeter:
         return True
 
     def welcome(self, peer: Peer, path: PathId, session: int, frame: f.Welcome, now_s: float) -> bool:
-        """Handle a WELCOME. True if that brought the link up."""
+        """Handle a WELCOME. True if that brought the link up. Raises RemoteProtocolError."""
         outcome = peer.link.welcome(session, frame.known_session)
         if outcome is Greeting.RESET_FIRST:
             self._state.reset_link(peer)
@@ -86,6 +87,8 @@ class Greeter:
             return False
         if outcome is Greeting.ADOPTED:
             peer.greeting.due_s = None
+        elif not peer.link.up:
+            check_ignored_welcome(peer, session, frame, now_s)
         return outcome is Greeting.ADOPTED
 
     def greet_again(self, now_s: float) -> None:
@@ -113,10 +116,14 @@ class Greeter:
         return membership.get(node_id) is None and not membership.has_tombstone(node_id)
 
     def refuse_incompatible(self, node_id: NodeId, path: PathId) -> None:
-        """Report, here and to that node, that one side can't decode the other's greeting."""
+        """The node greets as versions before 0.1.0 did, or ignores our greeting as they do."""
         text = "incompatible versions of zmqagents: one can't read the other's greeting; upgrade the older side"
-        self._state.send_on_path(path, node_id, f.Bye(WireCode.VERSION_MISMATCH, text))
-        self._state.effects.append(PeerRefused(node_id, WireCode.VERSION_MISMATCH, text))
+        self.refuse(node_id, path, WireCode.VERSION_MISMATCH, text)
+
+    def refuse(self, node_id: NodeId, path: PathId, code: WireCode, text: str) -> None:
+        """Report, here and to that node, why there can be no link."""
+        self._state.send_on_path(path, node_id, f.Bye(code, text))
+        self._state.effects.append(PeerRefused(node_id, code, text))
 
     def check(self, peer: Peer, path: PathId, frame: f.Hello) -> None:
         """Refuse a HELLO from another cluster or without a common version. Raises RemoteProtocolError."""

@@ -82,5 +82,6 @@ class IdleConnections:
             and peer.link.is_quiet()
             and not (peer.outbox or peer.handling or peer.controls or state.pending.unanswered(peer.node_id))
             and not peer.met_by_forwarder
+            and peer.node_id not in state.listeners
             and sum(other.path is not None for other in state.peers.values()) > HELPERS
         )

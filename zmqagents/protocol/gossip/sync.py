@@ -24,6 +24,7 @@ from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import Phase, Record, author_of, decode_record
 
 PULL_EVERY_S = 0.5
+MAX_PULL_WAIT_S = 8.0  # for an unanswered pull, doubling up to this: a large table may be crossing a slow link
 PULL_BYTES_PER_S = 16_384  # a pull lists every node: with 1,000 nodes one pull per 1.8 s, with 8,192 one per 15 s
 ENTRY_BYTES = 29  # of a SYNC_PULL
 MISMATCHES_BEFORE_PULL = 2  # a single heartbeat may have overtaken another node's delta
@@ -223,7 +224,8 @@ class Sync:
             return False
         activated = old.phase is Phase.JOINING and new.phase is Phase.ACTIVE
         moved = old.gossip_endpoints != new.gossip_endpoints
-        return moved or (activated and self._state.membership.live_count > CLIQUE_MAX)
+        has_late_listeners = self._state.membership.live_count > CLIQUE_MAX or bool(self._state.listeners)
+        return moved or (activated and has_late_listeners)
 
     def _reject(self, source: NodeId, error: RemoteProtocolError) -> None:
         self._state.counters.invalid_messages += 1
@@ -249,10 +251,13 @@ class Sync:
         membership = self._state.membership
         if membership.encoded(node_id) == encoded:
             return
-        if (author_of(encoded) or decode_record(encoded).node_id) != node_id:  # ``merge`` decodes the whole
-            raise RemoteProtocolError(WireCode.BAD_FIELD, "a greeting carries the sender's own record")
         new = membership.get(node_id) is None
-        change = self.merge(encoded, now_s)
+        try:
+            if (author_of(encoded) or decode_record(encoded).node_id) != node_id:  # ``merge`` decodes the whole
+                raise RemoteProtocolError(WireCode.BAD_FIELD, "its node id is not the sender's")
+            change = self.merge(encoded, now_s)
+        except RemoteProtocolError as error:
+            raise RemoteProtocolError(error.code, f"in the record: {error}") from error
         joined = new and membership.get(node_id) is not None
         if change is not None and (membership.is_large or joined or self._may_be_missed(change)):
             self._deltas.record(node_id, encoded)
@@ -280,13 +285,20 @@ class Sync:
         """Request all entries that are newer at the peer; at most once every PULL_EVERY_S."""
         if not peer.link.up or peer.path is None:
             return  # ``link_up`` pulls then
-        if now_s - peer.sync.pulled_at_s < PULL_EVERY_S:
+        if now_s - peer.sync.pulled_at_s < max(PULL_EVERY_S, peer.sync.pull_wait_s):
             return
         peer.sync.pulled_at_s = now_s
+        peer.sync.pull_wait_s = min(2 * peer.sync.pull_wait_s or PULL_EVERY_S, MAX_PULL_WAIT_S)
         if not self._synced_with:
             self._first_pull_at_s = now_s
         self._state.counters.pulls += 1
         self._state.control(peer, f.SyncPull(1, self._state.membership.versions()))
+
+    def poll(self, peers: list[Peer], now_s: float) -> None:
+        """Pull from these peers in turn, at most once a heartbeat: their gossip doesn't arrive."""
+        if now_s - self._asked_at_s >= max(self._pull_every_s(), self._state.limits.heartbeat_s):
+            self._asked_at_s = now_s
+            self.pull(min(peers, key=lambda peer: peer.sync.pulled_at_s), now_s)
 
     def _pull_unsynced(self, now_s: float) -> None:
         for peer in self._state.peers.values():
@@ -295,6 +307,7 @@ class Sync:
 
     def link_up(self, peer: Peer, now_s: float) -> None:
         """The link is up: notify the peer if this node has a tombstone for it, and pull if necessary."""
+        peer.sync.pull_wait_s = 0.0  # a response may have been lost with the old path
         dead_version = self._state.membership.tombstone_version(peer.node_id)
         if dead_version is not None:
             self._state.control(peer, f.SyncPush(0, True, [(peer.node_id, dead_version)], pack_records([])))
@@ -325,6 +338,7 @@ class Sync:
         relay = frame.token == 0 or len(self._synced_with) > 0
         self._merge_all(unpack_records(frame.payload), frame.dead, peer.node_id, now_s, relay=relay)
         if frame.token and frame.last:
+            peer.sync.pull_wait_s = 0.0
             first = not self._synced_with
             self._mark_synced(peer)
             if first:

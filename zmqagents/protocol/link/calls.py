@@ -150,6 +150,13 @@ class PendingCalls(Generic[TokenT]):
         unanswered = self._unanswered.get(peer)
         return 0 if unanswered is None else sum([load.count for load in unanswered.loads])
 
+    def is_unanswered(self, call_id: CallId, peer: NodeId) -> bool:
+        """Whether the peer has yet to respond to that call, even if it is abandoned."""
+        pending, unanswered = self.calls.get(call_id), self._unanswered.get(peer)
+        return (pending is not None and pending.peer == peer) or (
+            unanswered is not None and call_id in unanswered.abandoned
+        )
+
     def begin(
         self,
         call_id: CallId,

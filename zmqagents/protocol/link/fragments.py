@@ -68,6 +68,8 @@ class FragmentLimits(Struct, frozen=True, kw_only=True):
     """The largest payload to send in one frame: fragmentation costs CPU time."""
     min_fragment_bytes: int = 1 << 16
     """The smallest fragment, except for the last: lets other frames through on a slow network."""
+    min_paced_bytes: int = 1 << 12
+    """The same on a paced link (``pacing.py``), and the smallest fragment to accept."""
     max_fragment_bytes: int = 1 << 18
     """The largest fragment, for fast networks: a single ZeroMQ part, which needs no joining."""
     shared_bytes: int = 256 << 20
@@ -185,12 +187,16 @@ class Fragmenter:
         in_flight_bytes = self._in_flight_bytes
         return not in_flight_bytes or in_flight_bytes + self._pace.fragment_bytes <= self._pace.window_bytes
 
-    def next_fragment(self, number: int, now_s: float) -> f.Piece:
-        """The next fragment, to be sent with that sequence number. Requires ``has_fragment``."""
+    def next_fragment(self, number: int, now_s: float, paced_bytes: float = math.inf) -> f.Piece:
+        """The next fragment, to be sent with that sequence number. Requires ``has_fragment``.
+
+        ``paced_bytes`` is the window of a paced link.
+        """
         self._admit()
+        size_bytes = int(min(self._pace.fragment_bytes, max(paced_bytes, self._limits.min_paced_bytes)))
         outgoing = self._sharing[0]
         start = outgoing.sent_bytes
-        part = outgoing.payload[start : start + self._pace.fragment_bytes]
+        part = outgoing.payload[start : start + size_bytes]
         outgoing.sent_bytes += len(part)
         if outgoing.sent_bytes == len(outgoing.payload):
             outgoing.last = number
@@ -303,11 +309,8 @@ class Reassembler:
         incoming = self._incoming.get(fragment.number)
         if incoming is None:
             raise RemoteProtocolError(WireCode.BAD_FIELD, f"a PIECE of {fragment.number}, of which none is missing")
-        if (
-            not min(self._limits.min_fragment_bytes, incoming.missing_bytes)
-            <= len(fragment.payload)
-            <= incoming.missing_bytes
-        ):
+        min_bytes = min(self._limits.min_fragment_bytes, self._limits.min_paced_bytes, incoming.missing_bytes)
+        if not min_bytes <= len(fragment.payload) <= incoming.missing_bytes:
             raise RemoteProtocolError(
                 WireCode.BAD_FIELD,
                 f"a PIECE of {len(fragment.payload):,} bytes where {incoming.missing_bytes:,} are missing",

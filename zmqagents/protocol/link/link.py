@@ -7,21 +7,28 @@ How: as TCP (sequence numbers, cumulative acknowledgements, a window), but on wh
 timer, as in TCP, because a peer whose program is busy for a minute acknowledges nothing and would be flooded. Instead,
 a PING follows the data on the same path, and only its PONG proves a loss. Rejected: numbering envelopes instead of
 frames, because retransmitted frames are batched differently.
+
+``fragments.py`` lets small frames pass large payloads, and ``pacing.py`` holds all of them to the speed of the path.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from enum import Enum, auto
-from typing import NamedTuple
+from typing import NamedTuple, TypeGuard
 
 from msgspec import Struct, field
+from msgspec.structs import replace
 
 from zmqagents.errors import LocalProtocolError, MessageTooLargeError, RemoteProtocolError, WireCode
 from zmqagents.protocol.link.fragments import Fragmentable, Fragmenter, FragmentLimits
+from zmqagents.protocol.link.pacing import LoopWatch, Pacer, PacingLimits, Position, SegmentJoiner
 from zmqagents.protocol.wire import frames as f
-from zmqagents.protocol.wire.codec import encode_envelope
+from zmqagents.protocol.wire.codec import DEFAULT_MAX_PAYLOAD_BYTES, SMALL_PART_BYTES, encode_envelope
 from zmqagents.protocol.wire.ids import CallId, NodeId
+
+GAP_AGAIN_S = 2.0  # until an open gap is reported again
 
 
 class LinkStatus(Enum):
@@ -54,6 +61,7 @@ class LinkLimits(Struct, frozen=True, kw_only=True):
     """Frames per envelope: enough to amortise the cost of a ZeroMQ message without delaying the first frame."""
     batch_bytes: int = 1 << 20
     fragments: FragmentLimits = field(default_factory=FragmentLimits)
+    pacing: PacingLimits = field(default_factory=PacingLimits)
 
 
 class Queued(Struct, eq=False, gc=False):
@@ -71,6 +79,27 @@ class Abandoned(NamedTuple):
     never_sent: list[Queued]
 
 
+class _Probe(NamedTuple):
+    """An unanswered PING."""
+
+    token: int
+    sent_s: float
+    follows: Position
+    """The end of what was sent before it."""
+
+
+class Gap(Struct):
+    """Frames are missing, and have been reported once. ``violations.py`` repeats the report."""
+
+    position: Position
+    """What had arrived before them."""
+    next_number: int
+    """The first sequence number that has arrived after them."""
+    again_s: float | None
+    """When to report them again; None while the peer has yet to read the last report."""
+    reports: int = 0
+
+
 class LinkCounters(Struct):
     """Metrics of a link."""
 
@@ -86,25 +115,31 @@ class Link:
     __slots__ = (
         "_ack_at_s",
         "_delivered",
-        "_gap_reported_at",
+        "_gap",
         "_gap_seen",
         "_hello_pending",
         "_highest_sent",
         "_inflight_bytes",
+        "_is_cautious",
+        "_joiner",
         "_large",
         "_limits",
+        "_loop",
+        "_max_payload_bytes",
         "_next_number",
+        "_pacer",
         "_previous_peer_session",
         "_probe",
         "_probe_at_s",
         "_probe_token",
         "_probe_wait_s",
         "_queued",
+        "_reads_segments",
         "_unacked",
         "_unacked_in",
         "_waiting_bytes",
-        "_whole_bytes",
         "counters",
+        "is_first",
         "own",
         "peer",
         "peer_session",
@@ -113,12 +148,26 @@ class Link:
         "up",
     )
 
-    def __init__(self, own: NodeId, peer: NodeId, session: int, limits: LinkLimits | None = None) -> None:
+    def __init__(
+        self,
+        own: NodeId,
+        peer: NodeId,
+        session: int,
+        limits: LinkLimits | None = None,
+        *,
+        loop: LoopWatch | None = None,
+        max_payload_bytes: int = DEFAULT_MAX_PAYLOAD_BYTES,
+    ) -> None:
         self.own = own
         self.peer = peer
         self._limits = limits or LinkLimits()
-        self._whole_bytes = self._limits.fragments.whole_bytes
+        self._loop = loop or LoopWatch()
+        self._max_payload_bytes = max_payload_bytes
+        self._reads_segments = False
+        """Whether the peer does."""
         self.counters = LinkCounters()
+        self.is_first = False
+        """Whether neither end can know of another session: a stranger has greeted first, and nothing was reset."""
         self._previous_peer_session = 0
         """The newest session of the peer that was adopted before the last reset."""
         self._start(session)
@@ -134,12 +183,15 @@ class Link:
         self._queued: list[Queued] = []
         self._unacked: list[Queued] = []
         self._large = Fragmenter(self._limits.fragments)
+        self._pacer = Pacer(self._limits.pacing, self._loop)
+        self._joiner = SegmentJoiner(self._loop)
+        self._is_cautious = False
+        """Whether to send small parts until all is acknowledged: the peer can't be paced, and has lost frames."""
         self._inflight_bytes = 0
         self._waiting_bytes = 0  # queued or unacknowledged
         self._delivered = 0
         self._gap_seen = False
-        self._gap_reported_at = -1
-        """The last number delivered before the last gap that was reported; each gap is reported once."""
+        self._gap: Gap | None = None
         self._hello_pending = False
         """Whether a HELLO of ours is unanswered."""
         self._unacked_in = 0
@@ -147,7 +199,7 @@ class Link:
         self._probe_at_s: float | None = None
         self._probe_wait_s = self._limits.probe_after_s
         self._probe_token = 0
-        self._probe: tuple[int, int] | None = None
+        self._probe: _Probe | None = None
 
     # -- sending -----------------------------------------------------------------------------------------------
 
@@ -155,28 +207,49 @@ class Link:
         """Queue a data frame of weight ``size_bytes`` in the window; returns its sequence number."""
         number = self._next_number
         self._next_number = number + 1
-        if (
-            size_bytes > self._whole_bytes
-            and isinstance(frame, Fragmentable)
-            and len(frame.payload) > self._whole_bytes
-        ):
+        if size_bytes > self._limits.fragments.min_fragment_bytes and self._is_large(frame):
             size_bytes -= len(frame.payload)
             frame = self._large.begin(number, frame, size_bytes)
         self._queued.append(Queued(number, frame, size_bytes))
         self._waiting_bytes += size_bytes
         return number
 
+    def _is_large(self, frame: f.DataFrame) -> TypeGuard[Fragmentable]:
+        """Whether to fragment it. On a slow path, that applies to smaller responses, whose order doesn't matter."""
+        limits = self._limits.fragments
+        whole_bytes: float = limits.whole_bytes
+        if isinstance(frame, f.Reply | f.AnswerPart):
+            whole_bytes = min(whole_bytes, max(self._pacer.window_bytes, limits.min_fragment_bytes))
+        return isinstance(frame, Fragmentable) and len(frame.payload) > whole_bytes
+
     def cancel(self, call_id: CallId) -> None:
-        """Send CANCEL, and stop sending the call's payload if it is fragmented."""
+        """Send CANCEL, and stop sending the call's payload if it is fragmented or has not started."""
         if self._large:
             self._large.give_up(call_id)
+        if self._pacer.is_needed(self._waiting_bytes):
+            self._withdraw(call_id)
         self.send(f.Cancel(call_id))
+
+    def _withdraw(self, call_id: CallId) -> None:
+        """Replace an unsent call by an expired one. On a paced link, its handler could start before its CANCEL came."""
+        for entry in self._queued:
+            frame = entry.frame
+            if isinstance(frame, f.Request) and frame.call_id == call_id:
+                if entry.number > self._highest_sent and not self._pacer.has_started(entry.number):
+                    entry.frame = replace(frame, timeout_ms=0, payload=b"")
+                    entry.size_bytes -= len(frame.payload)
+                    self._waiting_bytes -= len(frame.payload)
+                return
 
     def _queue_fragments(self, now_s: float) -> None:
         """Queue the fragments that may be sent now, behind other frames."""
-        while self._large.has_fragment:
-            fragment = self._large.next_fragment(self._next_number, now_s)
+        while self._wants_fragment():
+            fragment = self._large.next_fragment(self._next_number, now_s, self._pacer.window_bytes)
             self.send(fragment, len(fragment.payload))
+
+    def _wants_fragment(self) -> bool:
+        """A paced link queues few of them, because small frames have to wait for those."""
+        return self._large.has_fragment and self._waiting_bytes - self._inflight_bytes < self._pacer.window_bytes
 
     def has_capacity(self) -> bool:
         """Whether a small new frame would be sent with the next ``transmit``, rather than wait for acknowledgements."""
@@ -216,13 +289,14 @@ class Link:
         )
 
     def _can_take(self) -> bool:
-        return bool(self._queued) and self._admits(self._queued[0].size_bytes)
+        is_held_back = self._pacer.is_needed(self._waiting_bytes) and not self._pacer.has_capacity
+        return bool(self._queued) and self._admits(self._queued[0].size_bytes) and not is_held_back
 
     def wants_transmit(self, now_s: float) -> bool:
         """Whether ``transmit`` would return anything now."""
         if not self.up:
             return False
-        if self._can_take() or self._large.has_fragment:
+        if self._can_take() or self._wants_fragment():
             return True
         due = self.deadline_s()
         return due is not None and due <= now_s
@@ -236,20 +310,21 @@ class Link:
             self._queue_fragments(now_s)
         while self._queued:
             first = self._queued[0].number
-            frames = self._take_batch()
+            frames = self._take_segments(now_s) if self._pacer.is_needed(self._waiting_bytes) else self._take_batch()
             if not frames:
                 break
             self._encode_batch(first, frames, messages)
+            if self._large.frames:
+                self._queue_fragments(now_s)
         if messages:
+            if self._joiner.owes_ack:  # ahead of our own segments, which would add to the peer's round trip
+                messages.insert(0, encode_envelope(self.envelope([self._joiner.ack(now_s)])))
             if not self._gap_seen:
                 self._ack_at_s = None
                 self._unacked_in = 0
             if self._probe_at_s is None:
                 self._probe_at_s = now_s + self._probe_wait_s
-        controls: list[f.ControlFrame] = []
-        if self._ack_at_s is not None and self._ack_at_s <= now_s:
-            controls.append(f.Ack(self._gap_seen))
-            self._acked_now()
+        controls = self._take_acks(now_s) if self._ack_at_s is not None and self._ack_at_s <= now_s else []
         if self._probe_at_s is not None and self._probe_at_s <= now_s:
             controls.append(self._make_probe(now_s))
         if controls:
@@ -260,17 +335,42 @@ class Link:
         """Take the frames for the next envelope from the queue."""
         batch = self._fitting()
         if batch:
-            del self._queued[: len(batch)]
-            self._unacked += batch
-            self._inflight_bytes += sum([entry.size_bytes for entry in batch])
-            self._highest_sent = max(self._highest_sent, batch[-1].number)
+            self._mark_sent(batch)
         return [entry.frame for entry in batch]
+
+    def _take_segments(self, now_s: float) -> list[f.Frame]:
+        """As ``_take_batch`` on a paced link. Only the last segment can leave its frame incomplete."""
+        pacer = self._pacer
+        if not pacer.has_capacity:
+            return []
+        segments: list[f.Frame] = []
+        size_bytes = 0
+        while size_bytes < pacer.segment_bytes and len(segments) < self._limits.batch_frames and self._queued:
+            entry = self._queued[0]
+            if not self._admits(entry.size_bytes):
+                break
+            segment = pacer.cut(entry.number, entry.frame, pacer.segment_bytes - size_bytes)
+            segments.append(segment)
+            size_bytes += len(segment.data)
+            if pacer.sent.frames == entry.number:
+                self._mark_sent([entry])
+        if segments:
+            pacer.flown(size_bytes, now_s)
+        return segments
+
+    def _mark_sent(self, batch: list[Queued]) -> None:
+        del self._queued[: len(batch)]
+        self._unacked += batch
+        self._inflight_bytes += sum([entry.size_bytes for entry in batch])
+        self._highest_sent = max(self._highest_sent, batch[-1].number)
 
     def _fitting(self) -> list[Queued]:
         """The first of the queue, as many as the window and one envelope admit; an empty window admits any frame."""
         queued, limits = self._queued, self._limits
         max_frames = min(limits.batch_frames, limits.window_frames - len(self._unacked))
         max_bytes = self._large.envelope_bytes if self._large.in_flight else limits.batch_bytes
+        if self._is_cautious:
+            max_bytes = SMALL_PART_BYTES
         if len(queued) <= max_frames and self._waiting_bytes <= min(max_bytes, limits.window_bytes):
             return queued.copy()  # the usual case
         free_bytes = limits.window_bytes - self._inflight_bytes
@@ -285,7 +385,7 @@ class Link:
         """Encode frames, numbered from ``first``, as one envelope, or as several if the header would be too large."""
         envelope = f.Envelope(self.own, self.peer, self.session, first, self.peer_session, self._delivered, frames)
         try:
-            messages.append(encode_envelope(envelope))
+            messages.append(encode_envelope(envelope, small_parts=self._is_cautious))
         except MessageTooLargeError:
             if len(frames) == 1:
                 raise
@@ -297,20 +397,39 @@ class Link:
         """An envelope of control frames; its header carries this link's acknowledgement."""
         return f.Envelope(self.own, self.peer, self.session, 0, self.peer_session, self._delivered, list(controls))
 
-    def _acked_now(self) -> None:
+    def _take_acks(self, now_s: float) -> list[f.ControlFrame]:
+        acks: list[f.ControlFrame] = [self._joiner.ack(now_s)] if self._joiner.owes_ack else []
+        if self._gap_seen or not acks:
+            acks.append(f.Ack(self._gap_seen))
         self._ack_at_s = None
         self._unacked_in = 0
         self._gap_seen = False
+        return acks
+
+    def response_to(self, ping: f.Ping, now_s: float) -> list[f.ControlFrame]:
+        """The PONG. The peer takes what it doesn't acknowledge for lost, and its header omits an incomplete frame."""
+        acks: list[f.ControlFrame] = [self._joiner.ack(now_s)] if self._joiner.received else []
+        return [*acks, f.Pong(ping.token)]
 
     def _make_probe(self, now_s: float) -> f.Ping:
         self._probe_token += 1
-        self._probe = (self._probe_token, self._highest_sent)
-        self._probe_wait_s = min(self._probe_wait_s * 2, self._limits.probe_max_s)
-        self._probe_at_s = now_s + self._probe_wait_s
+        self._probe = _Probe(self._probe_token, now_s, self._sent_position())
+        self._probe_at_s = None
+        if self._unacked or self._pacer.flights:
+            self._probe_wait_s = min(self._probe_wait_s * 2, self._limits.probe_max_s)
+            self._probe_at_s = now_s + self._probe_wait_s
         return f.Ping(self._probe_token, self._highest_sent)
 
+    def _sent_position(self) -> Position:
+        """The end of what was sent on this path. Frames that wait for their retransmission don't count."""
+        frames = self._unacked[-1].number if self._unacked else 0
+        return max(Position(frames, 0), self._pacer.flights[-1].end if self._pacer.flights else Position(0, 0))
+
     def resend(self) -> None:
-        """Queue all unacknowledged frames again, in order, ahead of new ones."""
+        """Queue all unacknowledged frames again, in order, ahead of new ones. They may have overloaded the path."""
+        if self._unacked or self._pacer.flights:
+            self._is_cautious = not self._reads_segments
+            self._pacer.restart(is_paced=self._reads_segments)
         if self._unacked:
             self.counters.resends += len(self._unacked)
             self._queued[:0] = self._unacked
@@ -327,6 +446,18 @@ class Link:
         self._hello_pending = True
         if self.status is LinkStatus.IDLE:
             self.status = LinkStatus.GREETING
+
+    def start_pacing(self, now_s: float, *, may_be_slow: bool) -> None:
+        """The link is up on a new path, and the peer reads segments."""
+        self._reads_segments = True
+        self._pacer.shortest_s = math.inf
+        if may_be_slow:
+            self._pacer.restart(is_paced=True)
+            self._probe_at_s = now_s  # measures the round trip before any transfer fills the queue
+
+    def stop_pacing(self) -> None:
+        """This node is leaving, and will read no more acknowledgements: send all that the link's window admits."""
+        self._pacer.window_bytes = math.inf
 
     def hello(self, session: int, known_session: int) -> Greeting:
         """Handle a HELLO. On RESET_FIRST, call ``reset``, then this again with known session 0."""
@@ -376,6 +507,7 @@ class Link:
             [entry for last, entry in left if last <= sent], [entry for last, entry in left if last > sent]
         )
         self._previous_peer_session = max(self._previous_peer_session, self.peer_session)
+        self.is_first = False
         self._start(session)
         return abandoned
 
@@ -403,12 +535,16 @@ class Link:
         if not ours:  # it refers to our earlier session (EVENT_DONE does); the peer resets when it learns of this one
             self.counters.stale_envelopes += 1
             return []
+        if type(envelope.frames[0]) is f.Segment:
+            return self._join(envelope.first, envelope.frames, now_s)
         return self._deliver(envelope.first, envelope.frames, now_s)  # type: ignore[arg-type]  # first > 0: data frames
 
     def _acknowledged(self, ack: int, now_s: float) -> None:
         unacked = self._unacked
         if self._large.in_flight:
             self._large.acknowledged(ack, now_s)
+        if self._pacer.flights:
+            self._pacer.arrived(Position(ack, 0))
         if self._queued and self._queued[0].number <= ack:  # queued for retransmission, but it had arrived
             self._waiting_bytes -= _take_until(self._queued, ack)
         if not unacked or unacked[0].number > ack:
@@ -416,19 +552,19 @@ class Link:
         size_bytes = _take_until(unacked, ack)
         self._inflight_bytes -= size_bytes
         self._waiting_bytes -= size_bytes
-        if self._probe is not None and self._probe[1] <= ack:
-            self._probe = None
+        if self._is_cautious and self.is_quiet():
+            self._is_cautious = False
+        self._postpone_probe(now_s)
+
+    def _postpone_probe(self, now_s: float) -> None:
+        """The peer has acknowledged something new."""
         self._probe_wait_s = self._limits.probe_after_s
-        self._probe_at_s = now_s + self._probe_wait_s if unacked else None
+        self._probe_at_s = now_s + self._probe_wait_s if self._unacked or self._pacer.flights else None
 
     def _deliver(self, first: int, frames: list[f.DataFrame], now_s: float) -> list[tuple[int, f.DataFrame]]:
         expected = self._delivered + 1
         if first > expected:  # these will be retransmitted after the missing ones
-            if self._gap_reported_at != self._delivered:
-                self._gap_reported_at = self._delivered
-                self._gap_seen = True
-                self._ack_at_s = now_s
-                self.counters.gaps += 1
+            self._report_gap(first, now_s)
             return []
         if first < expected:
             duplicates = expected - first
@@ -436,12 +572,54 @@ class Link:
             frames = frames[duplicates:]
         fresh = list(enumerate(frames, expected))
         self._delivered += len(fresh)
+        if self._joiner.received and fresh:  # the frame was retransmitted whole
+            self._joiner.received.clear()
         self._unacked_in += max(len(fresh), 1)
         if self._unacked_in >= self._limits.ack_frames:
             self._ack_at_s = now_s
         elif self._ack_at_s is None:
             self._ack_at_s = now_s + self._limits.ack_delay_s
         return fresh
+
+    def _join(self, first: int, segments: list[f.Frame], now_s: float) -> list[tuple[int, f.DataFrame]]:
+        """As ``_deliver``, for an envelope of segments. Raises RemoteProtocolError."""
+        joiner = self._joiner
+        joiner.read(now_s)
+        self._ack_at_s = now_s
+        fresh: list[tuple[int, f.DataFrame]] = []
+        for number, segment in enumerate(segments, first):
+            if not isinstance(segment, f.Segment):
+                raise RemoteProtocolError(WireCode.BAD_FIELD, "SEGMENTs share an envelope with other frames")
+            if number <= self._delivered:
+                self.counters.duplicates += 1
+            elif Position(number - 1, segment.offset) > self._received_position():
+                self._report_gap(number, now_s)
+                break
+            elif (frame := joiner.add(segment, self._max_payload_bytes)) is not None:
+                self._delivered = number
+                fresh.append((number, frame))
+        return fresh
+
+    def _received_position(self) -> Position:
+        return Position(self._delivered, len(self._joiner.received))
+
+    @property
+    def delivered(self) -> int:
+        """The number of the last frame that has arrived in order."""
+        return self._delivered
+
+    @property
+    def gap(self) -> Gap | None:
+        """The gap that holds up delivery, if any."""
+        return self._gap if self._gap is not None and self._gap.position == self._received_position() else None
+
+    def _report_gap(self, next_number: int, now_s: float) -> None:
+        """Only once: every later envelope shows the same gap, and each report costs the retransmission of a window."""
+        if self.gap is None:
+            self._gap = Gap(self._received_position(), next_number, now_s + GAP_AGAIN_S)
+            self._gap_seen = True
+            self._ack_at_s = now_s
+            self.counters.gaps += 1
 
     def acknowledge_now(self, now_s: float) -> None:
         """Acknowledge with the next ``transmit``, because the peer needs it to send more."""
@@ -452,12 +630,19 @@ class Link:
         if frame.gap:
             self.resend()
 
-    def pong(self, frame: f.Pong, ack: int) -> None:
+    def segments_acked(self, frame: f.SegmentAck, ack: int, now_s: float) -> None:
+        """Handle a SEGMENT_ACK, after ``receive`` has handled its envelope."""
+        if self._pacer.arrived(Position(ack, frame.received_bytes)):
+            self._postpone_probe(now_s)
+        self._pacer.measure(frame.delay_ms / 1_000, now_s)
+
+    def pong(self, frame: f.Pong, ack: int, now_s: float) -> None:
         """Handle a PONG. If it is for our last PING, the frames that its header's ``ack`` omits are lost."""
-        if self._probe is not None and frame.token == self._probe[0]:
-            last = self._probe[1]
+        probe, pacer = self._probe, self._pacer
+        if probe is not None and frame.token == probe.token:
             self._probe = None
-            if ack < last:
+            pacer.shortest_s = min(pacer.shortest_s, now_s - probe.sent_s)
+            if max(Position(ack, 0), pacer.acknowledged) < probe.follows:
                 self.resend()
 
     # -- time --------------------------------------------------------------------------------------------------

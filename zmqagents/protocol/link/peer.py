@@ -20,6 +20,8 @@ class HelloTimer(Struct):
     """None if no response is awaited."""
     wait_s: float = 0.0
     """The current backoff; 0 before the first one on a new path."""
+    ignored: tuple[int, float] | None = None
+    """Our session in which a WELCOME was last ignored, and when that first happened."""
 
 
 class LivenessState(Struct):
@@ -33,6 +35,12 @@ class LivenessState(Struct):
     """Since when frames or calls have been waiting without a path."""
     verify_at_s: float | None = None
     """When to verify that it still has the link; None unless all is acknowledged and its handlers are awaited."""
+    needed_since_s: float | None = None
+    """The same, but it outlasts resets of the link, and ends only when the link works."""
+    has_held_events: bool = False
+    """Whether events have waited for it outside its link since the last check."""
+    is_reported: bool = False
+    """Whether that wait has been reported."""
     seek_at_s: float = 0.0
     """When the next SEEK is due."""
     seek_wait_s: float = 0.0
@@ -40,12 +48,16 @@ class LivenessState(Struct):
 
 
 class SyncProgress(Struct):
-    """Whether the peer has sent its membership table in this session; maintained by ``gossip/sync.py``."""
+    """What the peer has sent of its membership table in this session; maintained by ``gossip/``."""
 
     pulled_at_s: float = -math.inf
     """When the last SYNC_PULL was sent."""
+    pull_wait_s: float = 0.0
+    """How long to wait for its response; 0 if none is outstanding."""
     is_done: bool = False
-    """Whether the response has arrived."""
+    """Whether a response has arrived."""
+    listen_again_s: float | None = None
+    """When LISTEN is repeated; None unless its gossip is wanted on the link."""
 
 
 class Peer(Struct):
@@ -65,6 +77,8 @@ class Peer(Struct):
     """Control frames for the next transmission."""
     credit: Credit | None = None
     """A CREDIT that arrived ahead of its call."""
+    highest_call_id: int = -1
+    """Of the calls that it has made here."""
     said_bye: bool = False
     """Whether it has sent BYE in this session: it reads nothing that it has not acknowledged."""
 
@@ -87,7 +101,9 @@ class Peer(Struct):
     reported_gone: bool = False
     """Whether the forwarder reported that; otherwise the forwarder itself is lost."""
     unreachable: bool = False
-    """Whether others have a connection with it, and we can't get one."""
+    """Whether it stays a member although we can't get a connection with it."""
+    bad_greeting: str = ""
+    """What was wrong with its greeting, if that keeps the link down."""
 
     # What was last received from it, and sent to it.
     heard_s: float = 0.0
@@ -115,6 +131,16 @@ class Peer(Struct):
         if self.dialled_up and not (self.yields and self.accepted):
             return self.dialled
         return self.node_id if self.accepted else self.forwarded
+
+    @property
+    def has_direct_path(self) -> bool:
+        """Whether its path leads through no forwarder."""
+        return self.dialled_up or self.accepted
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether messages for it can't leave, and are not expected to soon."""
+        return (self.unreachable and self.path is None) or (bool(self.bad_greeting) and not self.link.up)
 
     @property
     def awaited(self) -> bool:

@@ -12,7 +12,7 @@ from msgspec import Struct
 from msgspec.structs import astuple
 
 from zmqagents.errors import RemoteProtocolError, WireCode
-from zmqagents.protocol.wire.frames import AnswerPart, DataFrame, Event, Reply, Request
+from zmqagents.protocol.wire.frames import AnswerPart, Claim, DataFrame, Event, IdleReport, Reply, Request
 
 FRAME_WEIGHT_BYTES = 256  # a Python tuple, its integers and the headers of its strings, and the frame's header
 RECIPIENT_WEIGHT_BYTES = 64  # beside its id
@@ -63,9 +63,10 @@ def weight_bytes(frame: DataFrame) -> int:
         return FRAME_WEIGHT_BYTES + len(frame.type_name) + len(frame.content_type) + len(frame.payload)
     if type(frame) is Event:
         return weight_of_event(frame)
-    return FRAME_WEIGHT_BYTES + sum(
+    weight = FRAME_WEIGHT_BYTES + sum(
         len(value) for value in astuple(frame) if isinstance(value, (bytes, str, memoryview))
     )
+    return weight + sum(map(len, frame.agents)) if isinstance(frame, Claim | IdleReport) else weight
 
 
 def weight_of_event(event: Event) -> int:

@@ -1,8 +1,8 @@
 """The failure detector: checks members whose connections are down, and suspects some (SPEC.md section 6.4).
 
-Two guarantees. No call waits for a path for longer than STUCK_AFTER_S, plus one check. And a node whose process was
-suspended suspects nobody for that: the silence may have been its own, so it restarts all timeouts, and only counts
-refusals that are newer (Lifeguard: Dadgar, Phillips, Currey 2018).
+Two guarantees. No frame waits for a path for longer than STUCK_AFTER_S, plus one check; its sender then decides whether
+to try again. And a node whose process was suspended suspects nobody for that: the silence may have been its own, so it
+restarts all timeouts, and only counts refusals that are newer (Lifeguard: Dadgar, Phillips, Currey 2018).
 """
 
 from __future__ import annotations
@@ -12,7 +12,9 @@ from collections.abc import Callable
 from enum import Enum
 from typing import Protocol
 
+from zmqagents.protocol.effects import PeerUnreachable
 from zmqagents.protocol.link.peer import Peer
+from zmqagents.protocol.link.violations import repeat_gap_report
 from zmqagents.protocol.liveness.dial import Dial
 from zmqagents.protocol.liveness.evidence import (
     DISCONNECTED_AFTER_S,
@@ -214,7 +216,7 @@ class FailureDetector:
         self._dials.restart(now_s)
         self._pinged.clear()
         for peer in self._state.peers.values():
-            peer.liveness.stuck_since_s = None
+            peer.liveness.stuck_since_s = peer.liveness.needed_since_s = None
             if peer.liveness.accepted_lost_s is not None:
                 peer.liveness.accepted_lost_s = now_s
 
@@ -225,7 +227,10 @@ class FailureDetector:
             return
         self._check_accepted(peer, record, now_s)
         self._verify_link(peer, now_s)
+        repeat_gap_report(self._state, peer, now_s)
         waits = not peer.link.is_quiet() or self._state.pending.unanswered(peer.node_id) > 0
+        waits, peer.liveness.has_held_events = waits or peer.liveness.has_held_events, False
+        self._watch_need(peer, now_s, waits=waits)
         if peer.path is not None or not waits:
             peer.liveness.stuck_since_s = None
             return
@@ -234,7 +239,21 @@ class FailureDetector:
             peer.liveness.stuck_since_s = now_s
         elif now_s - peer.liveness.stuck_since_s >= (UNREACHABLE_STUCK_AFTER_S if peer.unreachable else STUCK_AFTER_S):
             peer.liveness.stuck_since_s = None
+            peer.unreachable = True  # also if it isn't suspected, because only its PUB can be reached
             self._state.reset_link(peer)
+
+    def _watch_need(self, peer: Peer, now_s: float, *, waits: bool) -> None:
+        """Time how long messages have needed a connection with the member, and report a long wait once."""
+        liveness = peer.liveness
+        if peer.path is not None and not peer.is_cut_off:
+            liveness.needed_since_s, liveness.is_reported = None, False
+            peer.unreachable &= peer.node_id in self.suspicions
+        elif liveness.needed_since_s is None:
+            liveness.needed_since_s = now_s if waits else None
+        elif peer.is_cut_off and not liveness.is_reported:
+            liveness.is_reported = now_s - liveness.needed_since_s >= self._state.limits.host_wait_s
+            if liveness.is_reported:
+                self._state.effects.append(PeerUnreachable(peer.node_id))
 
     def _verify_link(self, peer: Peer, now_s: float) -> None:
         """Send PING on a silent link whose calls or events are unfinished; the response names the peer's session.

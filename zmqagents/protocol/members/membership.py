@@ -40,7 +40,7 @@ MAX_NODES = 8_192  # SPEC.md section 10
 MAX_TOMBSTONES = 4_096
 TOMBSTONE_LIFE_S = 600.0  # far longer than stale gossip circulates
 CROWDED_S = 5.0  # after the last sign of a mass start
-MAX_PUSH_BYTES = 1 << 20
+MAX_PUSH_BYTES = 1 << 17  # 32 parts that are small enough for a slow link
 
 
 class MemberEvent(Enum):

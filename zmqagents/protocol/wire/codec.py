@@ -6,6 +6,7 @@ with the wire code. msgspec reads by the types in ``frames``, so nothing else is
 
 from __future__ import annotations
 
+import math
 import re
 from itertools import islice
 from typing import TYPE_CHECKING, Annotated, Any, NamedTuple, TypeAlias, TypeVar
@@ -23,8 +24,10 @@ if TYPE_CHECKING:
 
 MAX_HEADER_BYTES = 1 << 20
 INLINE_BYTES = 4_096  # copying so much is cheaper than a separate part, at both ends
-SPLIT_BYTES = 1 << 18  # ZMTP's timeout runs per part: each must arrive in time, even on a slow network
+SPLIT_BYTES = 1 << 18  # ZMTP's timeout runs per part, so each must arrive in time
+SMALL_PART_BYTES = 4_096  # the same where the path may be slow, and the link isn't paced
 MAX_SPLIT = 32  # parts of one payload: records have at most 5 MiB, and larger messages are fragmented
+MAX_FRAME_BYTES = 4 << 20  # with its payload, in SEGMENTs: more than a header and the largest unfragmented payload
 MAX_RECORD_BYTES = 4 << 20
 MAX_RECORDS_BYTES = MAX_RECORD_BYTES + (1 << 20)  # one record, or several of up to 1 MiB in all, and their lengths
 DEFAULT_MAX_PAYLOAD_BYTES = 128 << 20
@@ -59,12 +62,19 @@ class Delta(NamedTuple):
 Gossip: TypeAlias = Heartbeat | Delta
 
 
+_MISSING = msgspec.Raw()
+_SHORT_ARRAYS = range(0x90, 0xA0)  # their first byte in msgpack
+
+
 class _AnyFrame(msgspec.Struct, array_like=True):
     kind: int
+    first: msgspec.Raw = _MISSING
+    second: msgspec.Raw = _MISSING
+    third: msgspec.Raw = _MISSING
 
 
 class _EnvelopeKind(f.WireStruct, frozen=True, tag=f.LAYOUT):
-    """An envelope with one frame, of which only the kind is decoded."""
+    """An envelope with one frame, of which only the start is decoded."""
 
     source: f.Node
     destination: f.Node
@@ -88,6 +98,7 @@ def _to_base_type(value: object) -> object:
 
 _write = msgspec.msgpack.Encoder(enc_hook=_to_base_type).encode
 _envelopes = msgspec.msgpack.Decoder(f.Envelope)
+_frames: msgspec.msgpack.Decoder[f.Frame] = msgspec.msgpack.Decoder(f.AnyKind)
 _envelope_kinds = msgspec.msgpack.Decoder(_EnvelopeKind)
 _gossip: msgspec.msgpack.Decoder[Heartbeat | _Deaths] = msgspec.msgpack.Decoder(Heartbeat | _Deaths)
 _records = msgspec.msgpack.Decoder(Annotated[list[bytes], Meta(max_length=MAX_ARRAY_ITEMS)])
@@ -114,12 +125,15 @@ def _code_of(error: Exception) -> WireCode:
     return WireCode.BAD_FIELD if isinstance(error, msgspec.ValidationError) else WireCode.MALFORMED
 
 
-def encode_envelope(envelope: f.Envelope) -> list[f.Part]:
-    """The parts of one multipart message: header, then payloads. MessageTooLargeError if the header is too large."""
+def encode_envelope(envelope: f.Envelope, *, small_parts: bool = False) -> list[f.Part]:
+    """The parts of one multipart message: header, then payloads. MessageTooLargeError if the header is too large.
+
+    Control frames always get ``small_parts``, because they are not paced.
+    """
     parts: list[f.Part] = [b""]
     for frame in envelope.frames:
         if type(frame) in _WITH_PAYLOAD and len(frame.payload) > INLINE_BYTES:  # type: ignore[union-attr]
-            envelope = _with_separate_payloads(envelope, parts)
+            envelope = _with_separate_payloads(envelope, parts, small_parts=small_parts or not envelope.first)
             break
     parts[0] = _write(envelope)
     if len(parts[0]) > MAX_HEADER_BYTES:
@@ -127,42 +141,62 @@ def encode_envelope(envelope: f.Envelope) -> list[f.Part]:
     return parts
 
 
-def _with_separate_payloads(envelope: f.Envelope, parts: list[f.Part]) -> f.Envelope:
+def _with_separate_payloads(envelope: f.Envelope, parts: list[f.Part], *, small_parts: bool) -> f.Envelope:
     """A copy of the envelope whose large payloads have been moved to ``parts``."""
     frames: list[f.Frame] = []
     for original in envelope.frames:
         frame: Any = original
         if type(frame) in _WITH_PAYLOAD and len(frame.payload) > INLINE_BYTES:
-            chunks = _split(frame.payload)
+            chunks = _split(frame.payload, SMALL_PART_BYTES if small_parts else SPLIT_BYTES)
             parts += chunks
             frame = msgspec.structs.replace(frame, payload=None if len(chunks) == 1 else len(chunks))
         frames.append(frame)
     return msgspec.structs.replace(envelope, frames=frames)
 
 
-def _split(payload: f.Part) -> list[f.Part]:
-    """Split a payload into the parts in which it is sent."""
-    if len(payload) <= SPLIT_BYTES:
+def _split(payload: f.Part, part_bytes: int) -> list[f.Part]:
+    """Split a payload into parts of that size, or into larger ones if they would be too many."""
+    if len(payload) <= part_bytes:
         return [payload]
+    part_bytes = max(part_bytes, math.ceil(len(payload) / MAX_SPLIT))
     view = memoryview(payload)
-    return [view[start : start + SPLIT_BYTES] for start in range(0, len(payload), SPLIT_BYTES)]
+    return [view[start : start + part_bytes] for start in range(0, len(payload), part_bytes)]
+
+
+def encode_frame(frame: f.DataFrame) -> bytes:
+    """A frame with its payload inline, as SEGMENTs carry it."""
+    return _write(frame)
+
+
+def decode_frame(encoded: f.Part, *, max_payload_bytes: int) -> f.DataFrame:
+    """The inverse of ``encode_frame``. Raises RemoteProtocolError."""
+    frame = read(_frames, encoded, MAX_FRAME_BYTES)
+    if not isinstance(frame, f.DataFrame) or isinstance(frame, f.Segment):
+        raise RemoteProtocolError(WireCode.BAD_FIELD, f"{type(frame).__name__} in SEGMENTs")
+    _check_frames([frame], [encoded], max_payload_bytes, data=True)
+    return frame
 
 
 def decode_envelope(parts: Sequence[f.Part], *, max_payload_bytes: int = DEFAULT_MAX_PAYLOAD_BYTES) -> f.Envelope:
     """Decode an envelope; ``parts`` must not include the routing id. Raises RemoteProtocolError."""
     envelope = read(_envelopes, parts[0] if parts else b"")
     _check_header(envelope)
-    _check_frames(envelope, parts, max_payload_bytes)
+    _check_frames(envelope.frames, parts, max_payload_bytes, data=envelope.first > 0)
     return envelope
 
 
-def is_greeting(parts: Sequence[f.Part], source: NodeId) -> bool:
-    """Whether a message is a HELLO or WELCOME from ``source``, even if the fields of that frame can't be decoded."""
+def is_greeting(parts: Sequence[f.Part], *, of_prerelease: bool = False) -> bool:
+    """Whether a message is a HELLO or WELCOME, even if the fields of that frame can't be decoded.
+
+    Before 0.1.0, a list of features preceded the cluster's name.
+    """
     try:
-        envelope = read(_envelope_kinds, parts[0] if parts else b"")
+        [frame] = read(_envelope_kinds, parts[0] if parts else b"").frames
     except RemoteProtocolError:
         return False
-    return envelope.source == source and envelope.frames[0].kind in _GREETINGS
+    cluster = frame.third if frame.kind == _GREETINGS[0] else frame.second
+    has_features = any(lead in _SHORT_ARRAYS for lead in memoryview(cluster)[:1])
+    return frame.kind in _GREETINGS and (has_features or not of_prerelease)
 
 
 def _check_header(envelope: f.Envelope) -> None:
@@ -181,15 +215,15 @@ def _check_header(envelope: f.Envelope) -> None:
             raise RemoteProtocolError(WireCode.BAD_FIELD, "only PING, ATTACH, LISTEN and BYE go to whoever reads them")
 
 
-def _check_frames(envelope: f.Envelope, parts: Sequence[f.Part], max_payload_bytes: int) -> None:
+def _check_frames(frames: Sequence[f.Frame], parts: Sequence[f.Part], max_payload_bytes: int, *, data: bool) -> None:
     """Check each frame, and attach its payload if that travelled in separate parts."""
-    data = envelope.first > 0
     payloads = iter(parts)
     next(payloads, None)  # the header
-    for frame in envelope.frames:
+    for frame in frames:
         is_data, with_payload, check = _RULES[type(frame)]
         if is_data is not data:
-            raise RemoteProtocolError(WireCode.BAD_FIELD, f"{type(frame).__name__} in an envelope of the other class")
+            needed = "a sequence number from 1" if is_data else "0"
+            raise RemoteProtocolError(WireCode.BAD_FIELD, f"{type(frame).__name__} needs {needed} in the field `first`")
         if check is not None and not check(frame):
             raise RemoteProtocolError(WireCode.BAD_FIELD, f"{type(frame).__name__}: a field is not legal")
         if with_payload:
@@ -251,7 +285,7 @@ def decode_gossip(parts: Sequence[f.Part]) -> Gossip:
 
 
 def pack_records(records: Sequence[bytes]) -> bytes:
-    """SaveForMigration encoded records into one payload part."""
+    """Pack encoded records into one payload part."""
     return _write(records)
 
 
@@ -315,6 +349,7 @@ _CHECKS: dict[type[Any], Callable[[Any], bool]] = {
     f.Disclaim: lambda frame: _is_agent(frame.agent),
     f.Moved: lambda frame: _is_agent(frame.agent) and _are_nodes([frame.node]),
     f.Large: _is_large,
+    f.Segment: lambda frame: 0 < len(frame.data) <= frame.size_bytes - frame.offset,
     f.EventQuery: lambda frame: _is_agent(frame.agent),
     f.EventSettled: lambda frame: _is_agent(frame.agent),
     f.IdleReport: lambda frame: _are_nodes(frame.trail),

@@ -127,6 +127,7 @@ class Operation(IntEnum):
     JOB_STEPS = 52
     RESUME_JOB = 53
     JOB_CHILDREN = 54
+    IS_SUBMITTING = 55
     INSPECT = 56
     LIST_APPROVALS = 60
     DECIDE = 61
@@ -265,7 +266,7 @@ class Roster(ControlFrame, frozen=True, tag=12):
 
 
 class Listen(ControlFrame, frozen=True, tag=13):
-    """Subscribes the sender to other nodes' gossip at the forwarder."""
+    """Subscribes the sender to other nodes' gossip at a forwarder, or to a node's own gossip on their link."""
 
     whole: bool
     """Whether ``nodes`` replace all subscriptions; otherwise they are added, after ``dropped`` are removed."""
@@ -278,6 +279,15 @@ class Seek(ControlFrame, frozen=True, tag=14):
 
     node: Node
     seeker: Node
+
+
+class SegmentAck(ControlFrame, frozen=True, tag=15):
+    """Acknowledges SEGMENTs (SPEC.md section 5.2)."""
+
+    received_bytes: Uint
+    """Of the frame after the one that the header acknowledges."""
+    delay_ms: Uint
+    """How long the latest segments can have waited at the sender of this frame."""
 
 
 class Request(DataFrame, frozen=True, tag=16):
@@ -466,6 +476,15 @@ class Piece(DataFrame, frozen=True, tag=30):
     payload: PiecePayload
 
 
+class Segment(DataFrame, frozen=True, tag=37):
+    """Some bytes of the encoded frame whose sequence number it has (SPEC.md section 5.2)."""
+
+    offset: Uint
+    size_bytes: Uint
+    """Of the whole frame."""
+    data: bytes
+
+
 KINDS: tuple[type[Any], ...] = (*ControlFrame.__subclasses__(), *DataFrame.__subclasses__())
 
 LAYOUT = 1  # of an envelope's header
@@ -484,9 +503,11 @@ def mismatch(here: tuple[int, int], there: tuple[int, int]) -> str:
 
 
 if TYPE_CHECKING:
+    AnyKind: TypeAlias = Frame
     Frames: TypeAlias = list[Frame]
 else:
-    Frames = Annotated[list[reduce(or_, KINDS)], Meta(max_length=MAX_FRAMES)]
+    AnyKind = reduce(or_, KINDS)
+    Frames = Annotated[list[AnyKind], Meta(max_length=MAX_FRAMES)]
 
 
 class Envelope(WireStruct, frozen=True, tag=LAYOUT):

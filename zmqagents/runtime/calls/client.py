@@ -20,7 +20,7 @@ from autogen_core.exceptions import UndeliverableException
 from msgspec import Struct
 
 from zmqagents._tasks import Exit, result_or_exit
-from zmqagents._text import check_text
+from zmqagents._text import check_text, printable
 from zmqagents.config import RuntimeConfig
 from zmqagents.driver import Driver
 from zmqagents.errors import CallTimeoutError, PolicyConflictError, RuntimeNotStartedError, SerializationError
@@ -49,6 +49,7 @@ from zmqagents.runtime.serialization.exceptions import (
     mark_unavailable,
     peer_lost,
     undeliverable,
+    unreachable,
 )
 from zmqagents.runtime.serialization.names import how_to_register
 from zmqagents.runtime.serialization.registry import PayloadRegistry
@@ -117,6 +118,7 @@ class Route:
             chain,
             deadline_s,
             config.discovery_timeout_s,
+            began_s=began_s,
             type_name=type_name,
             cause=cause,
             is_ordered=is_ordered,
@@ -176,13 +178,15 @@ class Route:
         """Whether the call has certainly not run, and should be sent again. ``next`` says where."""
         return self._route.should_retry(node_id, outcome, self._driver.now_s)
 
-    def _error(self, end: End) -> PolicyConflictError | AgentNotFound | CallTimeoutError:
+    def _error(self, end: End) -> PolicyConflictError | UndeliverableException | CallTimeoutError:
         node = self._driver.node
         key = self._route.key
         agent_type = agent_type_of(key)
         policy = node.directory.policy(agent_type)
         if isinstance(policy, PolicyConflict):
             return PolicyConflictError(conflict_text(policy, node.label), peer=node.label(policy.one))
+        if end is End.UNREACHABLE:
+            return unreachable(key, node.label(self._route.unreachable), node.why_cut_off(self._route.unreachable))
         hosted = node.directory.process_count(agent_type) > 0
         no_host = f"no process of cluster {node.record.cluster!r} hosts agent type {agent_type!r}"
         if end is End.LATE:
@@ -590,10 +594,12 @@ class RpcClient:
             elif isinstance(error, UndeliverableException):  # raised by an older host, a factory or an intervention
                 vars(error).setdefault("executed", None)
             return error
+        why = self._node.why_cut_off(peer.node_id) if self._node.is_cut_off(peer.node_id) else ""
         if outcome is CallFailure.DEADLINE:
-            return CallTimeoutError(f"{key} on {label} did not respond before the call's deadline", peer=label)
+            text = f"{key} on {label} did not respond before the call's deadline"
+            return CallTimeoutError(f"{text}: {printable(why)}" if why else text, peer=label)
         if outcome is CallFailure.UNDELIVERABLE:
-            return undeliverable("It went away.", key, label)
+            return unreachable(key, label, why) if why else undeliverable("It went away.", key, label)
         return peer_lost(key, label)
 
 

@@ -33,10 +33,12 @@ from zmqagents.protocol.wire.records import (
     CENSUS_REPORTS,
     CHUNKED_STATES,
     LINEAGE,
+    LINK_GOSSIP,
     LONG_POLLS,
     REPLAYS,
     RUNS_JOBS,
     RUNS_STEPS,
+    SEGMENTS,
     SMALL_EVENTS,
     START_PERMITS,
     STREAMS_RESPONSES,
@@ -89,7 +91,7 @@ class PeerInfo:
     """Whether there is a connection for calls. If not, the first call opens one."""
     state: str
     """``"up"``; ``"busy"``: connected, but silent for three heartbeats; ``"suspected"``: other processes are being
-    asked whether it is dead; ``"unreachable"``: others are connected to it, this process can't connect;
+    asked whether it is dead; ``"unreachable"``: it is alive, but neither process can connect to the other;
     ``"known"``: not connected."""
     path: str
     """How calls reach it: ``"direct"``, on a connection opened by this process; ``"accepted"``, on one opened by
@@ -207,6 +209,7 @@ class Cluster:
             max_payload_bytes=config.max_message_bytes,
             heartbeat_s=config.heartbeat_s,
             host_wait_s=config.discovery_timeout_s,
+            reach_wait_s=config.send_timeout_s,
         )
         return Node(self._record(self._presence.advertised(bound)), limits, now_s=driver.now_s, gather=self._gather)
 
@@ -244,6 +247,8 @@ class Cluster:
                     SMALL_EVENTS,
                     CLOSES_IDLE,
                     SUSPECTS,
+                    LINK_GOSSIP,
+                    SEGMENTS,
                 }
             ),
         )

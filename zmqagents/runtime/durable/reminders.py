@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from zmqagents._platform import environment
 from zmqagents._text import check_text
 from zmqagents.config import RuntimeConfig
-from zmqagents.errors import PeerLost, StateError, StateStoreError, StoreError, UnsupportedError
+from zmqagents.errors import StateError, StateStoreError, StoreError, UnsupportedError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime import validation
@@ -44,6 +44,7 @@ from zmqagents.runtime.durable.store.schema import RECEIPT, RECEIPTS, key_of
 from zmqagents.runtime.durable.store.storage import Clock
 from zmqagents.runtime.operations.flow_control import check_size
 from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
+from zmqagents.runtime.operations.rerouting import Rerouting
 from zmqagents.runtime.serialization.exceptions import AgentNotFound
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.telemetry.tracing import Telemetry
@@ -54,7 +55,6 @@ ResultT = TypeVar("ResultT")
 
 LATEST_MS = 2 * 10**14  # the year 8307: release 0.1.0 stored any time, also one that no record can hold
 RETRY = RetryPolicy(attempts=8)  # the last attempt comes about two minutes after the first
-MAX_LOST_HOMES = 8  # during one request
 RECEIPT_MS = DAY_MS  # for how long a lost home may resume without undoing what has happened since
 REROUTE_S = 0.05  # for the loss of a home to become known here
 
@@ -236,18 +236,16 @@ class ReminderClient:
 
     async def _at_home(self, agent: AgentKey, ask: Callable[[NodeId], Awaitable[ResultT]]) -> ResultT:
         """If the home is lost during the request, the next one is asked."""
-        is_in_doubt = False
+        rerouting = Rerouting(self._view.node, agent, asyncio.get_running_loop().time(), REROUTE_S)
         try:
-            for _ in range(MAX_LOST_HOMES - 1):
+            while True:
                 host = await self._server_of(agent)
                 try:
                     return await ask(host)
                 except UNREACHABLE as error:
-                    is_in_doubt |= isinstance(error, PeerLost) and error.executed is not False
-                await asyncio.sleep(REROUTE_S)
-            return await ask(await self._server_of(agent))
+                    await rerouting.failed(host, error)
         except AgentNotFound as error:
-            if is_in_doubt:  # the lost home may have applied the request, or may yet
+            if rerouting.is_in_doubt:
                 error.executed = None
             raise
         except StoreError as error:

@@ -248,7 +248,7 @@ class DurableService:
         self.liveness.hosts_changed()
         if self.stored is not None:
             self.stored.hosts_changed()
-        self.liveness.start(on_change=self.hosts_changed)
+        self.liveness.start(on_change=self.hosts_changed, on_lapse=self.executor.abandon_superseded)
         if self.withdrawal is not None:
             self.withdrawal.start()
 

@@ -89,6 +89,7 @@ class StatsCollector:
             peers=self._peers(),
             store_reachable=self._record.store_access.is_reachable,
             split_from=self._liveness.split_from,
+            unreachable=sorted(one.instance_id for one in node.membership.live() if node.is_cut_off(one.node_id)),
             yields_to=self._liveness.yields_to,
             dead_letters=dict(counts.dead_letters),
             input_tokens=dict(counts.input_tokens),

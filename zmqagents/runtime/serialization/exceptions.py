@@ -356,6 +356,16 @@ def undeliverable(text: str, agent: str, peer: str) -> UndeliverableException:
     return mark_unavailable(error, A_PEER)
 
 
+def unreachable(agent: str, peer: str, why: str, *, in_doubt: str = "") -> UndeliverableException:
+    """The error for a request without a connection to a member. ``in_doubt`` says what may have run all the same."""
+    error = UndeliverableException(
+        f"{agent or peer} could not be reached: {printable(why)}. {in_doubt or 'Nothing was sent'}. Requests wait up"
+        " to send_timeout_s for a connection."
+    )
+    vars(error).update(executed=None if in_doubt else False, peer=peer)
+    return mark_unavailable(error, A_PEER)
+
+
 def peer_lost(agent: str, peer: str) -> PeerLost:
     """The error for a call whose target's process was lost."""
     return PeerLost(

@@ -228,6 +228,8 @@ class Stats(Struct):
     input_tokens: dict[str, int] = field(default_factory=dict)
     output_tokens: dict[str, int] = field(default_factory=dict)
     """Of the paid model calls of hosted agents, by agent type."""
+    unreachable: list[str] = field(default_factory=list)
+    """The instance ids of the members that it has tried to connect to in vain."""
 
 
 Figures = Stats

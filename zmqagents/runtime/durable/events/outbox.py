@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
@@ -46,6 +47,10 @@ class HeldEvent:
     """Whether it was not sent, and waits to be released."""
     writing: asyncio.Task[None] | None = None
     ended: asyncio.Event = field(default_factory=asyncio.Event)
+    is_first: asyncio.Event | None = None
+    """From its release until that is written: set once its recipient's earlier releases are."""
+    place: ExitStack | None = None
+    """Holds that place in line."""
 
     @property
     def is_released(self) -> bool:
@@ -72,7 +77,9 @@ class Outbox:
         self.keys: set[str] = set()
         """The keys of the held events' records."""
         self._by_recipient: dict[AgentKey, OrderedDict[HeldEvent, None]] = {}
-        self._retried_releases = Lanes()
+        self._releases = Lanes()
+        self._failing: dict[AgentKey, set[HeldEvent]] = {}
+        """By recipient: the events whose writes are being retried."""
         self.left_behind: set[tuple[str, AgentKey]] = set()
         """What ``release_all`` has released, by token and recipient."""
 
@@ -86,7 +93,8 @@ class Outbox:
         last = next(reversed(self._by_recipient.get(recipient, ())), None)
         if last is None:
             return False
-        return last.is_deferred or recipient in self._retried_releases.busy or not self._records.has_host(recipient)
+        is_release_late = recipient in self._failing and recipient in self._releases.busy
+        return last.is_deferred or is_release_late or not self._records.has_host(recipient)
 
     def hold(self, token: str, message: DurableMessage, publisher: AgentKey | None) -> HeldEvent:
         """Without a ``publisher``, the caller writes the record. Nothing changes if it ``is_delivering`` the event."""
@@ -135,6 +143,9 @@ class Outbox:
         """Leave it to the recipient's scheduler."""
         held.is_deferred = False
         held.message = replace(held.message, runner=b"", crashes=crashes or held.crashes)
+        if held.place is None:  # now, because its write may be asleep between two retries
+            held.place = ExitStack()
+            held.is_first = held.place.enter_context(self._releases.enter(held.message.agent))
         return self._write_soon(held)
 
     def release_in_order(self, held: HeldEvent) -> None:
@@ -161,26 +172,30 @@ class Outbox:
         """Bring the record up to date, also with what changes meanwhile."""
         agent = held.message.agent
         written = None
-        while written != (request := _request_for(held)):
-            is_behind = held.is_released and agent in self._retried_releases.busy
-            if not is_behind and await self._try_write(held, request):
-                written = request
-            elif held.is_released:
-                written = await self._retry_release(held)
-            else:
-                await asyncio.sleep(RETRY_S)
+        try:
+            while written != _request_for(held):
+                if held.is_released and held.is_first is not None and agent in self._failing:
+                    await held.is_first.wait()  # an event is delivered as soon as it is free
+                request = _request_for(held)
+                if await self._try_write(held, request):
+                    written = request
+                else:
+                    self._failing.setdefault(agent, set()).add(held)
+                    await asyncio.sleep(RETRY_S)
+        finally:
+            self._end_write(held)
         if held.is_ending:
             self._forget(held)
 
-    async def _retry_release(self, held: HeldEvent) -> EventRequest:
-        """An event is delivered as soon as it is free, so one waits for the other. Returns what was written."""
-        with self._retried_releases.enter(held.message.agent) as is_first:
-            await is_first.wait()
-            while True:
-                request = _request_for(held)
-                if await self._try_write(held, request):
-                    return request
-                await asyncio.sleep(RETRY_S)
+    def _end_write(self, held: HeldEvent) -> None:
+        agent = held.message.agent
+        if held in (failing := self._failing.get(agent, ())):
+            self._failing[agent].remove(held)
+            if not failing:
+                del self._failing[agent]
+        if held.place is not None:
+            held.place.close()
+            held.place = held.is_first = None
 
     async def _try_write(self, held: HeldEvent, request: EventRequest) -> bool:
         # Through a peer, as after an outage here, it could overtake the commit that creates the record.

@@ -12,10 +12,10 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Collection, Coroutine
+from collections.abc import Awaitable, Callable, Collection, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from msgspec.structs import replace
 
@@ -24,7 +24,7 @@ from zmqagents.errors import MessageTooLargeError, StateError, StateVersionError
 from zmqagents.protocol.agents.event_order import POISON
 from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.wire.frames import Event
-from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.failures import Action, Cause, History, Work, decide
@@ -44,14 +44,15 @@ from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.events.storage import Accepted, EventHistory, new_token, revived
 from zmqagents.runtime.identities import is_agent_key
 from zmqagents.runtime.operations.requests import UNREACHABLE, Operations
+from zmqagents.runtime.operations.rerouting import Rerouting
 from zmqagents.runtime.tasks import Tasks
 
 logger = logging.getLogger("zmqagents")
+T = TypeVar("T")
 
 MAX_PARKED_AGENTS = 100_000  # about 30 MiB; for the oldest beyond that, a new event may overtake parked ones
 MAX_UNWRITTEN = 16_384  # dead letters that wait for the store; further ones are only reported
 REMOTE_TRIES = 120  # a minute, for a process with the store to come back
-MAX_LOST_STORES = 8
 COUNT_S = 2.0  # for the store to count an attempt
 FLUSH_S = 2.0  # at a stop, for each bit of progress of the last writes
 
@@ -168,17 +169,23 @@ class DurableEvents:
             self._absent = {}
         cache = self._absent
         if topic_type not in cache:
-            node_id = self._records.any_store()
-            cache[topic_type] = await self._operations.ask(node_id, ABSENT_SUBSCRIBERS, topic_type)
+            cache[topic_type] = await self._at_any_store(
+                "/", partial(self._operations.ask, spec=ABSENT_SUBSCRIBERS, argument=topic_type)
+            )
         return [*cache[topic_type], *self._subscribers.stored(topic_type)]
 
     async def _put(self, message: DurableMessage) -> None:
-        for _ in range(MAX_LOST_STORES):
-            with suppress(*UNREACHABLE):
-                await self._records.ask(message.agent, EventRequest(put=message))
-                return
-            await asyncio.sleep(RETRY_S)
-        await self._records.ask(message.agent, EventRequest(put=message))
+        await self._at_any_store(message.agent, partial(self._records.ask, message.agent, EventRequest(put=message)))
+
+    async def _at_any_store(self, agent: AgentKey, ask: Callable[[NodeId], Awaitable[T]]) -> T:
+        """Ask a process that has the store, preferably the agent's scheduler, and another if that is lost."""
+        rerouting = Rerouting(self._view.node, agent.strip("/"), asyncio.get_running_loop().time(), RETRY_S)
+        while True:
+            node_id = self._records.any_store(agent)
+            try:
+                return await ask(node_id)
+            except UNREACHABLE as error:
+                await rerouting.failed(node_id, error)
 
     async def _must_park(self, agent: AgentKey) -> bool:
         if not self._records.has_host(agent):

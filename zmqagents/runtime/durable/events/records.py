@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import filterfalse
 from types import NoneType
 
 from autogen_core.exceptions import UndeliverableException
@@ -100,7 +101,8 @@ class EventRecords:
                 " publish while they are all down",
                 committed=False,
             )
-        return node_id
+        is_cut_off = self._view.node.is_cut_off
+        return min(filterfalse(is_cut_off, self.members()), default=node_id) if is_cut_off(node_id) else node_id
 
     async def ask(self, agent: AgentKey, request: EventRequest, at: NodeId | None = None) -> bool:
         """Perform the request. Raises one of ``UNAVAILABLE``."""

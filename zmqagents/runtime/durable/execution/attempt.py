@@ -248,6 +248,14 @@ class Attempt:
         if self._interruption is None:
             self.interrupt(Interruption.STOP)
 
+    async def abandon_if_superseded(self) -> None:
+        """Abandon a job whose record shows that another process has ended this attempt. Raises StoreError."""
+        if self._message.kind is Kind.JOB:
+            latest = await self._storage.get(self.key)
+            is_ours = latest is not None and (latest.state, latest.starts) == ("running", self.stored.starts)
+            if self.interruptible and not is_ours:  # else its own commit may have changed the record
+                self.abandon()
+
     def report_idle(self) -> None:
         """See ``Suspendable``."""
         self._services.notify_home(self._message)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from functools import partial
 from types import NoneType
 from typing import Any
@@ -20,9 +21,11 @@ from zmqagents.runtime.cluster.presence import has_withdrawn
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.ordering import Lanes
 from zmqagents.runtime.durable.execution.attempt import Attempt, AttemptServices, Dispatch, Interruption
+from zmqagents.runtime.durable.execution.control import Phase
 from zmqagents.runtime.durable.execution.order import ReturnedMessages
 from zmqagents.runtime.durable.execution.parts import JOB_PARTS
 from zmqagents.runtime.durable.hosts.heartbeats import POLL_S, Liveness, RunnerStatus
+from zmqagents.runtime.durable.retention import gather_all
 from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.schema import key_of, split_key
 from zmqagents.runtime.durable.store.storage import MessageStore, Swap
@@ -55,6 +58,7 @@ RUN_MESSAGE = OperationSpec[RunRequest, RunResponse](
 )
 INTERRUPT_JOB = OperationSpec[str, None](Operation.INTERRUPT_JOB, str, NoneType, background=True)
 CHECK_SIGNALS = OperationSpec[str, None](Operation.CHECK_SIGNALS, str, NoneType, background=True)
+IS_SUBMITTING = OperationSpec[str, bool](Operation.IS_SUBMITTING, str, bool, background=True)
 
 
 class Executor:
@@ -95,6 +99,7 @@ class Executor:
             RUN_MESSAGE.served_by(partial(self._serve_run, by_name)),
             INTERRUPT_JOB.served_by(self._cancel),
             CHECK_SIGNALS.served_by(self._check_signals),
+            IS_SUBMITTING.served_by(self._is_submitting),
             JOB_PARTS.served_by(self._services.parts.read),
         ]
 
@@ -270,11 +275,21 @@ class Executor:
         if key in self._attempts and (steps := self._attempts[key][0].steps) is not None:
             steps.control.waits.notify()
 
+    async def _is_submitting(self, key: str) -> bool:
+        steps = self._attempts[key][0].steps if key in self._attempts else None
+        return steps is not None and steps.control.phase is Phase.CANCELLING and steps.control.submitting > 0
+
     def cancel_outdated(self, message: DurableMessage) -> None:
         """Cancel the attempt at this version of a message, which an operator has replaced or deleted."""
         running = self._attempts.get(message.key)
         if running is not None and running[0].stored.version == message.version:
             running[0].interrupt(Interruption.CANCEL)
+
+    async def abandon_superseded(self) -> None:
+        """Interrupt the jobs that others have taken over. They can't commit, but might hold their turns for hours."""
+        running = [attempt for attempt, _ in self._attempts.values() if attempt.has_started]
+        with suppress(StoreError):  # the next heartbeat tries again
+            await gather_all(attempt.abandon_if_superseded() for attempt in running)
 
     def abandon_withdrawn(self) -> None:
         """Interrupt the attempts that this process has left to other hosts."""

@@ -21,9 +21,10 @@ import asyncio
 import logging
 import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from enum import Enum, auto
+from typing import Any, TypeAlias
 
 import msgspec
 from msgspec import Struct, field
@@ -63,6 +64,8 @@ STOPPING_RETENTION_MS = 86_400_000  # of one that announces a stop: the only wor
 CALL_WAIT_S = 30.0  # for an agent that another side has reserved
 LEGACY_WAIT_S = 30.0  # for a runner without heartbeats, times the starts of the message
 _PAGE = 1_000
+
+_OnLapse: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 
 
 class RunnerStatus(Enum):
@@ -361,21 +364,24 @@ class Liveness:
         with suppress(StoreError):  # a full store must not prevent a start
             await self._write(max_age_s=0)
 
-    def start(self, on_change: Callable[[], None]) -> None:
+    def start(self, on_change: Callable[[], None], on_lapse: _OnLapse) -> None:
         """This process has joined: renew the heartbeat and watch the others, until the tasks are cancelled.
 
-        ``on_change`` is called whenever ``ClusterView.ceded`` or ``is_split`` has changed.
+        ``on_change`` is called whenever ``ClusterView.ceded`` or ``is_split`` has changed. ``on_lapse`` is called with
+        the first few renewals after a gap, in which others may have taken this process's work over.
         """
         self._on_change = on_change
         self._scanned_s = -math.inf  # a scan before the join can't show a split
-        self._tasks.spawn(self._run(), self._tasks.context)
+        self._tasks.spawn(self._run(on_lapse), self._tasks.context)
 
-    async def _run(self) -> None:
+    async def _run(self, on_lapse: _OnLapse) -> None:
         while self._store is not None:
             interval_s = max(SCAN_S, SCAN_PER_MEMBER_S * self._view.size)
             try:
                 await self._scan(max_age_s=0 if self._is_unsettled else interval_s)
                 await self._write(max_age_s=BEAT_S / 2)
+                if self._written_ms < self._outage_noticed_ms:
+                    self._tasks.spawn(on_lapse(), self._tasks.context)
             except StoreError:  # whatever needs the store reports it
                 await asyncio.sleep(POLL_S)  # the heartbeat may be expiring, and running work would be taken over
                 continue
@@ -433,6 +439,7 @@ class Liveness:
                 return
             started_s = self._now_s()
             now_ms = store.now_ms()
+            self._written_ms = self._written_ms or now_ms  # a process that starts during an outage has to notice it too
             agents = frozenset(self._busy if self._is_split else ())
             self._reserved &= agents
             record = _record_of(self._heartbeat(now_ms, agents), now_ms + int(self._lease_s * 1_000))

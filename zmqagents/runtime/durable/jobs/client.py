@@ -41,7 +41,14 @@ from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.runtime.limits.turns import Turns
 from zmqagents.runtime.operations.long_polls import LongPolls
 from zmqagents.runtime.operations.requests import UNREACHABLE, Operations, OperationSpec
-from zmqagents.runtime.serialization.exceptions import A_PEER, AgentNotFound, mark_unavailable, qualified_names
+from zmqagents.runtime.operations.rerouting import MAX_LOST_HOMES, Rerouting
+from zmqagents.runtime.serialization.exceptions import (
+    A_PEER,
+    AgentNotFound,
+    mark_unavailable,
+    qualified_names,
+    unreachable,
+)
 from zmqagents.runtime.telemetry.tracing import Telemetry
 
 logger = logging.getLogger("zmqagents")
@@ -118,7 +125,6 @@ class JobOptions(NamedTuple):
 
 # -- client --------------------------------------------------------------------------------------------------------
 
-MAX_LOST_HOMES = 8
 SILENT_HOME_S = 3.0  # then another process cancels a job, or reports on it
 JUST_NOW_S = 0.05  # a home that has responded since is not silent
 _WITHOUT_HOME = frozenset({Operation.CANCEL_JOB, Operation.JOB_STATUS})
@@ -274,20 +280,32 @@ class JobClient:
         raise failure
 
     async def follow(self, request: JobRequest) -> JobReport:
-        """As ``ask`` for a report, but waits while the type has no host or the store is down."""
-        warned = False
+        """As ``ask`` for a report, but waits while the type has no host or the store is down.
+
+        Raises UndeliverableException if neither its home nor a stand-in could be reached for ``send_timeout_s``.
+        """
+        began_s, warned = self._now_s(), False
         while True:
             try:
                 if (stand_in := self._stand_in(request.agent)) is not None:  # a finished job needs no home
                     report = await self.operations.ask(stand_in, JOB_STATUS, replace(request, wait=False))
                     if not report.job.is_pending:
                         return await self.operations.ask(stand_in, JOB_STATUS, request)
-                return await self._ask(request.agent, JOB_STATUS, request)
+                return await self._ask(request.agent, JOB_STATUS, request, awaits_connection=False)
             except (StoreError, *UNREACHABLE) as error:
+                home = self.view.home(request.agent)
+                if home is not None and self._stand_in(request.agent) is None:
+                    self._check_connection(home, request, began_s)
                 if not warned:
                     logger.warning("still waiting for job %r of %r: %s", request.id, request.agent, error)
                 warned = True
             await asyncio.sleep(POLL_S)
+
+    def _check_connection(self, home: NodeId, request: JobRequest, began_s: float) -> None:
+        node = self._node
+        if node.is_out_of_patience(home, began_s, self._now_s()):
+            outcome = f"Job {request.id!r} is not affected, and may be running"
+            raise unreachable(request.agent, node.label(home), node.why_cut_off(home), in_doubt=outcome)
 
     async def locate(self, request: JobRequest, seen: DurableMessage | None) -> tuple[DurableMessage, NodeId]:
         """The job, and the process that has its parts. Waits while it is at no host and still as ``seen``."""
@@ -322,15 +340,25 @@ class JobClient:
         node, now_s = self._node, self._now_s()
         home = self.view.home(agent)
         has_just_responded = home == self._last_home and now_s - self._last_response_s < JUST_NOW_S
-        if has_just_responded or home is None or home == node.node_id or node.reach_of(home, now_s).standing != "busy":
+        if has_just_responded or home is None or home == node.node_id or not self._is_silent(home, now_s):
             return None
         if self._has_store:
             return node.node_id
         hosts = (host for host in self.view.hosts(agent_type_of(agent)) if not self.view.lacks_jobs(host))
-        return next((host for host in hosts if node.reach_of(host, now_s).standing != "busy"), None)
+        return next((host for host in hosts if not self._is_silent(host, now_s)), None)
 
-    async def _ask(self, agent: AgentKey, operation: OperationSpec[RequestT, T], request: RequestT) -> T:
-        losses = 0
+    def _is_silent(self, node_id: NodeId, now_s: float) -> bool:
+        return self._node.is_cut_off(node_id) or self._node.reach_of(node_id, now_s).standing == "busy"
+
+    async def _ask(
+        self,
+        agent: AgentKey,
+        operation: OperationSpec[RequestT, T],
+        request: RequestT,
+        *,
+        awaits_connection: bool = True,
+    ) -> T:
+        began_s, rerouting = self._now_s(), None
         while True:
             current = self._current_home(agent)
             home = current or await self._home_of(agent)
@@ -345,11 +373,11 @@ class JobClient:
                 if self.view.lacks_steps(home):
                     return await self._ask_older_home(home, agent, operation, request)
                 return await self._send(home, operation, request)
-            except UNREACHABLE:
-                losses += 1
-                if losses == MAX_LOST_HOMES:
+            except UNREACHABLE as error:
+                if not awaits_connection and self._node.is_cut_off(home):
                     raise
-            await asyncio.sleep(POLL_S)
+                rerouting = rerouting or Rerouting(self._node, agent, began_s, POLL_S)
+                await rerouting.failed(home, error)
 
     def _newer_host(self, home: NodeId, agent: AgentKey, feature: str) -> NodeId:
         """A process with the store, to stand in for a home of release 0.3.0 or earlier."""

@@ -16,7 +16,7 @@ from zmqagents.errors import JobConflictError, SerializationError, StateError, S
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.context import User
-from zmqagents.runtime.durable.execution.executor import CANCEL_S, CHECK_SIGNALS, INTERRUPT_JOB
+from zmqagents.runtime.durable.execution.executor import CANCEL_S, CHECK_SIGNALS, INTERRUPT_JOB, IS_SUBMITTING
 from zmqagents.runtime.durable.execution.outcomes import OutcomeCodec, StoredJournal
 from zmqagents.runtime.durable.hosts.absent_types import Announcements
 from zmqagents.runtime.durable.jobs.listing import JobFinder, JobsRequest
@@ -189,8 +189,15 @@ class JobQueries:
         return self._fitting(steps[request.skip :], MAX_LISTED)
 
     async def _children(self, request: DetailsRequest) -> Listing[str]:
-        keys = await read_children(self._records.store, await self._get(request))
+        job = await self._get(request)
+        while job.cleanup is not None and await self._is_submitting(job):  # noqa: ASYNC110 - in another process
+            await asyncio.sleep(POLL_S)
+        keys = await read_children(self._records.store, job)
         return self._fitting(sorted(keys)[request.skip :], MAX_LISTED)
+
+    async def _is_submitting(self, job: DurableMessage) -> bool:
+        """Whether a child from before the job's cancellation is still on its way, as to a blocked home."""
+        return await self._operations.try_ask(job.runner, IS_SUBMITTING, job.key, timeout_s=NOTIFY_S) is True
 
     async def _list(self, request: JobsRequest) -> Listing[DurableMessage]:
         limit = min(request.limit, MAX_LISTED)
