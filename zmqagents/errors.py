@@ -272,3 +272,4 @@ class RemoteProtocolError(ZmqAgentsError):
     def __init__(self, code: WireCode, text: str) -> None:
         super().__init__(f"{code.name}: {text}")
         self.code = code
+        self.text = text

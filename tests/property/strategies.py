@@ -50,6 +50,7 @@ control_kinds: dict[type[Any], st.SearchStrategy[Any]] = {
     f.Roster: st.builds(f.Roster, uints, st.booleans(), st.booleans(), _nodes, _nodes),
     f.Listen: st.builds(f.Listen, st.booleans(), _nodes, _nodes),
     f.Seek: st.builds(f.Seek, node_ids, node_ids),
+    f.SegmentAck: st.builds(f.SegmentAck, uints, uints),
 }
 data_kinds: dict[type[Any], st.SearchStrategy[Any]] = {
     f.Request: st.builds(
@@ -85,6 +86,9 @@ data_kinds: dict[type[Any], st.SearchStrategy[Any]] = {
     f.Moved: st.builds(f.Moved, agent_ids, node_ids),
     f.EventQuery: st.builds(f.EventQuery, agent_ids, _stamps),
     f.EventSettled: st.builds(f.EventSettled, agent_ids, _stamps),
+    f.Segment: st.builds(
+        f.Segment, st.integers(0, 900), st.integers(1_000, 2_000), st.binary(min_size=1, max_size=100)
+    ),
     f.IdleQuery: st.builds(f.IdleQuery, uints),
     f.IdleReport: st.builds(f.IdleReport, uints, uints, st.lists(agent_ids, max_size=3), _nodes, st.booleans()),
 }

@@ -131,7 +131,7 @@ class Side:
         if isinstance(frame, f.Ack):
             self.link.peer_acks(frame)
         elif isinstance(frame, f.Pong):
-            self.link.pong(frame, ack)
+            self.link.pong(frame, ack, 0.0)
 
     def _deliver(self, fresh: list[tuple[int, f.DataFrame]], now_s: float) -> None:
         for number, frame in fresh:

@@ -43,6 +43,9 @@ class Fault(str, Enum):
     FORWARDER = "forwarder"  # many can reach each other by two forwarders alone, of which one may be away
     QUIET = "quiet"  # two quiet members are there, of which one may be away, busy or suspended
     CASCADES = "cascades"  # no fault but a workload: handlers publish events, and processes wait for all they caused
+    NAT = "nat"  # some places can't be dialled, and others have no gossip port that anybody can reach
+    APART = "apart"  # two places can never connect, and there is no forwarder
+    SLOW_LINK = "slow-link"  # one place is behind a link of 1 Mbit/s, and some responses are large
     SLOW_STORE = "slow-store"  # agents' states are persisted in a store
     STORE_AWAY = "store-away"  # the same, and it can't be reached from one process, or from any
     LOST_COMMIT = "lost-commit"  # the same, and it executes requests, but its response is lost
@@ -50,7 +53,8 @@ class Fault(str, Enum):
 
 STORE = frozenset({Fault.SLOW_STORE, Fault.STORE_AWAY, Fault.LOST_COMMIT})
 """With any of them, there is a state store."""
-ALL = frozenset(Fault) - STORE - {Fault.FORWARDER, Fault.QUIET, Fault.CASCADES}
+TOPOLOGIES = frozenset({Fault.NAT, Fault.APART, Fault.SLOW_LINK})
+ALL = frozenset(Fault) - STORE - TOPOLOGIES - {Fault.FORWARDER, Fault.QUIET, Fault.CASCADES}
 GENTLE = frozenset(
     {
         Fault.DELAY,
@@ -80,6 +84,10 @@ PROFILES = {
     "relayed-lives": LIVES | {Fault.FORWARDER},
     "relayed-all": ALL | {Fault.FORWARDER},
     "quiet-all": ALL | {Fault.QUIET},
+    "nat-all": ALL | {Fault.NAT},
+    "apart-all": ALL | {Fault.APART},
+    "slow": GENTLE - {Fault.BLIP} | {Fault.SLOW_LINK},
+    "slow-all": ALL | {Fault.SLOW_LINK, Fault.NAT},
     "kept": GENTLE | {Fault.SLOW_STORE},
     "kept-moves": MOVES | {Fault.SLOW_STORE},
     "kept-lives": LIVES | STORE | {Fault.PAUSE},

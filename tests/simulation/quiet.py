@@ -344,7 +344,7 @@ class QuietMember(Dialler):
             if isinstance(frame, f.Ack):
                 link.peer_acks(frame)
             else:
-                link.pong(frame, envelope.ack)
+                link.pong(frame, envelope.ack, self.network.now_s)
         elif isinstance(frame, f.Bye) and (not link.up or envelope.session == link.peer_session):
             peer.said_bye = True
             if frame.code:

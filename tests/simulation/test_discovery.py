@@ -239,6 +239,7 @@ def test_record_versions_missed_by_a_peer_arrive_as_one_update() -> None:
     network.run(1.0)
     network.mend("a", "b")
     network.run_until(lambda: converged([a, b]), within_s=5.0)
+    network.run(0.0)
     assert not any(isinstance(control, f.SyncPush) for control in peer.controls)
 
 

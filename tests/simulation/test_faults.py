@@ -26,6 +26,7 @@ class TestBurial:
         assert a.lost(b)
         network.run_until(lambda: converged([a, b, c]), within_s=5.0)
         assert b.node.record.version > version
+        network.run(0.1)  # b learns of the new session
         calls = [a.call(b), b.call(a), b.call(c), c.call(b)]
         network.run_until(lambda: all(isinstance(call.outcome, f.Reply) for call in calls), within_s=1.0)
 

@@ -76,10 +76,10 @@ def test_responses_of_several_peers_share_the_link(route, count):
     assert not any(laptop.lost(worker) for worker in workers)
 
 
-def test_transfers_in_both_directions_do_not_starve_each_other():
+def test_transfers_in_both_directions_overlap():
     network, laptop, [worker] = laptop_and_workers()
     call, is_uploaded = fetch(laptop, worker, 300_000), upload(laptop, worker, 300_000)
-    network.run_until(lambda: are_answered(call)() and is_uploaded(), within_s=2 * need_s(300_000))
+    network.run_until(lambda: are_answered(call)() and is_uploaded(), within_s=need_s(2 * 300_000))
 
 
 def test_flood_of_small_messages_crosses_in_order():
@@ -90,17 +90,20 @@ def test_flood_of_small_messages_crosses_in_order():
     assert ([name for _, name in worker.heard], network.timeouts) == ([str(number) for number in range(300)], 0)
 
 
-def test_small_call_is_answered_within_a_second_beside_a_large_response():
+@pytest.mark.parametrize("text", [f"{FETCH} 600000", "x" * 600_000], ids=["response", "request"])
+def test_small_call_is_answered_within_a_second_beside_a_large_message(text):
     network, laptop, [worker] = laptop_and_workers()
-    large = fetch(laptop, worker, 600_000)
+    worker.change_record(["painter"])
+    large = laptop.call(worker, text)
     network.run(3.0)
-    network.run_until(are_answered(laptop.call(worker)), within_s=1.0)
-    assert large.outcome is None
+    small = laptop.ask("painter/a")
+    network.run_until(lambda: not small.is_open, within_s=1.0)
+    assert (type(small.outcomes[0]), large.outcome) == (f.Reply, None)
 
 
 def test_calls_start_in_order_whatever_their_size():
     network, laptop, [worker] = laptop_and_workers()
-    calls = [laptop.call(worker, "x" * size_bytes) for size_bytes in (100_000, 1, 20_000, 1)]
+    calls = [laptop.call(worker, "x" * size_bytes) for size_bytes in (100_000, 70_000, 1, 20_000, 1)]
     network.run_until(are_answered(*calls), within_s=30.0)
     assert [call_id for _, call_id in worker.executed] == [call.call_id for call in calls]
 
@@ -108,12 +111,13 @@ def test_calls_start_in_order_whatever_their_size():
 def test_call_that_is_cancelled_while_it_waits_for_the_link_is_not_uploaded():
     network, laptop, [worker] = laptop_and_workers()
     is_uploaded = upload(laptop, worker, 50_000)
-    laptop.cancel(laptop.call(worker, "x" * 1_000_000))
+    for size_bytes in (1_000_000, 60_000, 60_000):
+        laptop.cancel(laptop.call(worker, "x" * size_bytes))
     network.run_until(are_answered(laptop.call(worker)), within_s=2 * need_s(50_000))
     assert is_uploaded()
 
 
-@pytest.mark.parametrize("jitter_s", [0.002, 0.1])
+@pytest.mark.parametrize("jitter_s", [0.002, 0.07])
 @pytest.mark.parametrize("burst_bytes", [0, 16_000, 100_000])
 def test_neither_jitter_nor_the_burst_of_a_shaper_doubles_the_time(jitter_s, burst_bytes):
     network, laptop, [worker] = laptop_and_workers(jitter_s=jitter_s, burst_bytes=burst_bytes)

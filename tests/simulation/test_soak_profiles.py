@@ -14,6 +14,10 @@ RUNS = {
     "relayed-lives": 25,
     "relayed-all": 50,
     "quiet-all": 50,
+    "nat-all": 50,
+    "apart-all": 25,
+    "slow": 25,
+    "slow-all": 25,
 }
 
 

@@ -8,11 +8,11 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import combinations
 
-from tests.simulation.application import LATE_S, MEETING, NESTING, READ, SLOW, STUCK
+from tests.simulation.application import FETCH, LATE_S, MEETING, NESTING, READ, SLOW, STUCK
 from tests.simulation.application import name_of as end_of
 from tests.simulation.cascades import CascadingProcess, Caused
 from tests.simulation.clients import AgentCall
-from tests.simulation.faults import ALL, GENTLE, LIVES, MOVES, STORE, Fault, Faults, name_of
+from tests.simulation.faults import ALL, GENTLE, LIVES, MOVES, STORE, TOPOLOGIES, Fault, Faults, name_of
 from tests.simulation.forwarders import Forwarder
 from tests.simulation.invariants import ALWAYS, KEPT, BrokenInvariantError, is_keyed
 from tests.simulation.invariants.causality import CausesFirst, IdleMeansOver
@@ -25,6 +25,7 @@ from zmqagents.protocol.link.calls import CallLimits
 from zmqagents.protocol.link.events import EventLimits
 from zmqagents.protocol.link.fragments import FragmentLimits
 from zmqagents.protocol.link.link import LinkLimits
+from zmqagents.protocol.link.pacing import PacingLimits
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire import frames as f
@@ -60,10 +61,13 @@ POLICIES = {"worker": Policy.BY_KEY, "mover": Policy.REBALANCE, "any": Policy.LE
 WEIGHTS = (1, 1, 2)
 PIECES = FragmentLimits(whole_bytes=4, min_fragment_bytes=4, max_fragment_bytes=8, shared_bytes=40, most_bytes=32)
 """So that many messages are large ones."""
+SEGMENTS = PacingLimits(initial_bytes=600, min_bytes=100, max_bytes=4_000)
+"""So that many frames travel in segments."""
+SLOW_BITS_PER_S = 1_000_000
 LIMITS = NodeLimits(host_wait_s=5.0)
 SMALL_WINDOWS = replace(
     LIMITS,
-    link=LinkLimits(window_frames=8, batch_frames=2, fragments=PIECES),
+    link=LinkLimits(window_frames=8, batch_frames=2, fragments=PIECES, pacing=SEGMENTS),
     calls=CallLimits(window_calls=4),
     events=EventLimits(window_events=8),
 )
@@ -119,9 +123,11 @@ class World:
         self.everybody: list[Process] = []
         self.at_place: dict[str, Process] = {}
         self.converged_s = 0.0
-        self._places = [f"p{number}" for number in range(scenario.nodes)]
+        # Endpoints that differ only in a final number are ports of one machine, between which nothing is paced.
+        suffix = "-host" if scenario.faults & TOPOLOGIES else ""
+        self._places = [f"p{number}{suffix}" for number in range(scenario.nodes)]
         self._wall_offsets = {place: self.random.uniform(-1, 1) for place in self._places}
-        small = self.random.random() < 0.5 and Fault.QUIET not in scenario.faults  # these don't support fragments
+        small = self.random.random() < 0.5 and not scenario.faults & {Fault.QUIET, Fault.SLOW_LINK}
         self._limits = SMALL_WINDOWS if small else LIMITS
         self.store = SharedStore(self.network) if scenario.faults & STORE else None
         """The state store, if there is one."""
@@ -139,6 +145,10 @@ class World:
         self.forwarders: dict[str, Forwarder] = {}
         if Fault.FORWARDER in scenario.faults:
             self._set_apart()
+        self._mapped: set[str] = set()
+        self.apart: set[str] = set()
+        """Two places that can never connect."""
+        self._lay_out_topology()
         for place in self._places:
             self.start(place)
         self.quiet: dict[str, QuietMember] = {}
@@ -158,6 +168,24 @@ class World:
             if self.random.random() < share:
                 self.network.part(one, other, refuses=self.random.random() < 0.5)
 
+    def _lay_out_topology(self) -> None:
+        """The first two places are seeds, which all can dial."""
+        faults, network = self.scenario.faults, self.network
+        if Fault.NAT in faults:
+            network.hide(*(place for place in self._places[SEEDS:] if self.random.random() < 0.4))
+            for place in self._places:
+                if (draw := self.random.random()) < 0.4:
+                    self._mapped.add(place)
+                elif draw < 0.6:
+                    network.firewall(f"gossip://{place}")
+        if Fault.APART in faults:
+            self.apart = set(self._places[-2:])
+            network.part(*self._places[-2:], refuses=self.random.random() < 0.5)
+        if Fault.SLOW_LINK in faults:
+            network.throttle(self._places[-1], SLOW_BITS_PER_S, burst_bytes=self.random.choice((0, 16_000)))
+        for kind in faults & TOPOLOGIES:
+            network.caused[kind.value] += 1
+
     @property
     def lives(self) -> list[Process | QuietMember]:
         """Those of full and of quiet members."""
@@ -170,7 +198,7 @@ class World:
     @property
     def gentle(self) -> bool:
         """Whether no call and no event may fail."""
-        faults = self.scenario.faults - {Fault.FORWARDER, Fault.SLOW_STORE, Fault.CASCADES}
+        faults = self.scenario.faults - {Fault.FORWARDER, Fault.SLOW_STORE, Fault.CASCADES, Fault.SLOW_LINK}
         return faults <= GENTLE or faults <= MOVES
 
     @property
@@ -197,6 +225,7 @@ class World:
             handler_s=0.02,
             limits=self._limits,
             label=place,
+            has_mapped_port=place in self._mapped,
             identity=make_node_id(self.random.randbytes(16)),
             clock=self._faults.clock(self._wall_offsets[place]),
         )
@@ -255,7 +284,9 @@ class World:
         healed_s = network.now_s
         self._come_to("all know all again", self.is_converged, CONVERGED_WITHIN_S)
         self.converged_s = network.now_s - healed_s
-        self._come_to("all is quiet", self.is_quiet, QUIET_WITHIN_S)
+        # A nested call may wait for an unreachable member twice.
+        waits_s = 3 * LIMITS.reach_wait_s if self.apart else 0.0
+        self._come_to("all is quiet", self.is_quiet, QUIET_WITHIN_S + waits_s)
         network.run(FORGOTTEN_AFTER_S)
         self._last_calls()
         for invariant in self.invariants:
@@ -341,6 +372,8 @@ class World:
         elif kind < 0.3 and is_keyed(key) and self._may_meet(process):
             self._meet(process, process.ask(key, MEETING))
             return
+        elif kind < 0.33 and Fault.SLOW_LINK in self.scenario.faults:
+            text = f"{FETCH} {self.random.choice((5_000, 30_000, 100_000))}"
         if self.store is not None and text == "call" and self.random.random() < 0.3:
             text = READ
         call = process.ask(key, text, deadline_s=deadline_s)
@@ -376,7 +409,7 @@ class World:
 
     def _last_calls(self) -> None:
         """Now that all is well, everybody calls every agent and is answered; soon, if a link's other end was lost."""
-        left = [(one, key) for one in self.alive for key in self.agents]
+        left = [(one, key) for one in self.alive if one.place not in self.apart for key in self.agents]
         where: dict[AgentKey, bytes] = {}
         within_s = ANSWERED_WITHIN_S + ROUND_TRIPS * self._round_trip_s
         for _ in range(LAST_TRIES):

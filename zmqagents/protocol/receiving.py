@@ -28,7 +28,7 @@ _MembershipHandler = Callable[[Peer, Any, float], None]
 
 _MISTAKES = (WireCode.BAD_FIELD, WireCode.MALFORMED, WireCode.UNKNOWN_KIND, WireCode.MISSING_PAYLOAD)
 MAX_TEXT_CHARS = 1_000
-EXPLAIN_EVERY_S = 0.1  # two implementations that can't read each other's BYE must not exchange them without a pause
+EXPLAIN_EVERY_S = 1.0  # two implementations that can't read each other's BYE must not exchange them without a pause
 
 
 class MessageRouter:
@@ -266,7 +266,7 @@ class MessageRouter:
                 peer.bad_greeting = text
                 self._state.reset_link(peer)
                 self._greeter.greet_later(peer, now_s)
-        elif now_s - self._explained_s >= EXPLAIN_EVERY_S:
+        elif sender not in self._membership and now_s - self._explained_s >= EXPLAIN_EVERY_S:
             self._explained_s = now_s
             self._state.send_on_path(path, sender, f.Bye(error.code, str(error)[:MAX_TEXT_CHARS]))
 

@@ -77,7 +77,7 @@ class NodeState:
         self.peers: dict[NodeId, Peer] = {}
         self.listeners: dict[NodeId, Peer] = {}
         """Peers that get our gossip on their links."""
-        self.loop = LoopWatch(now_s)
+        self.loop = LoopWatch()
         self.dirty: dict[NodeId, None] = {}
         """Peers whose link or controls may have something to transmit."""
         self.direct: list[tuple[PathId, list[Part]]] = []

@@ -35,6 +35,7 @@ FRAMES: list[Any] = [
     f.Roster(1, True, True, [], []),
     f.Listen(True, [], []),
     f.Seek(OTHER, PEER),
+    f.SegmentAck(0, 0),
     request(1),
     reply(1),
     f.Error(1, 1, "", "", b""),
@@ -56,6 +57,7 @@ FRAMES: list[Any] = [
     f.EventSettled("worker/a", f.Stamp(PEER, b"", 1, b"")),
     f.IdleQuery(1),
     f.IdleReport(1, 1, [], [], True),
+    f.Segment(0, 3, b"\x92\x13\x01"),
 ]
 
 

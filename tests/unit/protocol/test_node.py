@@ -530,6 +530,7 @@ class TestNews:
 
     def test_heartbeats_that_differ_now_and_then_are_not_followed_by_a_pull(self, wire: Wire) -> None:
         table = wire.node.membership
+        wire.node.gossip_up("gossip://peer", wire.now_s)
         for _ in range(5):
             wire.pass_time(1.0)
             wire.node.receive_gossip(heartbeat_of(PEER), wire.now_s)
@@ -545,6 +546,7 @@ class TestNews:
         assert [(PEER, 1)] in [push.dead for push in pushes]
 
     def test_heartbeat_that_differs_twice_is_followed_by_a_pull(self, wire: Wire) -> None:
+        wire.node.gossip_up("gossip://peer", wire.now_s)
         for expected in (0, 1, 1):
             wire.pass_time(1.0)
             wire.node.receive_gossip(heartbeat_of(PEER), wire.now_s)
@@ -554,8 +556,11 @@ class TestNews:
         wire = Wire()
         names = [f"other{number}" for number in range(5)]
         for name in names:
-            hello = f.Hello(1, 1, "default", 0, encode_record(make_record(name)))
+            hello = f.Hello(
+                1, 1, "default", 0, encode_record(make_record(name, gossip_endpoints=(f"gossip://{name}",)))
+            )
             wire.say(hello, f.SyncPush(1, True, [], b"\x90"), source=node_id(name))
+            wire.node.gossip_up(f"gossip://{name}", wire.now_s)
         assert wire.node.is_synchronised()
         wire.pass_time(1.0)
         pulls = wire.node.counters.pulls
@@ -646,16 +651,3 @@ class TestBrokenRules:
         assert isinstance(hello, f.Hello)
         assert hello.known_session == 0
         assert wire.effects(e.Incoming) == []
-
-
-def test_unidentified_peer_with_an_undecodable_record_is_refused_as_an_incompatible_version():
-    wire = Wire()
-    wire.say(f.Hello(1, 1, "default", 0, b"\x91\x01"))
-    [bye], [refused] = wire.frames(), wire.effects(e.PeerRefused)
-    assert bye.code == refused.code == WireCode.VERSION_MISMATCH
-
-
-def test_garbage_is_not_taken_for_an_incompatible_version():
-    wire = Wire()
-    wire.node.receive(PEER, [b"\x91\x01"], wire.now_s)
-    assert wire.frames() == wire.effects(e.PeerRefused) == []

@@ -39,7 +39,7 @@ from zmqagents.protocol.wire.records import (
 from zmqagents.transport.zeromq.curve import KeyPair
 
 FOLDER = Path(__file__).parents[2] / "vectors"
-VALID_FILES = ("control", "data", "gossip", "records", "causality", "stored_events", "releases", "censuses")
+VALID_FILES = ("control", "data", "gossip", "records", "causality", "stored_events", "releases", "censuses", "segments")
 FEATURE_FIELDS = ("cause", "stamp", "token", "crashes", "requires", "release")
 """Fields at the end of a frame that vectors leave out where they are nil, as nodes without the feature do."""
 RECORD_FEATURE_FIELDS = ("write_behind", "censuses")

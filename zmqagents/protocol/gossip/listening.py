@@ -89,8 +89,11 @@ class LinkGossip:
         )
 
     def _is_worth_dialling(self, node_id: NodeId) -> bool:
-        """During a mass start, handshakes are merely slow, and more of them would add to the load."""
-        return self._connections.dial_to(node_id) is None or not self._state.membership.is_crowded
+        peer, dial = self._state.peers.get(node_id), self._connections.dial_to(node_id)
+        if peer is not None and peer.path is not None:  # a greeting is under way, or was refused
+            return False
+        # During a mass start, handshakes are merely slow, and more of them would add to the load.
+        return dial is None or not (dial.up or self._state.membership.is_crowded)
 
     def _linked(self, node_id: NodeId) -> Peer | None:
         peer = self._state.peers.get(node_id)

@@ -257,7 +257,7 @@ class Sync:
                 raise RemoteProtocolError(WireCode.BAD_FIELD, "its node id is not the sender's")
             change = self.merge(encoded, now_s)
         except RemoteProtocolError as error:
-            raise RemoteProtocolError(error.code, f"in the record: {error}") from error
+            raise RemoteProtocolError(error.code, f"in the record: {error.text}") from error
         joined = new and membership.get(node_id) is not None
         if change is not None and (membership.is_large or joined or self._may_be_missed(change)):
             self._deltas.record(node_id, encoded)

@@ -8,6 +8,9 @@ How: a frame with a large payload is sent at once as LARGE, without the payload.
 announces the size before any memory is allocated, and gives EVENT_DONE a number to name. The payload follows in PIECEs,
 which get their sequence numbers just before they leave. They are data frames of the link, which handles losses.
 
+On a paced link (``pacing.py``), payloads below ``whole_bytes`` are fragmented too. These keep the order that they have
+on a fast one: their remaining fragments are queued ahead of any later message for the same agent.
+
 The bytes in flight decide how long a small frame waits behind them, and whether the path is ever idle. No
 fixed window suits both a LAN and a slow network, so ``CongestionWindow`` controls it by delay, as TCP Vegas and LEDBAT
 (RFC 6817) do: whatever exceeds the shortest round trip seen was spent in queues.
@@ -57,6 +60,8 @@ def in_memory(_frame: Fragmentable, size_bytes: int) -> PayloadBuffer:
 
 MAX_ANNOUNCED = 32_768
 """Incomplete LARGEs to accept: more than the windows of calls, responses and events allow."""
+MAX_PACED = 4
+"""Payloads that share a paced link. Further ones are sent whole, so that a backlog completes one after the other."""
 QUEUE_S = 0.02
 """Target for the queueing delay that fragments cause: far above the jitter of a LAN."""
 
@@ -150,11 +155,26 @@ class _InFlight(Struct, eq=False):
 class Fragmenter:
     """Fragments the large frames of one link, and keeps them until the peer has acknowledged all fragments."""
 
-    __slots__ = ("_in_flight_bytes", "_limits", "_pace", "_shared_bytes", "_sharing", "_waiting", "frames", "in_flight")
+    __slots__ = (
+        "_in_flight_bytes",
+        "_limits",
+        "_now_s",
+        "_pace",
+        "_shared_bytes",
+        "_sharing",
+        "_waiting",
+        "frames",
+        "in_flight",
+        "ordered",
+    )
 
     def __init__(self, limits: FragmentLimits) -> None:
         self._limits = limits
         self.frames: dict[int, _Outgoing] = {}
+        self.ordered: dict[int, frozenset[AgentKey]] = {}
+        """The unfinished frames that later messages must not overtake, by number: their agents."""
+        self._now_s = 0.0
+        """When the last fragment was sent."""
         self._waiting: deque[_Outgoing] = deque()
         """Frames whose payload has not been started."""
         self._sharing: deque[_Outgoing] = deque()
@@ -172,7 +192,23 @@ class Fragmenter:
         payload = memoryview(frame.payload) if isinstance(frame.payload, bytes | memoryview) else frame.payload
         outgoing = self.frames[number] = _Outgoing(number, frame, payload, weight_bytes)
         self._waiting.append(outgoing)
+        if len(payload) <= self._limits.whole_bytes:
+            self._admit()
+            if agents := _agents_of(frame):
+                self.ordered[number] = agents
         return f.Large(len(payload), replace(frame, payload=b""))
+
+    def can_start(self, size_bytes: int) -> bool:
+        """Whether a payload that is fragmented only for a paced link could begin at once."""
+        has_capacity = self._shared_bytes + size_bytes <= self._limits.shared_bytes and len(self.frames) < MAX_PACED
+        return has_capacity and not self._waiting
+
+    def predecessors_of(self, frame: f.DataFrame) -> list[int]:
+        """The numbers of the ``ordered`` frames that have to be complete before this one. "" stands for any agent."""
+        agents = _agents_of(frame)
+        if not agents:
+            return []
+        return [number for number, others in self.ordered.items() if agents & others or "" in agents or "" in others]
 
     @property
     def envelope_bytes(self) -> int:
@@ -180,31 +216,45 @@ class Fragmenter:
         return min(2 * self._pace.fragment_bytes, self._pace.window_bytes // CongestionWindow.ROUND_FRAGMENTS)
 
     @property
+    def has_unsent(self) -> bool:
+        """Whether there is another fragment."""
+        return bool(self._sharing or self._waiting)
+
+    @property
     def has_fragment(self) -> bool:
-        """Whether a fragment may be sent now."""
-        if not (self._sharing or self._waiting):
+        """Whether the congestion window admits another fragment now."""
+        if not self.has_unsent:
             return False
         in_flight_bytes = self._in_flight_bytes
         return not in_flight_bytes or in_flight_bytes + self._pace.fragment_bytes <= self._pace.window_bytes
 
     def next_fragment(self, number: int, now_s: float, paced_bytes: float = math.inf) -> f.Piece:
-        """The next fragment, to be sent with that sequence number. Requires ``has_fragment``.
+        """The next fragment, to be sent with that sequence number. Requires ``has_unsent``.
 
         ``paced_bytes`` is the window of a paced link.
         """
         self._admit()
+        self._now_s = now_s
         size_bytes = int(min(self._pace.fragment_bytes, max(paced_bytes, self._limits.min_paced_bytes)))
-        outgoing = self._sharing[0]
+        self._sharing.rotate(-1)
+        return self._cut(self._sharing[-1], number, size_bytes)
+
+    def next_fragment_of(self, large_number: int, number: int) -> f.Piece | None:
+        """As ``next_fragment``, for one of the ``ordered`` frames and regardless of the window; None at its end."""
+        if large_number not in self.ordered:
+            return None
+        return self._cut(self.frames[large_number], number, self._limits.max_fragment_bytes)
+
+    def _cut(self, outgoing: _Outgoing, number: int, size_bytes: int) -> f.Piece:
         start = outgoing.sent_bytes
         part = outgoing.payload[start : start + size_bytes]
         outgoing.sent_bytes += len(part)
         if outgoing.sent_bytes == len(outgoing.payload):
             outgoing.last = number
-            self._sharing.popleft()
+            self._sharing.remove(outgoing)
             self._shared_bytes -= len(outgoing.payload)
-        else:
-            self._sharing.rotate(-1)
-        self.in_flight.append(_InFlight(number, len(part), now_s, outgoing))
+            self.ordered.pop(outgoing.number, None)
+        self.in_flight.append(_InFlight(number, len(part), self._now_s, outgoing))
         self._in_flight_bytes += len(part)
         return f.Piece(outgoing.number, part)
 
@@ -242,6 +292,7 @@ class Fragmenter:
         if outgoing.last:
             return
         del self.frames[outgoing.number]
+        self.ordered.pop(outgoing.number, None)
         if outgoing in self._waiting:
             self._waiting.remove(outgoing)
         else:
@@ -252,6 +303,13 @@ class Fragmenter:
         """For each frame: number of its last fragment (infinite if never sent), own number, frame, and weight."""
         for outgoing in self.frames.values():
             yield outgoing.last or math.inf, outgoing.number, outgoing.frame, outgoing.weight_bytes
+
+
+def _agents_of(frame: f.DataFrame) -> frozenset[AgentKey]:
+    """The agents for which the frame is a message. An operation that is addressed to the node has the agent ""."""
+    if isinstance(frame, f.Event):
+        return frozenset(frame.recipients)
+    return frozenset({frame.agent} if isinstance(frame, f.Request | f.Agent) else ())
 
 
 Ordered: TypeAlias = f.Event | f.AnswerPart | f.Reply | f.Error

@@ -205,6 +205,8 @@ class Link:
 
     def send(self, frame: f.DataFrame, size_bytes: int = 0) -> int:
         """Queue a data frame of weight ``size_bytes`` in the window; returns its sequence number."""
+        if self._large.ordered:
+            self._queue_predecessors(frame)
         number = self._next_number
         self._next_number = number + 1
         if size_bytes > self._limits.fragments.min_fragment_bytes and self._is_large(frame):
@@ -215,12 +217,19 @@ class Link:
         return number
 
     def _is_large(self, frame: f.DataFrame) -> TypeGuard[Fragmentable]:
-        """Whether to fragment it. On a slow path, that applies to smaller responses, whose order doesn't matter."""
+        """Whether to fragment it. On a paced link, smaller payloads would hold up other frames for long."""
         limits = self._limits.fragments
-        whole_bytes: float = limits.whole_bytes
-        if isinstance(frame, f.Reply | f.AnswerPart):
-            whole_bytes = min(whole_bytes, max(self._pacer.window_bytes, limits.min_fragment_bytes))
-        return isinstance(frame, Fragmentable) and len(frame.payload) > whole_bytes
+        if not isinstance(frame, Fragmentable):
+            return False
+        size_bytes = len(frame.payload)
+        is_slow = size_bytes > max(self._pacer.window_bytes, limits.min_fragment_bytes)
+        return size_bytes > limits.whole_bytes or (is_slow and self._large.can_start(size_bytes))
+
+    def _queue_predecessors(self, frame: f.DataFrame) -> None:
+        """Queue the rest of the fragmented frames that this one must not overtake."""
+        for number in self._large.predecessors_of(frame):
+            while (fragment := self._large.next_fragment_of(number, self._next_number)) is not None:
+                self.send(fragment, len(fragment.payload))
 
     def cancel(self, call_id: CallId) -> None:
         """Send CANCEL, and stop sending the call's payload if it is fragmented or has not started."""
@@ -249,7 +258,9 @@ class Link:
 
     def _wants_fragment(self) -> bool:
         """A paced link queues few of them, because small frames have to wait for those."""
-        return self._large.has_fragment and self._waiting_bytes - self._inflight_bytes < self._pacer.window_bytes
+        if self._pacer.window_bytes == math.inf:
+            return self._large.has_fragment
+        return self._large.has_unsent and self._waiting_bytes - self._inflight_bytes < self._pacer.window_bytes
 
     def has_capacity(self) -> bool:
         """Whether a small new frame would be sent with the next ``transmit``, rather than wait for acknowledgements."""
@@ -341,6 +352,7 @@ class Link:
     def _take_segments(self, now_s: float) -> list[f.Frame]:
         """As ``_take_batch`` on a paced link. Only the last segment can leave its frame incomplete."""
         pacer = self._pacer
+        pacer.resume(now_s)
         if not pacer.has_capacity:
             return []
         segments: list[f.Frame] = []

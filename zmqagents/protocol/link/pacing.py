@@ -32,17 +32,21 @@ SEGMENTS_PER_WINDOW = 4
 MAX_SEGMENT_BYTES = 1 << 16
 WATCH_EVERY_S = 0.02  # the resolution at which a blocked event loop is noticed during a transfer
 WATCH_FOR_S = 1.0
-BLOCKED_S = 0.6  # more than an unwatched event loop can seem blocked: two of the failure detector's ticks
+UNWATCHED_TICK_S = 0.25  # the failure detector's
 STEADY_GAIN = 0.125
-JITTER_SAMPLES = 3
-BLOCKED_GAIN = 16  # each round trip to a blocked peer may take as long as its handler, so there must be few
+CAUTIOUS_GAIN = 0.5
+CAUTIOUS_BELOW_BYTES = 64 << 10  # a traffic shaper lets a burst pass at once, which makes a slow path look fast
+IDLE_S = 1.0
+JITTER_SAMPLES = 4
+BLOCKED_GAIN_PER_S = 10  # each round trip to a blocked peer may take as long as its handler, so there must be few
+MAX_GAIN = 16
 
 
 class PacingLimits(Struct, frozen=True, kw_only=True):
     """The sizes of SPEC.md section 5.2."""
 
-    initial_bytes: int = 8 << 10
-    """The first window on a path: a quarter of a second at 256 kbit/s."""
+    initial_bytes: int = 4 << 10
+    """The first window on a path: at 256 kbit/s, four links can start together without outlasting ZMTP's timeout."""
     min_bytes: int = 1 << 10
     """The smallest window and segment. Headers add a sixth to it."""
     max_bytes: int = 2 << 20
@@ -61,28 +65,38 @@ class Position(NamedTuple):
 
 
 class LoopWatch:
-    """Bounds how long a node's input can have waited for its event loop, by the times of the node's ticks."""
+    """Measures how long a node's event loop was blocked, by the lateness of the node's ticks."""
 
-    __slots__ = ("_last_s", "_until_s", "due_s", "unread_since_s")
+    __slots__ = ("_expected_s", "_late_s", "_ticked_s", "_until_s", "due_s")
 
-    def __init__(self, now_s: float = 0.0) -> None:
-        self.unread_since_s = now_s
-        """The last tick but one. Input can miss one iteration of the loop, but not two."""
+    def __init__(self) -> None:
         self.due_s = math.inf
-        """When the node has to tick."""
-        self._last_s = now_s
-        self._until_s = -math.inf
+        """When the node has to tick for this."""
+        self._expected_s = math.inf
+        self._ticked_s, self._until_s = 0.0, -math.inf
+        self._late_s = 0.0
 
     def watch(self, now_s: float) -> None:
         """Tick more often for a while."""
         self._until_s = now_s + WATCH_FOR_S
         self.due_s = min(self.due_s, now_s + WATCH_EVERY_S)
+        self._expected_s = min(self._expected_s, self.due_s)
 
     def tick(self, now_s: float) -> None:
         """The node ticks."""
-        if now_s - self._last_s >= WATCH_EVERY_S / 2:
-            self.unread_since_s, self._last_s = self._last_s, now_s
+        if now_s - self._ticked_s >= WATCH_EVERY_S / 2:  # a second tick in the same wake-up says nothing
+            self._late_s, self._ticked_s = self._overdue_s(now_s), now_s
         self.due_s = now_s + WATCH_EVERY_S if now_s < self._until_s else math.inf
+        self._expected_s = min(self.due_s, now_s + UNWATCHED_TICK_S)
+
+    def blocked_s(self, now_s: float) -> float:
+        """How long input that is read now may have waited. It can miss one iteration of the loop, but not two."""
+        return self._late_s + self._overdue_s(now_s)
+
+    def _overdue_s(self, now_s: float) -> float:
+        """If a tick is clearly late, the loop may have been blocked ever since the previous one."""
+        late_s = now_s - self._expected_s
+        return now_s - self._ticked_s if late_s > 2 * WATCH_EVERY_S else max(late_s, 0.0)
 
 
 class _Flight(NamedTuple):
@@ -106,6 +120,9 @@ class Pacer:
         """The end of the last segment."""
         self.shortest_s = math.inf
         """The shortest round trip on this path."""
+        self._congested_bytes = math.inf
+        """The window after the path's latest queue; infinite if none was seen."""
+        self._flown_s = -math.inf
         self.restart(is_paced=False)
 
     def restart(self, *, is_paced: bool) -> None:
@@ -116,12 +133,15 @@ class Pacer:
         """The frame after ``sent``, while it is partly sent."""
         self._unmeasured: _Flight | None = None
         self._unmeasured_bytes = 0
-        self._delays_s: deque[float] = deque(maxlen=JITTER_SAMPLES)
-        self._has_met_queue = False
-        self._set_window(self._limits.initial_bytes if is_paced else math.inf)
+        self._delays_s: deque[float] = deque([0.0] * JITTER_SAMPLES, JITTER_SAMPLES)
+        limits = self._limits
+        first_bytes = limits.initial_bytes if self._congested_bytes == math.inf else limits.min_bytes
+        self._set_window(first_bytes if is_paced else math.inf)
 
     def _set_window(self, window_bytes: float) -> None:
         limits = self._limits
+        if window_bytes >= limits.max_bytes:
+            self._congested_bytes = math.inf
         self.window_bytes = max(window_bytes, limits.min_bytes) if window_bytes < limits.max_bytes else math.inf
         """Infinite unless the link is paced."""
         self.segment_bytes = int(min(max(window_bytes / SEGMENTS_PER_WINDOW, limits.min_bytes), MAX_SEGMENT_BYTES))
@@ -134,6 +154,11 @@ class Pacer:
     def has_capacity(self) -> bool:
         """Whether an envelope of segments may be sent now."""
         return not self.flights or self._in_flight_bytes + self.segment_bytes <= self.window_bytes
+
+    def resume(self, now_s: float) -> None:
+        """Segments are about to be sent. After a pause, other links may be using what this one had measured."""
+        if not self.flights and self._congested_bytes < math.inf and now_s - self._flown_s >= IDLE_S:
+            self._set_window(min(self.window_bytes, self._limits.initial_bytes))
 
     def has_started(self, number: int) -> bool:
         """Whether any segment of the frame was sent, on whichever path."""
@@ -155,6 +180,7 @@ class Pacer:
         """The segments since the last call leave in one envelope."""
         self._in_flight_bytes += size_bytes
         self.flights.append(_Flight(self.sent, size_bytes, now_s, self._in_flight_bytes))
+        self._flown_s = now_s
         self._loop.watch(now_s)
 
     def arrived(self, position: Position) -> bool:
@@ -178,22 +204,24 @@ class Pacer:
             return
         round_trip_s, target_s = now_s - flight.sent_s, self._limits.queue_s
         base_s = self.shortest_s = min(self.shortest_s, round_trip_s)
-        blocked_s = peer_delay_s + now_s - self._loop.unread_since_s
+        blocked_s = peer_delay_s + self._loop.blocked_s(now_s)
         queued_s = max(round_trip_s - blocked_s - base_s, 0.0)
         self._delays_s.append(queued_s)
         if queued_s < target_s:
-            gain = (1 - queued_s / target_s) * self._gain(is_blocked=blocked_s >= BLOCKED_S)
+            gain = (1 - queued_s / target_s) * self._gain(min(blocked_s, round_trip_s))
             self._set_window(self.window_bytes + gain * arrived_bytes)
         elif (standing_s := min(self._delays_s)) > target_s:  # else it may be jitter
-            self._has_met_queue = True
             share = (base_s + target_s) / (base_s + standing_s)
             self._set_window(min(self.window_bytes, share * flight.in_flight_bytes))
+            self._congested_bytes = self.window_bytes
 
-    def _gain(self, *, is_blocked: bool) -> float:
+    def _gain(self, blocked_s: float) -> float:
         """The window's growth per round trip. Its constant part evens out the shares of links in one queue."""
-        if self._has_met_queue:
+        if self.window_bytes >= self._congested_bytes:
             return STEADY_GAIN + self._limits.min_bytes / self.window_bytes
-        return BLOCKED_GAIN if is_blocked else 1.0
+        gain = CAUTIOUS_GAIN if self.window_bytes < CAUTIOUS_BELOW_BYTES else 1.0
+        may_be_fast = self._congested_bytes == math.inf
+        return min(max(gain, BLOCKED_GAIN_PER_S * blocked_s), MAX_GAIN) if may_be_fast else gain
 
 
 class SegmentJoiner:
@@ -209,7 +237,7 @@ class SegmentJoiner:
 
     def read(self, now_s: float) -> None:
         """An envelope of segments was read, whether or not they are new."""
-        self._unread_since_s = self._loop.unread_since_s
+        self._unread_since_s = now_s - self._loop.blocked_s(now_s)
         self._loop.watch(now_s)
 
     def add(self, segment: f.Segment, max_payload_bytes: int) -> f.DataFrame | None:

@@ -281,7 +281,7 @@ class Seek(ControlFrame, frozen=True, tag=14):
     seeker: Node
 
 
-class SegmentAck(ControlFrame, frozen=True, tag=15):
+class SegmentAck(ControlFrame, frozen=True, tag=38):
     """Acknowledges SEGMENTs (SPEC.md section 5.2)."""
 
     received_bytes: Uint

@@ -18,7 +18,14 @@ from zmqagents.protocol.connections.forwarders import (
 from zmqagents.protocol.link.link import LinkStatus
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire import frames as f
-from zmqagents.protocol.wire.codec import GOSSIP_PREFIX, Heartbeat, decode_envelope, encode_envelope, encode_gossip
+from zmqagents.protocol.wire.codec import (
+    GOSSIP_PREFIX,
+    Delta,
+    Heartbeat,
+    decode_envelope,
+    encode_envelope,
+    encode_gossip,
+)
 from zmqagents.protocol.wire.ids import ANYONE, NodeId
 from zmqagents.protocol.wire.records import encode_record
 
@@ -296,10 +303,10 @@ class TestPaths:
         assert wire.node._state.peers[PEER].load == 3
         assert wire.strays() == []
 
-    def test_gossip_on_another_path_is_invalid(self, wire: Wire) -> None:
-        wire.node.receive(PEER, encode_gossip(Heartbeat(PEER, 1, 1, b"8 bytes.", 3)), wire.now_s)
+    def test_gossip_on_the_path_of_a_stranger_is_dropped(self, wire: Wire) -> None:
+        wire.node.receive(PEER, encode_gossip(Delta(PEER, [encode_record(make_record("peer"))])), wire.now_s)
         wire.settle()
-        assert len(wire.strays()) == 1
+        assert (wire.node.membership.get(PEER), wire.strays()) == (None, [])
 
     def test_gossip_of_an_unheard_member_is_requested(self, wire: Wire) -> None:
         wire.up()

@@ -159,8 +159,10 @@ def test_welcome_of_a_newer_session_resets_the_link_and_greets_at_once(side: Sid
 
 
 def test_welcome_that_names_an_old_session_changes_nothing(side: Side) -> None:
+    old_session = side.peer.link.session
+    side.state.reset_link(side.peer)
     side.greeter.greet(side.peer, PATH, NOW_S)
-    assert not side.greeter.welcome(side.peer, PATH, 1, welcome(99), NOW_S)
+    assert not side.greeter.welcome(side.peer, PATH, 1, welcome(old_session), NOW_S)
     assert side.peer.greeting.due_s is not None
     assert not side.peer.link.up
 

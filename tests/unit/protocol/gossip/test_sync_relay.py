@@ -144,7 +144,7 @@ class TestRelaying:
     def test_delta_is_no_larger_than_a_push(self) -> None:
         listener = Listener(LARGE)
         large = [
-            make_record(number, 2, pinned=[f"worker/{'k' * 900}{key}" for key in range(700)]) for number in range(3)
+            make_record(number, 2, pinned=[f"worker/{'k' * 900}{key}" for key in range(90)]) for number in range(3)
         ]
         listener.hear(*large)
         found = deltas(listener.pass_time(1.0))

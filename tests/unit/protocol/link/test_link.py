@@ -373,31 +373,31 @@ class TestProbe:
 
     def test_pong_that_lacks_frames_proves_their_loss(self) -> None:
         link, ping = self.probed()
-        link.pong(f.Pong(ping.token), ack=2)
+        link.pong(f.Pong(ping.token), ack=2, now_s=0.0)
         assert numbers_in(transmit(link, NOW_S + 1)) == [1, 2, 3]
 
     def test_pong_proves_loss_even_when_it_acknowledges_some_frames(self) -> None:
         link, ping = self.probed()
         receive(link, ack=2, control=f.Pong(ping.token), now_s=NOW_S + 1)
-        link.pong(f.Pong(ping.token), ack=2)
+        link.pong(f.Pong(ping.token), ack=2, now_s=0.0)
         assert numbers_in(transmit(link, NOW_S + 1)) == [3]
 
     def test_pong_proves_nothing_when_it_acknowledges_everything_asked_for(self) -> None:
         link, ping = self.probed()
-        link.pong(f.Pong(ping.token), ack=3)
+        link.pong(f.Pong(ping.token), ack=3, now_s=0.0)
         assert numbers_in(transmit(link, NOW_S + 1)) == []
 
     def test_pong_to_an_older_ping_proves_nothing(self) -> None:
         link, old = self.probed()
         transmit(link, NOW_S + 3)
-        link.pong(f.Pong(old.token), ack=0)
+        link.pong(f.Pong(old.token), ack=0, now_s=0.0)
         assert numbers_in(transmit(link, NOW_S + 3)) == []
 
     def test_pong_proves_nothing_about_frames_that_were_sent_again_since(self) -> None:
         link, ping = self.probed()
         link.peer_acks(f.Ack(gap=True))
         transmit(link, NOW_S + 1)
-        link.pong(f.Pong(ping.token), ack=0)
+        link.pong(f.Pong(ping.token), ack=0, now_s=0.0)
         assert numbers_in(transmit(link, NOW_S + 1)) == []
 
 

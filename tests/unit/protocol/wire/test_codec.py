@@ -50,8 +50,8 @@ LARGE = b"x" * 65_536
 def viewed(frame: f.Frame) -> Any:
     """The frame as it is read from an envelope whose parts are views."""
     first = data(frame) if isinstance(frame, f.DataFrame) else control(frame)
-    header, payload = codec.encode_envelope(first)
-    return codec.decode_envelope([header, memoryview(payload)]).frames[0]
+    header, *payload = codec.encode_envelope(first)
+    return codec.decode_envelope([header, *map(memoryview, payload)]).frames[0]
 
 
 @pytest.mark.parametrize(

@@ -194,10 +194,14 @@ class Liveness:
             other.running.add(message.agent)
             is_alive = other.is_alive
         else:  # its heartbeat has expired, or it has none
-            is_alive = runner not in self._known and self._may_be_legacy(message)
+            is_alive = runner not in self._known and (self._may_be_unwritten() or self._may_be_legacy(message))
         if is_alive:
             return RunnerStatus.ALIVE
         return RunnerStatus.WITHDRAWN if runner in self._stopping else RunnerStatus.LOST
+
+    def _may_be_unwritten(self) -> bool:
+        """Whether an outage has just ended. A process that started during it may have no heartbeat yet."""
+        return self._store is not None and self._store.now_ms() < self._outage_noticed_ms
 
     def _may_be_legacy(self, message: DurableMessage) -> bool:
         """Release 0.2.0 writes no heartbeats. If it has taken this process for dead, it is beyond a split."""
