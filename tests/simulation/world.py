@@ -147,7 +147,7 @@ class World:
             self._set_apart()
         self._mapped: set[str] = set()
         self.apart: set[str] = set()
-        """Two places that can never connect."""
+        """Two places that can never connect. The last hosts nothing, or agents would be active at both."""
         self._lay_out_topology()
         for place in self._places:
             self.start(place)
@@ -172,6 +172,7 @@ class World:
         """The first two places are seeds, which all can dial."""
         faults, network = self.scenario.faults, self.network
         if Fault.NAT in faults:
+            self._seeds = SEEDS
             network.hide(*(place for place in self._places[SEEDS:] if self.random.random() < 0.4))
             for place in self._places:
                 if (draw := self.random.random()) < 0.4:
@@ -179,6 +180,7 @@ class World:
                 elif draw < 0.6:
                     network.firewall(f"gossip://{place}")
         if Fault.APART in faults:
+            self._seeds = SEEDS
             self.apart = set(self._places[-2:])
             network.part(*self._places[-2:], refuses=self.random.random() < 0.5)
         if Fault.SLOW_LINK in faults:
@@ -220,7 +222,9 @@ class World:
             self.network,
             f"{place}.{len(self.everybody)}",
             port=place,
-            hosted=self._hosted(*["clerk"] * (Fault.QUIET in self.scenario.faults and self.random.random() < 0.2)),
+            hosted=self._hosted(
+                place, *["clerk"] * (Fault.QUIET in self.scenario.faults and self.random.random() < 0.2)
+            ),
             joining=True,
             handler_s=0.02,
             limits=self._limits,
@@ -243,7 +247,9 @@ class World:
         self.quiet[place] = QuietMember(self.network, name, place, identity, seeds, listens=place == QUIET_PLACES[0])
         self.quiet_lives.append(self.quiet[place])
 
-    def _hosted(self, *more: str) -> dict[str, HostedType]:
+    def _hosted(self, place: str, *more: str) -> dict[str, HostedType]:
+        if self.apart and place == self._places[-1]:
+            return {}
         hosted = {name: HostedType(policy.value, self.random.choice(WEIGHTS)) for name, policy in POLICIES.items()}
         return hosted | {name: HostedType(Policy.BY_KEY.value, 1) for name in more}
 
@@ -346,7 +352,11 @@ class World:
                 process.tell(recipients, SLOW if self.random.random() < 0.05 else "e")
         if self.random.random() < 0.01:
             kept = ["clerk"] * ("clerk" in process.node.record.types)
-            types = self._hosted(f"type{self.random.randrange(5)}", *kept) if self.random.random() < 0.3 else None
+            types = (
+                self._hosted(process.place, f"type{self.random.randrange(5)}", *kept)
+                if self.random.random() < 0.3
+                else None
+            )
             process.change_record_to(types)
 
     def _work_quietly(self, member: QuietMember) -> None:

@@ -58,6 +58,10 @@ class Run(Protocol):
         """By place; none where everybody can reach everybody."""
 
     @property
+    def apart(self) -> set[str]:
+        """Two places that can never connect, or none."""
+
+    @property
     def store(self) -> SharedStore | None:
         """The state store, if any."""
 

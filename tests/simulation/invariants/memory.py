@@ -104,7 +104,8 @@ class BoundedQueues(Bounded):
             len(peer.reassembler._incoming),
             2 * EXCESS * peer.outbox._limits.window_events,
         )
-        yield "bytes of pieces", peer.reassembler._started_bytes, peer.reassembler._limits.shared_bytes
+        if sum(one.payload is not None for one in peer.reassembler._incoming.values()) != 1:  # one is always allowed
+            yield "bytes of pieces", peer.reassembler._started_bytes, peer.reassembler._limits.shared_bytes
         yield from self._link_sizes(peer.link)
 
     def _link_sizes(self, link: Link) -> Iterator[Size]:

@@ -22,7 +22,8 @@ class SingleHome(Invariant):
                     raise self.fail(f"{key} is active at {homes[key].name} and at {process.name}")
                 homes[key] = process
         self._check_instances(homes)
-        for process in self.run.alive:
+        callers = [one for one in self.run.alive if one.place not in self.run.apart]  # the others' caches are old
+        for process in callers:
             for key, home in homes.items():
                 target = process.node.agents.locations.target(key)
                 if target != home.node_id and not self._leads_to(home, key, target):

@@ -196,10 +196,9 @@ class Suspicions:
         if suspicion.is_vouched_for:
             return
         suspicion.is_vouched_for = True
-        peer = self._state.peers.get(node_id)
-        if peer is not None:
-            peer.unreachable = True
-            self._state.reset_link(peer)
+        peer = self._state.peer(node_id)
+        peer.unreachable = True
+        self._state.reset_link(peer)
 
     # -- responding --------------------------------------------------------------------------------------------
 
