@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections import Counter
 from itertools import permutations
@@ -45,6 +46,12 @@ class Site:
         [actor] = await start(self._launch, self._cluster, name, count=False, prefix=self.net.inside(host), **settings)
         self.actors[name] = actor
         return actor
+
+    def environment(self) -> dict[str, str]:
+        """For a command of the command line to join."""
+        seed = f"tcp://{self.net.address('out1')}:{PORT}"
+        settings = {"CLUSTER": self._cluster, "CLUSTER_KEY": self._key, "SEEDS": seed, "DISCOVERY": "none"}
+        return {**os.environ, **{f"ZMQAGENTS_{name}": value for name, value in settings.items()}}
 
     async def is_whole(self) -> None:
         """Return once every process sees every other one."""

@@ -139,6 +139,14 @@ class Lab:
 
     # -- changing it ---------------------------------------------------------------------------------------------
 
+    def throttle(self, name: str, kbit_per_s: int) -> None:
+        """Limit the node's cables to that rate in each direction, with the queue of a home router."""
+        number = self.topology.names.index(self.node(name).name)
+        shaper = ["root", "tbf", "rate", f"{kbit_per_s}kbit", "burst", "16kb", "latency", "400ms"]
+        for at in range(len(self.node(name).ports)):
+            run("tc", "-n", self.namespace(name), "qdisc", "add", "dev", f"eth{at}", *shaper)
+            run("tc", "-n", f"{self.label}-{_SWITCH}", "qdisc", "add", "dev", f"port{number}-{at}", *shaper)
+
     def cut(self, sender: str, receiver: str) -> None:
         """From now on nothing of ``sender`` arrives at ``receiver``; both ways need two calls."""
         self._change("add", "cut", sender, receiver)

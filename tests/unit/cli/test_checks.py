@@ -294,6 +294,15 @@ def test_lost_store_and_split_cluster_fail():
     is_status(cluster_checks.check_split(broken), Severity.FAIL, "worker-3 can't reach worker-4")
 
 
+def test_pair_that_cannot_connect_is_named_once():
+    is_status(cluster_checks.check_pairs(ClusterView((), (), (Stats("laptop", "1"),))), Severity.OK)
+    stats = Stats("laptop", "1", unreachable=["desktop"]), Stats("desktop", "2", unreachable=["laptop"])
+    finding = cluster_checks.check_pairs(ClusterView((), (), stats))
+    is_status(finding, Severity.FAIL)
+    assert finding.seen == "no connection between desktop and laptop"
+    assert "forwarder" in finding.advice
+
+
 def test_finding_is_json() -> None:
     expected: dict[str, Any] = {"check": "ports", "status": "ok", "seen": "free", "advice": None}
     assert Finding("ports", Severity.OK, "free").as_document() == expected

@@ -82,6 +82,10 @@ class TestTold:
         assert to_advertise(("tcp://0.0.0.0:7000",), there) == ("tcp://192.168.1.5:7000",)
         assert to_advertise(("tcp://[::]:7000",), there) == ("tcp://192.168.1.5:7000", "tcp://[fd00::5]:7000")
 
+    def test_wildcard_is_also_advertised_on_tunnels(self) -> None:
+        there = host(LO, NetworkInterface("wg0", 6, ("100.64.0.2", "fe80::9")), ETH, DOCKER)
+        assert to_advertise(("tcp://[::]:7000",), there) == ("tcp://10.0.0.5:7000", "tcp://100.64.0.2:7000")
+
     def test_wildcard_on_a_host_without_a_network_is_advertised_as_loopback(self) -> None:
         assert to_advertise(("tcp://0.0.0.0:7000",), host(LO)) == ("tcp://127.0.0.1:7000",)
         assert to_advertise(("tcp://[::]:7000",), host(LO)) == ("tcp://127.0.0.1:7000", "tcp://[::1]:7000")
