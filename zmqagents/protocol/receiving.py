@@ -16,8 +16,8 @@ from zmqagents.protocol.effects import MessageRejected, PeerRefused
 from zmqagents.protocol.gossip.listening import LinkGossip
 from zmqagents.protocol.gossip.sync import Sync
 from zmqagents.protocol.link.peer import Peer
-from zmqagents.protocol.link.violations import GAP_TOKEN, check_dropped, check_gap
 from zmqagents.protocol.state import NodeState
+from zmqagents.protocol.violations import GAP_TOKEN, check_dropped, check_gap
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import GOSSIP_PREFIX, Heartbeat, decode_envelope, decode_gossip, is_greeting
 from zmqagents.protocol.wire.ids import ANYONE, NodeId, PathId, short

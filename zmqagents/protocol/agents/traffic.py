@@ -17,9 +17,9 @@ from zmqagents.protocol.effects import CallEnded, CallFailure, EventsAbandoned, 
 from zmqagents.protocol.link.calls import SMALL, Adoption, Window, window_of
 from zmqagents.protocol.link.events import SMALL_BYTES, Origin, Receipt, Sent
 from zmqagents.protocol.link.peer import Peer
-from zmqagents.protocol.link.violations import check_response
 from zmqagents.protocol.link.windows import RECIPIENT_WEIGHT_BYTES, weight_bytes, weight_of_event
 from zmqagents.protocol.state import NodeState
+from zmqagents.protocol.violations import check_response
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, CallId, NodeId
 from zmqagents.protocol.wire.records import SMALL_EVENTS, SUSPECTS

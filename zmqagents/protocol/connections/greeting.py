@@ -6,8 +6,8 @@ from zmqagents.errors import RemoteProtocolError, WireCode
 from zmqagents.protocol.effects import PeerRefused
 from zmqagents.protocol.link.link import Greeting
 from zmqagents.protocol.link.peer import Peer
-from zmqagents.protocol.link.violations import check_ignored_welcome
 from zmqagents.protocol.state import NodeState
+from zmqagents.protocol.violations import check_ignored_welcome
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import ANYONE, NodeId, PathId
 from zmqagents.protocol.wire.records import Record

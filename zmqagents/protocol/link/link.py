@@ -89,7 +89,7 @@ class _Probe(NamedTuple):
 
 
 class Gap(Struct):
-    """Frames are missing, and have been reported once. ``violations.py`` repeats the report."""
+    """Frames are missing, and have been reported once. ``protocol/violations.py`` repeats the report."""
 
     position: Position
     """What had arrived before them."""

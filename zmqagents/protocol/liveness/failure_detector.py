@@ -14,7 +14,6 @@ from typing import Protocol
 
 from zmqagents.protocol.effects import PeerUnreachable
 from zmqagents.protocol.link.peer import Peer
-from zmqagents.protocol.link.violations import repeat_gap_report
 from zmqagents.protocol.liveness.dial import Dial
 from zmqagents.protocol.liveness.evidence import (
     DISCONNECTED_AFTER_S,
@@ -26,6 +25,7 @@ from zmqagents.protocol.liveness.evidence import (
 from zmqagents.protocol.liveness.seeking import ReverseDialler
 from zmqagents.protocol.liveness.suspicion import POLL_S, RESPOND_WITHIN_S, Suspicions
 from zmqagents.protocol.state import NodeState
+from zmqagents.protocol.violations import repeat_gap_report
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import Record

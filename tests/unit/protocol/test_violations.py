@@ -10,7 +10,7 @@ from tests.unit.protocol.test_node import OWN, PEER, Wire
 from zmqagents.errors import WireCode
 from zmqagents.protocol import effects as e
 from zmqagents.protocol.link.link import GAP_AGAIN_S
-from zmqagents.protocol.link.violations import MAX_GAP_REPORTS, STALE_WELCOME_S
+from zmqagents.protocol.violations import MAX_GAP_REPORTS, STALE_WELCOME_S
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import encode_envelope
 from zmqagents.protocol.wire.records import encode_record
