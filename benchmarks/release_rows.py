@@ -6,7 +6,7 @@ from typing import Any
 
 from . import chat_measures, job_measures, measures, stores
 from .contenders import BASELINE, JOB_QUEUES, LATEST, RELEASES, STATEFUL_JOBS, STEPS, STORES, TURN_HOSTS
-from .measures import IN_FLIGHT
+from .measures import ECHO_IN_FLIGHT, IN_FLIGHT
 from .results import Better, Goal
 from .row import Row
 
@@ -42,6 +42,15 @@ RELEASE_ROWS = (
         {"zmqagents": (0.9, 0.75)},
         how=measures.cpu_of_events,
         prepare=measures.prepare_publish,
+    ),
+    Row(
+        "release-echo",
+        f"echo of 1 MiB, {ECHO_IN_FLIGHT} in flight, beside release {LATEST}",
+        "MB/s",
+        MORE,
+        ("zmqagents", f"zmqagents-{LATEST}"),
+        measures.echo,
+        goals=(Goal("zmqagents", f"zmqagents-{LATEST}", must=0.95, aim=1.0),),
     ),
     _cpu_row("cpu-import", "importing the runtime", "ms", {"zmqagents-import": (1.0, 0.6)}, how=measures.cpu_of_import),
     _cpu_row(

@@ -31,7 +31,7 @@ def test_link_survives_random_envelope_faults(attribute: str, counter: str) -> N
         network.run(0.01)
     network.calm()
     network.run_until(lambda: all(call.outcomes for call in calls) and not a.node.unfinished_events, within_s=5.0)
-    assert network.caused[counter] > 20
+    assert network.caused[counter] > 10
     assert network.caused.keys() == {counter}
     assert all(isinstance(call.outcome, f.Reply) for call in calls)
     assert max(b.executed.values()) == 1

@@ -17,10 +17,10 @@ from zmqagents.protocol.gossip.listening import LinkGossip
 from zmqagents.protocol.gossip.sync import Sync
 from zmqagents.protocol.link.peer import Peer
 from zmqagents.protocol.state import NodeState
-from zmqagents.protocol.violations import GAP_TOKEN, check_dropped, check_gap
+from zmqagents.protocol.violations import GAP_TOKEN, check_dropped, check_gap, check_loss
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import GOSSIP_PREFIX, Heartbeat, decode_envelope, decode_gossip, is_greeting
-from zmqagents.protocol.wire.ids import ANYONE, NodeId, PathId, short
+from zmqagents.protocol.wire.ids import ANYONE, NODE_ID_BYTES, NodeId, PathId, short
 from zmqagents.protocol.wire.records import SEGMENTS
 
 _LinkHandler = Callable[[Peer, PathId, f.Envelope, Any, float], None]
@@ -78,7 +78,9 @@ class MessageRouter:
         try:
             envelope = decode_envelope(parts, max_payload_bytes=self._state.limits.max_payload_bytes)
             if type(path) is bytes and path != envelope.source:
-                raise RemoteProtocolError(WireCode.BAD_FIELD, "the source is not the routing id of the connection")
+                mismatch = RemoteProtocolError(WireCode.BAD_FIELD, "the source is not the routing id of the connection")
+                self._send_cause(path, envelope.source, mismatch, now_s)  # it would ignore a BYE for its routing id
+                raise mismatch
             self._accept(path, envelope, now_s)
         except RemoteProtocolError as error:
             if envelope is None and parts[:1] == [GOSSIP_PREFIX]:  # checked only here, so that envelopes pay nothing
@@ -140,7 +142,7 @@ class MessageRouter:
         fresh = link.receive(envelope, now_s)
         self._state.dirty[peer.node_id] = None
         if was_up and envelope.first and len(fresh) < len(envelope.frames):
-            check_dropped(self._state, peer, envelope, len(fresh))
+            check_dropped(self._state, peer, envelope, len(fresh), now_s)
         if not was_up or not link.up or envelope.session > link.peer_session:
             self._reconcile_link(peer, path, envelope, now_s, was_up=was_up)
         if envelope.first:
@@ -173,7 +175,8 @@ class MessageRouter:
 
     def _link_up(self, peer: Peer, path: PathId, now_s: float) -> None:
         """A greeting has brought the link up, or moved it to this path."""
-        peer.bad_greeting = ""
+        peer.bad_greeting = peer.violation = ""
+        peer.conduct.stalls = 0
         self._use_features(peer, path, now_s)
         self._sync.link_up(peer, now_s)
 
@@ -247,7 +250,7 @@ class MessageRouter:
             self._close_link(peer, error, now_s)
             return
         sender = peer.node_id if peer is not None else author or routing_id
-        if sender is not None and error.code in _MISTAKES:
+        if sender is not None and len(sender) == NODE_ID_BYTES and error.code in _MISTAKES:
             self._explain(sender, path, parts, error, now_s)
         if peer is not None and peer.node_id not in self._membership:
             self._lost.refused(peer)
@@ -266,7 +269,11 @@ class MessageRouter:
                 peer.bad_greeting = text
                 self._state.reset_link(peer)
                 self._greeter.greet_later(peer, now_s)
-        elif sender not in self._membership and now_s - self._explained_s >= EXPLAIN_EVERY_S:
+        elif sender not in self._membership:
+            self._send_cause(path, sender, error, now_s)
+
+    def _send_cause(self, path: PathId, sender: NodeId, error: RemoteProtocolError, now_s: float) -> None:
+        if now_s - self._explained_s >= EXPLAIN_EVERY_S:
             self._explained_s = now_s
             self._state.send_on_path(path, sender, f.Bye(error.code, str(error)[:MAX_TEXT_CHARS]))
 
@@ -274,6 +281,7 @@ class MessageRouter:
         """Reset the link after a protocol error: send the reason, and greet again a little later."""
         if peer.path is not None:
             self._state.send_on_link(peer.path, peer, f.Bye(error.code, str(error)[:MAX_TEXT_CHARS]))
+        peer.violation = error.text[:MAX_TEXT_CHARS]
         self._state.reset_link(peer)
         self._greeter.greet_later(peer, now_s)
 
@@ -325,7 +333,8 @@ class MessageRouter:
         if not envelope.session:
             self._dialling.candidates.answered(frame.token, peer.node_id, now_s)
         if envelope.ack_session == peer.link.session:
-            peer.link.pong(frame, envelope.ack, now_s)
+            if peer.link.pong(frame, envelope.ack, now_s):
+                check_loss(peer, envelope.ack)
             self._lost.redundant.answered(peer, path, now_s)
             if frame.token == CLOSE_TOKEN:
                 self._lost.idle.agreed(peer, path)

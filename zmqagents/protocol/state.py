@@ -14,7 +14,7 @@ from zmqagents.protocol.link.events import EventInbox, EventLimits, EventOutbox,
 from zmqagents.protocol.link.fragments import BufferFactory, Reassembler, in_memory
 from zmqagents.protocol.link.link import Link, LinkLimits
 from zmqagents.protocol.link.pacing import LoopWatch
-from zmqagents.protocol.link.peer import Peer, SyncProgress
+from zmqagents.protocol.link.peer import Conduct, Peer, SyncProgress
 from zmqagents.protocol.members.directory import Directory
 from zmqagents.protocol.members.membership import Membership
 from zmqagents.protocol.wire.codec import DEFAULT_MAX_PAYLOAD_BYTES, encode_envelope
@@ -189,8 +189,13 @@ class NodeState:
         return (
             f"{self.label(node_id)} is a member, but this process can't connect to it ({endpoints or 'no address'}),"
             " nor the reverse. If NAT, a firewall or client isolation is between them, run a forwarder that both can"
-            " reach, and set broker_url"
+            " reach, and set broker_url in both"
         )
+
+    def violation_of(self, node_id: NodeId) -> str:
+        """See ``Peer.violation``."""
+        peer = self.peers.get(node_id)
+        return "" if peer is None else peer.violation
 
     def wake_by(self, at_s: float) -> None:
         """``tick`` is due at ``at_s``, if not before."""
@@ -200,7 +205,7 @@ class NodeState:
         """End the link's session (SPEC.md section 4): calls fail, and unfinished events go to ``on_link_lost``."""
         was_up = peer.link.up
         abandoned = peer.link.reset(self._take_session())
-        peer.sync = SyncProgress()
+        peer.sync, peer.conduct = SyncProgress(), Conduct()
         self.listeners.pop(peer.node_id, None)
         peer.handling = EventInbox(self.limits.events)
         peer.reassembler = Reassembler(self.limits.link.fragments, self.gather)

@@ -16,16 +16,18 @@ from zmqagents.protocol.wire import frames as f
 GAP_TOKEN = 2**32 - 3
 """Of the PING behind a repeated report of a gap."""
 MAX_GAP_REPORTS = 5  # that the peer has read, and ignored; a forwarder may drop a retransmission or two
-STALE_WELCOME_S = 3.0  # responses to the HELLOs of an earlier session arrive together, just before the current one
+MAX_STALLS = 5  # a direct connection loses nothing while it lasts
+STALE_S = 3.0  # the envelopes of an earlier session arrive together, around the greeting of the current one
 
 
-def check_dropped(state: NodeState, peer: Peer, envelope: f.Envelope, delivered: int) -> None:
+def check_dropped(state: NodeState, peer: Peer, envelope: f.Envelope, delivered: int, now_s: float) -> None:
     """The link is up, and has delivered only so many of the envelope's data frames."""
     link = peer.link
     dropped = envelope.frames[: len(envelope.frames) - delivered]
     if (envelope.session, envelope.ack_session) != (link.peer_session, link.session):
         was_never_ours = not 0 < envelope.ack_session <= link.session
-        if was_never_ours or link.is_first or any(_is_awaited(state, peer, frame) for frame in dropped):
+        is_awaited = any(_is_awaited(state, peer, frame) for frame in dropped)
+        if was_never_ours or link.is_first or is_awaited or _keeps_misfitting(peer, envelope, now_s):
             raise RemoteProtocolError(
                 WireCode.BAD_FIELD,
                 f"data with session {envelope.session} and ack session {envelope.ack_session}, where the greetings"
@@ -34,10 +36,22 @@ def check_dropped(state: NodeState, peer: Peer, envelope: f.Envelope, delivered:
     elif envelope.first <= link.delivered:  # duplicates, rather than frames after a gap
         for number, frame in enumerate(dropped, envelope.first):
             is_new_call = isinstance(frame, f.Request | f.Agent) and frame.call_id > peer.highest_call_id
-            if is_new_call or _is_awaited(state, peer, frame):
+            event_number, event_id = peer.conduct.last_event
+            is_new_event = isinstance(frame, f.Event) and number == event_number and frame.message_id != event_id
+            if is_new_call or is_new_event or _is_awaited(state, peer, frame):
                 raise RemoteProtocolError(
                     WireCode.BAD_FIELD, f"a new {type(frame).__name__} with sequence number {number}, which was used"
                 )
+
+
+def _keeps_misfitting(peer: Peer, envelope: f.Envelope, now_s: float) -> bool:
+    """A reset renews both sessions, so data names just one of them only while two resets cross."""
+    conduct, link = peer.conduct, peer.link
+    if envelope.session != link.peer_session and envelope.ack_session != link.session:
+        return False
+    if conduct.misfit_since_s is None:
+        conduct.misfit_since_s = now_s
+    return now_s - conduct.misfit_since_s >= STALE_S
 
 
 def _is_awaited(state: NodeState, peer: Peer, frame: f.Frame) -> bool:
@@ -61,11 +75,22 @@ def check_ignored_welcome(peer: Peer, session: int, frame: f.Welcome, now_s: flo
     if greeting.ignored is None or greeting.ignored[0] != link.session:
         greeting.ignored = link.session, now_s
     was_never_ours = not 0 < frame.known_session <= link.session
-    if not session or was_never_ours or now_s - greeting.ignored[1] >= STALE_WELCOME_S:
+    if not session or was_never_ours or now_s - greeting.ignored[1] >= STALE_S:
         raise RemoteProtocolError(
             WireCode.BAD_FIELD,
             f"a WELCOME with session {session} and known session {frame.known_session}, in response to a HELLO with"
             f" session {link.session}",
+        )
+
+
+def check_loss(peer: Peer, ack: int) -> None:
+    """A PONG has shown that the frames after ``ack`` are lost, and they will be retransmitted."""
+    conduct = peer.conduct
+    is_repeated = ack == conduct.stalled_at and peer.has_direct_path
+    conduct.stalled_at, conduct.stalls = ack, conduct.stalls + 1 if is_repeated else 1
+    if conduct.stalls >= MAX_STALLS:
+        raise RemoteProtocolError(
+            WireCode.BAD_FIELD, f"the field `ack` is still {ack} after {MAX_STALLS} transmissions of later frames"
         )
 
 

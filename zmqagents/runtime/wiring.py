@@ -428,6 +428,7 @@ class RuntimeApplication:
         self._server = server
         self._events = events
         self._storage = storage
+        node.agents.routes.is_stored = storage.is_stored
         self._handoff = handoff
         self._has_warned_of_lost_states = False
         self._on_cluster_changed = on_cluster_changed
@@ -470,7 +471,7 @@ class RuntimeApplication:
         self._server.callers_lost(tokens)
 
     def on_events_abandoned(self, peer: NodeId, events: int) -> None:
-        text = "%d events were unfinished at %s, which is gone: they are sent to their agents' next home"
+        text = "%d events were unfinished when the link with %s was lost: they are sent again, to their agents' homes"
         logger.warning(text, events, self._node.label(peer))
 
     def on_event_finished(self, event: f.Event) -> None:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from tests.unit.protocol.builders import reply, request
+from tests.unit.protocol.builders import event, reply, request
 from tests.unit.protocol.test_node import OWN, PEER, Wire
 from zmqagents.errors import WireCode
 from zmqagents.protocol import effects as e
 from zmqagents.protocol.link.link import GAP_AGAIN_S
-from zmqagents.protocol.violations import MAX_GAP_REPORTS, STALE_WELCOME_S
+from zmqagents.protocol.violations import MAX_GAP_REPORTS, MAX_STALLS, STALE_S
 from zmqagents.protocol.wire import frames as f
-from zmqagents.protocol.wire.codec import encode_envelope
+from zmqagents.protocol.wire.codec import encode_envelope, pack_records
 from zmqagents.protocol.wire.records import encode_record
 
 
@@ -41,10 +41,11 @@ def byes(wire):
 def assert_is_explained(wire, cause, *, sent=None):
     [bye] = byes(wire) if sent is None else sent
     effects = wire.node.take_effects()
-    [logged] = [effect for effect in effects if isinstance(effect, e.MessageRejected)]
+    *_, logged = [effect for effect in effects if isinstance(effect, e.MessageRejected)]
     assert bye.code == WireCode.BAD_FIELD
     assert cause in bye.text
     assert cause in logged.text
+    assert cause in wire.node.violation_of(PEER)
     assert [effect.token for effect in effects if isinstance(effect, e.CallEnded)] == ["token"]
 
 
@@ -58,6 +59,46 @@ class TestMistakes:
     def test_wrong_ack_session(self, wire, ack_session):
         send(wire, reply(1), ack_session=ack_session)
         assert_is_explained(wire, f"ack session {ack_session}")
+
+    @pytest.mark.parametrize("session", [1, 3])
+    def test_wrong_session_of_a_call_after_a_reset(self, wire, session):
+        wire.session, wire.node_session, wire.acknowledged = 2, 0, 0
+        wire.bring_up()
+        wire.node.call(PEER, request(2), "token", None, wire.now_s)
+        send(wire, request(5), session=session)
+        assert byes(wire) == []
+        wire.now_s += STALE_S
+        send(wire, request(5), session=session)
+        assert_is_explained(wire, f"data with session {session}")
+
+    def test_number_of_an_event_is_used_again(self, wire):
+        send(wire, event("first"))
+        send(wire, event("second"))
+        assert_is_explained(wire, "a new Event with sequence number 1")
+
+    def test_ack_never_increases(self, wire):
+        sent = []
+        while not sent:
+            assert wire.node._state.peers[PEER].link.counters.resends < MAX_STALLS
+            wire.pass_time(0.5)
+            pings = [frame for frame in wire.frames() if isinstance(frame, f.Ping)]
+            wire.acknowledged = 0
+            for ping in pings:
+                wire.say(f.Pong(ping.token))
+            sent = byes(wire)
+        assert_is_explained(wire, "`ack` is still 0", sent=sent)
+
+    def test_own_record_is_invalid(self, wire):
+        fields = msgspec.msgpack.decode(encode_record(wire.record))
+        fields[1] = 2.0
+        wire.say(f.SyncPush(0, True, [], pack_records([msgspec.msgpack.encode(fields)])))
+        assert_is_explained(wire, "in the record")
+
+    def test_routing_id_is_not_the_node_id(self):
+        wire = Wire()
+        wire.say(wire.hello(), path=b"text")
+        told = [envelope.frames[0].text for envelope in wire.hear() if envelope.destination == PEER]
+        assert told == ["BAD_FIELD: the source is not the routing id of the connection"]
 
     def test_sequence_numbers_start_at_0(self, wire):
         send(wire, reply(1), first=0)
@@ -89,6 +130,7 @@ class TestReconnections:
         for _ in range(2):
             send(wire, request(5))
             send(wire, reply(1), first=2)
+            send(wire, event("same"), first=3)
         assert (byes(wire), wire.effects(e.MessageRejected)) == ([], [])
 
     def test_response_to_a_cancelled_call_is_dropped(self, wire):
@@ -170,7 +212,7 @@ class TestGreetings:
         wire = self.dialled()
         stale = f.Welcome(1, "default", wire.node_session, encode_record(wire.record))
         wire.node._state.reset_link(wire.node._state.peers[PEER])
-        for seconds, count in ((0.0, 0), (STALE_WELCOME_S, 1)):
+        for seconds, count in ((0.0, 0), (STALE_S, 1)):
             wire.now_s += seconds
             wire.node_session = 0
             wire.say(stale, path=1)

@@ -117,7 +117,7 @@ def check_pairs(view: ClusterView) -> Finding:
     return fail(
         PAIRS,
         f"no connection between {_names(sorted(pairs))}",
-        "let one of each pair dial the other, or run a forwarder that both can reach, and set broker_url (BROKER_URL)",
+        "let one of each pair dial the other, or run a forwarder that they can reach, and set BROKER_URL in both",
     )
 
 

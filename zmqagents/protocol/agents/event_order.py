@@ -91,6 +91,8 @@ class EventOrder:
         self._send = send
         self._here = here
         self._finished = finished
+        self.is_stored: Callable[[Event], bool] = lambda _: False
+        """Whether the application leaves the event to a store if it can't be sent. A shell with a store sets it."""
         self.flows: dict[_Flow, _Route] = {}
         """The flows that have unfinished or queued events."""
         self.waiting = 0
@@ -261,9 +263,8 @@ class EventOrder:
         state.peers[node_id].liveness.has_held_events = True
         waiting = self.flows[flow].waiting
         if waiting and now_s - waiting[0].since_s >= (wait_s := state.limits.reach_wait_s):
-            self._expire(
-                flow, now_s - wait_s, f"it has waited {wait_s:g} s for a connection: {state.why_cut_off(node_id)}"
-            )
+            reason = f"it has waited {wait_s:g} s for a connection: {state.why_cut_off(node_id)}"
+            self._expire(flow, now_s - wait_s, reason, with_stored=self.is_stored(waiting[0].event))
 
     def give_up(self, reason: str) -> None:
         """This node has left: its unsent events are dead letters, unless a previous hop retains them."""
@@ -284,11 +285,21 @@ class EventOrder:
             self.homeless.remove(weight_of_event(event))
         return waiting
 
-    def _expire(self, flow: _Flow, since_s: float, reason: str) -> None:
-        """Dead-letter the flow's events that have waited for a host since ``since_s`` or earlier."""
-        waiting = self.flows[flow].waiting
+    def _expire(self, flow: _Flow, since_s: float, reason: str, *, with_stored: bool = False) -> None:
+        """Dead-letter the flow's events that have waited for a host since ``since_s`` or earlier.
+
+        A stored one is then delivered from the store. ``with_stored`` sends all later stored ones the same way, since
+        they would overtake it if a connection came up.
+        """
+        route = self.flows[flow]
+        waiting = route.waiting or deque()
+        expired = []
         while waiting and waiting[0].since_s <= since_s:
-            event, origin, _ = waiting.popleft()
+            expired.append(waiting.popleft())
+        if with_stored:
+            expired += (queued for queued in waiting if self.is_stored(queued.event))
+            waiting = route.waiting = deque(queued for queued in waiting if not self.is_stored(queued.event))
+        for event, origin, _ in expired:
             self.waiting -= 1
             self.homeless.remove(weight_of_event(event))
             self.dead_letter(event, origin, reason, may_wait=True)

@@ -289,6 +289,7 @@ class Traffic:
             self._state.effects.append(Incoming(peer.node_id, None, frame))
 
     def _on_event(self, peer: Peer, number: int, frame: f.Event) -> None:
+        peer.conduct.last_event = number, frame.message_id
         receipt = peer.handling.receive(number, weight_of_event(frame), len(frame.recipients), frame.hops)
         if not (peer.reassembler.held and peer.reassembler.holds(receipt, frame)):
             self.router.arrivals.event(peer.node_id, receipt, frame, self._now_s)

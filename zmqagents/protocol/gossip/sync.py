@@ -227,6 +227,16 @@ class Sync:
         has_late_listeners = self._state.membership.live_count > CLIQUE_MAX or bool(self._state.listeners)
         return moved or (activated and has_late_listeners)
 
+    def _check_own_record(self, author: NodeId, records: Iterable[bytes]) -> None:
+        """Raises RemoteProtocolError if the sender's own record was rejected, since only the sender can correct it."""
+        held = self._state.membership.encoded(author)
+        for encoded in records:
+            if encoded != held and author_of(encoded) == author:
+                try:
+                    decode_record(encoded)
+                except RemoteProtocolError as error:
+                    raise RemoteProtocolError(error.code, f"in the record: {error.text}") from error
+
     def _reject(self, source: NodeId, error: RemoteProtocolError) -> None:
         self._state.counters.invalid_messages += 1
         self._state.effects.append(MessageRejected(source, error.code, f"passed on: {error}"))
@@ -336,7 +346,9 @@ class Sync:
     def pushed(self, peer: Peer, frame: f.SyncPush, now_s: float) -> None:
         """Handle a SYNC_PUSH. Raises RemoteProtocolError if its payload is not an array of records."""
         relay = frame.token == 0 or len(self._synced_with) > 0
-        self._merge_all(unpack_records(frame.payload), frame.dead, peer.node_id, now_s, relay=relay)
+        records = unpack_records(frame.payload)
+        self._merge_all(records, frame.dead, peer.node_id, now_s, relay=relay)
+        self._check_own_record(peer.node_id, records)
         if frame.token and frame.last:
             peer.sync.pull_wait_s = 0.0
             first = not self._synced_with

@@ -648,14 +648,17 @@ class Link:
             self._postpone_probe(now_s)
         self._pacer.measure(frame.delay_ms / 1_000, now_s)
 
-    def pong(self, frame: f.Pong, ack: int, now_s: float) -> None:
-        """Handle a PONG. If it is for our last PING, the frames that its header's ``ack`` omits are lost."""
+    def pong(self, frame: f.Pong, ack: int, now_s: float) -> bool:
+        """Handle a PONG. True if it proves a loss: it is for our last PING, and its ``ack`` omits earlier frames."""
         probe, pacer = self._probe, self._pacer
-        if probe is not None and frame.token == probe.token:
-            self._probe = None
-            pacer.shortest_s = min(pacer.shortest_s, now_s - probe.sent_s)
-            if max(Position(ack, 0), pacer.acknowledged) < probe.follows:
-                self.resend()
+        if probe is None or frame.token != probe.token:
+            return False
+        self._probe = None
+        pacer.shortest_s = min(pacer.shortest_s, now_s - probe.sent_s)
+        is_loss = max(Position(ack, 0), pacer.acknowledged) < probe.follows
+        if is_loss:
+            self.resend()
+        return is_loss
 
     # -- time --------------------------------------------------------------------------------------------------
 

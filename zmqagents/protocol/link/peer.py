@@ -60,6 +60,19 @@ class SyncProgress(Struct):
     """When LISTEN is repeated; None unless its gossip is wanted on the link."""
 
 
+class Conduct(Struct):
+    """Signs in this session that the peer is faulty; maintained by ``violations.py``."""
+
+    misfit_since_s: float | None = None
+    """When data first named only one of the link's two sessions."""
+    last_event: tuple[int, str] = (0, "")
+    """The sequence number and the message id of its latest event."""
+    stalled_at: int = -1
+    """The acknowledgement of the latest PONG that proved a loss."""
+    stalls: int = 0
+    """How many PONGs in a row have done so, on one path."""
+
+
 class Peer(Struct):
     """One peer; ``label`` is for logs and errors."""
 
@@ -77,6 +90,7 @@ class Peer(Struct):
     """Control frames for the next transmission."""
     credit: Credit | None = None
     """A CREDIT that arrived ahead of its call."""
+    conduct: Conduct = field(default_factory=Conduct)
     highest_call_id: int = -1
     """Of the calls that it has made here."""
     said_bye: bool = False
@@ -102,6 +116,8 @@ class Peer(Struct):
     """Whether the forwarder reported that; otherwise the forwarder itself is lost."""
     unreachable: bool = False
     """Whether it stays a member although we can't get a connection with it."""
+    violation: str = ""
+    """The mistake for which its link was closed, until that is up again."""
     bad_greeting: str = ""
     """What was wrong with its greeting, if that keeps the link down."""
 

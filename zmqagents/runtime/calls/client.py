@@ -600,7 +600,7 @@ class RpcClient:
             return CallTimeoutError(f"{text}: {printable(why)}" if why else text, peer=label)
         if outcome is CallFailure.UNDELIVERABLE:
             return unreachable(key, label, why) if why else undeliverable("It went away.", key, label)
-        return peer_lost(key, label)
+        return peer_lost(key, label, self._node.violation_of(peer.node_id))
 
 
 def _label(record: Record) -> str:

@@ -51,6 +51,9 @@ class EventStorage(Protocol):
     def finished(self, token: str, recipient: AgentKey) -> None:
         """The recipient has handled the event."""
 
+    def is_stored(self, event: Event) -> bool:
+        """Whether ``give_up`` would leave this event for one recipient in the store."""
+
     def give_up(self, event: Event, reason: str, *, may_wait: bool = False) -> list[asyncio.Task[Any]]:
         """Make it a dead letter; or, if it ``may_wait``, leave it in the store. Returns the tasks that write it."""
 

@@ -366,10 +366,13 @@ def unreachable(agent: str, peer: str, why: str, *, in_doubt: str = "") -> Undel
     return mark_unavailable(error, A_PEER)
 
 
-def peer_lost(agent: str, peer: str) -> PeerLost:
-    """The error for a call whose target's process was lost."""
+def peer_lost(agent: str, peer: str, violation: str = "") -> PeerLost:
+    """The error for a call whose target's process was lost, or whose link was closed for that mistake."""
+    what = f"broke the protocol ({printable(violation)})" if violation else "went away"
+    if not agent:  # an operation of the runtime, which decides itself whether to repeat it
+        return PeerLost(f"the process {peer} {what} before it responded", peer=peer)
     return PeerLost(
-        f"the process {peer} went away while it was handling a call to {agent}: whether the handler ran is unknown."
+        f"the process {peer} {what} while it was handling a call to {agent}: whether the handler ran is unknown."
         " Retry only if it is idempotent.",
         peer=peer,
     )

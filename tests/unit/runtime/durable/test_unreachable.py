@@ -126,6 +126,31 @@ async def test_durable_events_are_delivered_from_the_store_in_order(start_apart,
     assert (started, apart.caller.dead_letters_count) == ([0, 1, 2], 0)
 
 
+@pytest.mark.parametrize("has_store", ["witness_has_store", "caller_has_store"])
+@pytest.mark.parametrize("timeouts", [0.5, 1.1, 1.25, 1.7, 2.2, 3.0])
+async def test_durable_events_keep_their_order_through_a_partition(start_apart, has_store, timeouts):
+    apart = await start_apart(**{has_store: True})
+    await apart.cut()
+    asyncio.get_running_loop().call_later(timeouts * SEND_TIMEOUT_S, apart.heal)
+    numbers = list(range(int(timeouts * SEND_TIMEOUT_S) + 10))
+    for number in numbers:
+        await apart.caller.publish_message(Note(number), NOTES, durable=True)
+        await asyncio.sleep(1)
+    await eventually(lambda: len(started) >= len(numbers), 2 * SEND_TIMEOUT_S)
+    assert started == numbers
+
+
+async def test_plain_event_behind_a_durable_one_has_its_own_timeout(start_apart):
+    apart = await start_apart(witness_has_store=True)
+    await apart.cut()
+    await apart.caller.publish_message(Note(1), NOTES, durable=True)
+    await asyncio.sleep(SEND_TIMEOUT_S - 1)
+    await apart.caller.publish_message(Note(2), NOTES)
+    await asyncio.sleep(SEND_TIMEOUT_S - 5)
+    apart.heal()
+    await eventually(lambda: started == [1, 2])
+
+
 async def test_durable_event_is_refused_if_no_store_can_be_reached(start_apart):
     apart = await start_apart()
     await apart.cut()

@@ -94,7 +94,8 @@ class Outbox:
         if last is None:
             return False
         is_release_late = recipient in self._failing and recipient in self._releases.busy
-        return last.is_deferred or is_release_late or not self._records.has_host(recipient)
+        is_waiting = not self._records.has_host(recipient) or self._records.is_cut_off(recipient)
+        return last.is_deferred or is_release_late or is_waiting
 
     def hold(self, token: str, message: DurableMessage, publisher: AgentKey | None) -> HeldEvent:
         """Without a ``publisher``, the caller writes the record. Nothing changes if it ``is_delivering`` the event."""

@@ -228,14 +228,14 @@ class DurableEvents:
         self, token: str, message: DurableMessage, publisher: AgentKey | None, *, rescan: bool
     ) -> None:
         agent = message.agent
-        if self._records.has_host(agent):
+        if not self._records.has_host(agent):
+            self._subscribers.warn_of_waiting(agent_type_of(agent))
+        elif not self._records.is_cut_off(agent):
             with suppress(*UNAVAILABLE):
                 request = EventRequest(put=message, rescan=rescan)
                 await self._records.ask(agent, request, self._records.scheduler_of(agent))
                 self._unannounced.discard(agent)
                 return
-        else:
-            self._subscribers.warn_of_waiting(agent_type_of(agent))
         if publisher is None:
             await self._put(message)
         else:  # its handler neither waits nor fails: if this write is late, its commit includes the record
@@ -265,6 +265,15 @@ class DurableEvents:
         if held is not None and not self._closed:
             self._outbox.finish(held)
 
+    def is_stored(self, event: Event) -> bool:
+        """See ``EventStorage``."""
+        return self._can_have_record(event, event.recipients[0])
+
+    def _can_have_record(self, event: Event, recipient: AgentKey) -> bool:
+        if event.token is None or not self._can_store():
+            return False
+        return self._records.has_store or self._outbox.get((event.token, recipient)) is not None
+
     def give_up(self, event: Event, reason: str, *, may_wait: bool = False) -> list[asyncio.Task[Any]]:
         """See ``EventStorage``."""
         writes: list[asyncio.Task[Any]] = []
@@ -273,8 +282,7 @@ class DurableEvents:
             if (event.token, key) in self._outbox.left_behind:  # its record remains, for another process
                 continue
             held = self._outbox.get((event.token or "", key))
-            can_have_record = can_store and (held is not None or self._records.has_store)
-            if may_wait and can_have_record and event.token is not None:
+            if may_wait and event.token is not None and self._can_have_record(event, key):
                 # A forwarded event gets a record of its own: its holder takes it for finished, and deletes the first.
                 held = held or self._outbox.hold(event.token, self._records.message_of(event, key, new_token()), None)
                 released = _Parked(held.message.created_us, held.message.key)

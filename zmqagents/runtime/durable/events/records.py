@@ -83,6 +83,11 @@ class EventRecords:
         """Whether an active process can have the agent."""
         return bool(self._view.hosts(agent_type_of(agent)) or self._view.pinned_at(agent))
 
+    def is_cut_off(self, agent: AgentKey) -> bool:
+        """Whether the agent's events wait here for a connection with its host."""
+        node = self._view.node
+        return node.is_cut_off(node.agents.event_target(agent) or b"")
+
     def scheduler_of(self, agent: AgentKey) -> NodeId | None:
         """Who delivers the agent's stored events: its home, or a stand-in if that lacks the store."""
         home = self._view.home(agent)
