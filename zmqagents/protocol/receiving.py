@@ -20,7 +20,7 @@ from zmqagents.protocol.state import NodeState
 from zmqagents.protocol.violations import GAP_TOKEN, check_dropped, check_gap, check_loss
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.codec import GOSSIP_PREFIX, Heartbeat, decode_envelope, decode_gossip, is_greeting
-from zmqagents.protocol.wire.ids import ANYONE, NODE_ID_BYTES, NodeId, PathId, short
+from zmqagents.protocol.wire.ids import ANYONE, NodeId, PathId, short
 from zmqagents.protocol.wire.records import SEGMENTS
 
 _LinkHandler = Callable[[Peer, PathId, f.Envelope, Any, float], None]
@@ -250,7 +250,7 @@ class MessageRouter:
             self._close_link(peer, error, now_s)
             return
         sender = peer.node_id if peer is not None else author or routing_id
-        if sender is not None and len(sender) == NODE_ID_BYTES and error.code in _MISTAKES:
+        if sender is not None and error.code in _MISTAKES:
             self._explain(sender, path, parts, error, now_s)
         if peer is not None and peer.node_id not in self._membership:
             self._lost.refused(peer)

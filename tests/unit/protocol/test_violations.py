@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from tests.unit.protocol.builders import event, reply, request
+from tests.unit.protocol.builders import event, node_id, reply, request
 from tests.unit.protocol.test_node import OWN, PEER, Wire
 from zmqagents.errors import WireCode
 from zmqagents.protocol import effects as e
@@ -96,7 +96,7 @@ class TestMistakes:
 
     def test_routing_id_is_not_the_node_id(self):
         wire = Wire()
-        wire.say(wire.hello(), path=b"text")
+        wire.say(wire.hello(), path=node_id("other"))
         told = [envelope.frames[0].text for envelope in wire.hear() if envelope.destination == PEER]
         assert told == ["BAD_FIELD: the source is not the routing id of the connection"]
 
