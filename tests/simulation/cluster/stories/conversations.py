@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from tests.simulation.cluster.stories.user import ANN, MANAGER, RETRY
+from tests.simulation.cluster.oracle import Waiver
+from tests.simulation.cluster.stories.user import ANN, MANAGER, PAUSE_S, RETRY
 from zmqagents import AlreadyDecidedError
 from zmqagents.conversations import Conversation
 
@@ -18,6 +19,10 @@ async def turns(user):
     await chat.submit(f"{user.story.id}.last")
     await chat.check_responses()
     history = await user.persevere(chat.conversation.history)
+    if user.may_read_stale and not any(one.text == f"{user.story.id}.last" for one in history):
+        user.oracle.check(False, "history lacks the last turn", user.story.id, unless=Waiver.STALE_READ)
+        await asyncio.sleep(PAUSE_S)
+        history = await user.persevere(chat.conversation.history)
     user.observations["history"] = [(one.role, one.text, one.stopped, one.cancelled) for one in history]
 
 

@@ -41,9 +41,13 @@ class Visitor:
     def note(self, text):
         self.world.kernel.note(f"{self.story.id} {text}")
 
+    @property
+    def may_read_stale(self):
+        return any(fault.kind in PARTITIONS for fault in self.world.plan.faults)
+
     async def persevere(self, request, *arguments, **options):
         """Repeat an idempotent request until the cluster responds."""
-        may_be_stale = any(fault.kind in PARTITIONS for fault in self.world.plan.faults)
+        may_be_stale = self.may_read_stale
         while True:
             try:
                 return await request(*arguments, **options)
