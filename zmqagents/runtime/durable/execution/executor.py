@@ -192,6 +192,10 @@ class Executor:
             message = asked if asked.body is not None else await self._read(attempt, storage)
             if message is None or not _has_same_place(message, asked):
                 return Swap(applied=False, latest=message)
+            if not (message.version or is_first.is_set()):
+                await storage.await_insertion()
+                if storage.has_rejected:  # if it stayed in line, its resubmission would wait for it, and be overtaken
+                    return Swap(applied=False, latest=message)
             await is_first.wait()
             is_reserved, message = await self._admit(attempt, storage, message)
         # Without its body, it is read again next time.

@@ -96,10 +96,14 @@ class Insertion(MessageStore):
         self.has_rejected = not self.is_applied
         self._on_written(self)
 
-    async def get(self, key: str) -> DurableMessage | None:
+    async def await_insertion(self) -> None:
         """See ``MessageStore``."""
         with suppress(StoreError):
             await self.begin()
+
+    async def get(self, key: str) -> DurableMessage | None:
+        """See ``MessageStore``."""
+        await self.await_insertion()
         return await self._records.get(key)
 
     async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
@@ -517,7 +521,7 @@ class Scheduler:
                 latest = await self._await_runner(storage, message)
             elif self._node.agents.enter_active(agent, message.type_name):  # the usual case, which needs no route
                 try:
-                    may_go = self._may_go(message, self._view.own)
+                    may_go = self._may_go(storage, message, self._view.own)
                     latest = await self._executor.run(storage, message) if may_go else message
                 finally:
                     self._client.left(agent)
@@ -532,7 +536,7 @@ class Scheduler:
 
     async def _await_runner(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
         self._order.hold(message)
-        if not self._may_go(message, message.runner):
+        if not self._may_go(storage, message, message.runner):
             return message
         return (await self._operations.ask(message.runner, RUN_MESSAGE, self._request(storage, message))).latest
 
@@ -543,14 +547,15 @@ class Scheduler:
         return await self._client.follow(route, here, partial(self._run_there, storage, message))
 
     async def _run_here(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
-        return await self._executor.run(storage, message) if self._may_go(message, self._view.own) else message
+        may_go = self._may_go(storage, message, self._view.own)
+        return await self._executor.run(storage, message) if may_go else message
 
     async def _run_there(
         self, storage: MessageStore, message: DurableMessage, host: Record
     ) -> DurableMessage | Failure | None:
         if not message.version:  # another process can run only what is stored
             return await storage.get(message.key)
-        if not self._may_go(message, host.node_id):
+        if not self._may_go(storage, message, host.node_id):
             return message
         if self._view.lacks_jobs(host.node_id):  # release 0.1.0: the attempt is made here, and its handler is a call
             if message.kind is not Kind.REMINDER:
@@ -568,8 +573,10 @@ class Scheduler:
         self._order.hold(message)  # it is no longer at that host, and later ones must wait while it finds the next
         return result
 
-    def _may_go(self, message: DurableMessage, host: NodeId) -> bool:
+    def _may_go(self, storage: MessageStore, message: DurableMessage, host: NodeId) -> bool:
         """The home may have changed during a wait, and only the present one knows the order."""
+        if storage.has_rejected and not message.version:  # it holds the place of the job that was submitted again
+            return False
         is_serial = self._executor.is_serial(message.agent) and message.key not in self._awaited
         if not self.is_home(message.agent) or not self._order.admit(message, host, is_serial=is_serial):
             return False

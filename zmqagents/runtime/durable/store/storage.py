@@ -141,6 +141,9 @@ class MessageStore:
         self.has_index = isinstance(store, GroupCommit) and store.engine is not None
         """Whether jobs get a ``POSITION``. Only a built-in store can tell whether an earlier release has left gaps."""
 
+    async def await_insertion(self) -> None:
+        """Return once ``has_rejected`` is final."""
+
     async def get(self, key: str) -> DurableMessage | None:
         """The message with its body."""
         [record] = await self.store.get_records([key])
