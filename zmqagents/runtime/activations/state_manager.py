@@ -347,12 +347,12 @@ class StateManager:
         """Whether the store had confirmed within FRESH_S, now or at ``at_s``, that no other process has the agent."""
         return (asyncio.get_running_loop().time() if at_s is None else at_s) - activation.checked_s < FRESH_S
 
-    async def check(self, activation: Activation) -> None:
+    async def check(self, activation: Activation, *, even_if_fresh: bool = False) -> None:
         """Ask the store whether the activation is still the latest, unless it has said so within FRESH_S.
 
         If it isn't, ``activation.ended`` is set. Raises StateError if the store fails.
         """
-        if self.is_fresh(activation):
+        if self.is_fresh(activation) and not even_if_fresh:
             return
         now_s = asyncio.get_running_loop().time()
         try:

@@ -620,9 +620,24 @@ class Attempt:
             return await self._awaiting_host(after, error) if can_block and after.is_pending else after
         if cause is Cause.NOT_ACTIVATED:
             return self._not_activated(message, error)
+        if cause is Cause.RAISED and await self._has_run_on_stale_state():
+            self._release_failures(error, is_outage=True)
+            return message.failed(
+                Cause.LOST_COMMIT, f"its agent was taken over: {self._summary_of(error)}", self._now_ms()
+            )
         if message.is_own_failure(cause):
             return self._failed(message, body, cause, error)
         return message.failed(cause, str(error), self._now_ms())
+
+    async def _has_run_on_stale_state(self) -> bool:
+        """A failed job that is rolled back commits no state, so the store can't refuse it as it would a success."""
+        activation = None if self._delivery is None else self._delivery.activation
+        if activation is None or not self._is_exclusive or self._message.kind is not Kind.JOB:
+            return False
+        if not activation.ended:
+            with suppress(StateError):  # the store is down, so the failure stands
+                await self._services.states.check(activation, even_if_fresh=True)
+        return activation.replaced
 
     async def _awaiting_host(self, postponed: DurableMessage, error: BaseException) -> DurableMessage:
         """If the handler needs an agent type that has no host, running it again is pointless until that has one."""
