@@ -386,14 +386,16 @@ class StepRunner:
         """Submit a child. Its entry is written first, so that no crash hides it from ``cancel(children=True)``."""
         control, journal = self.control, self.journal
         with control.activity():
+            is_at_cancellation = control.phase is Phase.CANCELLING and not control.is_behind()
             if control.is_recording and journal.find("job", ((key, 0),)) is None and len(journal) < MAX_STEPS:
-                if not control.order.is_replaying:  # else it is an earlier child again, under a random id
+                # During a replay it is an earlier child again, under a random id; unless only the cancellation is left.
+                if is_at_cancellation or not control.order.is_replaying:
                     await control.admit()
                 control.begin_effect()
                 seen = self._current_scope().seen[:1] or (control.order.seen,)
                 journal.append(Entry("job", ((key, 0),), self._now_ms(), seen=seen))
                 await self._flush()
-            elif control.phase is Phase.CANCELLING and not control.is_behind():
+            elif is_at_cancellation:
                 # If the submission was cut off, ``cancel(children=True)`` has found no child. None may begin now.
                 [child] = await journal.read_jobs([key])
                 if child is None:
