@@ -18,6 +18,7 @@ from zmqagents.protocol.agents.event_order import MAX_CRASHES, MAX_REPORTED_LOSS
 from zmqagents.protocol.wire.frames import Event
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import Phase
+from zmqagents.runtime.cluster.presence import has_withdrawn
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.inbox import base_of
 from zmqagents.runtime.dispatch.ordering import Lanes
@@ -72,11 +73,16 @@ class EventRelay:
         return self._view.is_member(message.runner)
 
     def is_ours(self, message: DurableMessage) -> bool:
-        """Whether this process is to deliver it. If its holder is stopping, it takes its place in line already."""
+        """Whether this process is to deliver it.
+
+        If its holder is stopping, or has lost the store and may not know of its claim, it takes its place in line
+        already.
+        """
         agent = message.agent
         records = self._records
         holder = self._view.member(message.runner)
-        is_free = not self.is_held(message) or (holder is not None and holder.phase is Phase.LEAVING)
+        is_passing_on = holder is not None and (holder.phase is Phase.LEAVING or has_withdrawn(holder, agent))
+        is_free = not self.is_held(message) or is_passing_on
         return is_free and records.has_host(agent) and records.scheduler_of(agent) == self._view.own
 
     def passed_over(self, message: DurableMessage) -> None:
@@ -129,7 +135,8 @@ class EventRelay:
         latest = await self._store.get(key)
         if latest is None or not latest.is_pending or not self.is_ours(latest):
             return Swap(applied=False, latest=latest)
-        if self.is_held(latest):  # by a process that will finish or release it before it has stopped
+        if self.is_held(latest):  # by a process that will finish or release it, or deny that it has it
+            self._audit.check(latest)
             return None
         agent = latest.agent
         is_foreign = latest.runner not in (b"", self._view.own)
