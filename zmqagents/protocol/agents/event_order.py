@@ -268,9 +268,13 @@ class EventOrder:
 
     def give_up(self, reason: str) -> None:
         """This node has left: its unsent events are dead letters, unless a previous hop retains them."""
-        for flow in list(self._homeless_flows):
-            self._expire(flow, math.inf, reason)
         state = self._state
+        for flow in list(self._homeless_flows):
+            is_retained = not isinstance(flow, str) and flow[1] in state.membership
+            if is_retained and self._target(flow[0]) is not None:  # the previous hop may reach that host, and in order
+                self.waiting -= len(self._take_homeless(flow))
+            else:
+                self._expire(flow, math.inf, reason)
         unsent: list[Sent | _Queued] = [sent for peer in state.peers.values() for sent in peer.outbox.take_deferred()]
         unsent += (waiting for route in self.flows.values() for waiting in route.waiting or ())
         for one in unsent:
