@@ -6,8 +6,8 @@ So stored and live events share one path to their handlers, and a subscriber nee
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from contextlib import ExitStack
+from itertools import dropwhile
 
 from msgspec import DecodeError
 from msgspec.structs import replace
@@ -63,8 +63,8 @@ class EventRelay:
         self._payloads = payloads
         self._dead_letters = dead_letters
         self._order = Lanes()
-        self._claimed: Counter[AgentKey] = Counter()
-        """By agent: the claimed events that wait for an earlier one."""
+        self._claimed: set[asyncio.Event] = set()
+        """The places in ``_order`` of the claimed events that wait for an earlier one."""
 
     def is_held(self, message: DurableMessage) -> bool:
         """Whether a live process is delivering it."""
@@ -99,7 +99,7 @@ class EventRelay:
                 if not is_claimed or latest is None or latest.dead:
                     return latest
                 event = self._readable(event_of(latest))
-                await self._wait_claimed(message.agent, is_first)
+                await self._wait_claimed(is_first)
                 held = self._outbox.hold(event.token or "", latest, None)
                 self._driver.node.deliver(event, self._driver.now_s)
                 self._driver.perform()
@@ -108,14 +108,21 @@ class EventRelay:
             await self._store.delete([latest.key])
         return None if held.is_finished else await self._store.get(latest.key)
 
-    async def _wait_claimed(self, agent: AgentKey, is_first: asyncio.Event) -> None:
-        self._claimed[agent] += 1
+    async def _wait_claimed(self, is_first: asyncio.Event) -> None:
+        self._claimed.add(is_first)
         try:
             await is_first.wait()
         finally:
-            self._claimed[agent] -= 1
-            if not self._claimed[agent]:
-                del self._claimed[agent]
+            self._claimed.remove(is_first)
+
+    def _let_claimed_pass(self, agent: AgentKey, place: asyncio.Event) -> None:
+        """Events behind this place have reserved the agent before a split was noticed, and the other side may need it.
+
+        The event in this place stays in line, or those that are read later would overtake it too.
+        """
+        for later in dropwhile(lambda other: other is not place, self._order.busy[agent]):
+            if later in self._claimed:
+                later.set()
 
     async def _claim_patiently(self, message: DurableMessage, is_first: asyncio.Event, reservation: ExitStack) -> Swap:
         """The event keeps its place while it waits for the store, or for another side of a split."""
@@ -123,14 +130,14 @@ class EventRelay:
             if self._view.is_split:  # an earlier one may wait for the other side, which must not wait for this one
                 await is_first.wait()
             try:
-                if (swap := await self._try_claim(message.key, reservation)) is not None:
+                if (swap := await self._try_claim(message.key, is_first, reservation)) is not None:
                     return swap
             except StoreError:
                 if self._records.scheduler_of(message.agent) != self._view.own:  # as after a withdrawal
                     return Swap(applied=False, latest=message)
             await asyncio.sleep(RETRY_S)
 
-    async def _try_claim(self, key: str, reservation: ExitStack) -> Swap | None:
+    async def _try_claim(self, key: str, place: asyncio.Event, reservation: ExitStack) -> Swap | None:
         """None if it has to be tried again. ``reservation`` gets that of the agent, if the claim succeeds."""
         latest = await self._store.get(key)
         if latest is None or not latest.is_pending or not self.is_ours(latest):
@@ -141,8 +148,8 @@ class EventRelay:
         agent = latest.agent
         is_foreign = latest.runner not in (b"", self._view.own)
         if is_foreign and await self._liveness.status_of(latest) is RunnerStatus.ALIVE:  # beyond a split
-            # Its holder may be waiting for the agent, which later events have reserved before the split was noticed.
-            return Swap(applied=False, latest=latest) if self._claimed[agent] else None
+            self._let_claimed_pass(agent, place)
+            return None
         if not await self._liveness.reserve(agent):
             return None
         with ExitStack() as attempt:
