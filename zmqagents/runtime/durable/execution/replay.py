@@ -148,10 +148,10 @@ class Order:
         """Whether stored outcomes are yet to be delivered."""
         return self._cursor < self._stored_count
 
-    def unreached_step(self) -> Entry | None:
-        """A step that has succeeded in an earlier attempt, and that this one has not asked for."""
+    def undelivered_steps(self) -> list[Entry]:
+        """The steps that have succeeded in an earlier attempt, and whose results this one has not waited for."""
         unasked = (slot.entry for slot in self._unasked.values())
-        return next((entry for entry in unasked if entry.kind == "step" and entry.outcome == "done"), None)
+        return [entry for entry in unasked if entry.kind == "step" and entry.outcome == "done"]
 
     def timed_wait(self) -> TimedWait | None:
         """What the owner is in while another task begins a step."""
