@@ -300,12 +300,12 @@ class Attempt:
         """The handler has returned. A conversation's turn, which has no clean-up, skips steps by design."""
         job = self._message
         was_retried = job.error is not None or job.planned_ms > 0
-        if self.cleans_up and not was_retried and (step := steps.control.unreached_step()) is not None:
+        if self.cleans_up and not was_retried and (skipped := steps.control.order.undelivered_steps()):
             self.warn_once(
                 "branch",
-                f"has finished job {job.id!r} without step {step.name!r}, which an earlier attempt had run. Unless a"
-                " deploy has removed it, code outside steps has decided differently: read the agent's state, the time"
-                " and whatever else can vary in a step",
+                f"has finished job {job.id!r} without step {skipped[0].name!r}, which an earlier attempt had run."
+                " Unless a deploy has removed it, code outside steps has decided differently: read the agent's state,"
+                " the time and whatever else can vary in a step",
             )
 
     def will_continue(self) -> bool:

@@ -235,13 +235,13 @@ class Control:
         waits = (one for one in begun if one.kind not in ("step", "job", "note"))
         return next((one for one in waits if not self.identities.is_claimed(one)), None)
 
-    def unreached_step(self) -> Entry | None:
+    def _unreached_step(self) -> Entry | None:
         """A finished step that this attempt has not asked for; unlike one whose result its cancellation withholds."""
         return next((step for step in self.order.undelivered_steps() if not self.identities.is_claimed(step)), None)
 
     def missed_entry(self) -> Entry | None:
         """A finished step or a begun wait of an earlier attempt, which this one has not reached."""
-        return self.unreached_step() or self._unreached_wait()
+        return self._unreached_step() or self._unreached_wait()
 
     # -- idleness ----------------------------------------------------------------------------------------------
 

@@ -19,12 +19,14 @@ from zmqagents.runtime.context import User
 from zmqagents.runtime.durable.execution.executor import CANCEL_S, CHECK_SIGNALS, INTERRUPT_JOB, IS_SUBMITTING
 from zmqagents.runtime.durable.execution.outcomes import OutcomeCodec, StoredJournal
 from zmqagents.runtime.durable.hosts.absent_types import Announcements
+from zmqagents.runtime.durable.hosts.heartbeats import RunnerStatus
 from zmqagents.runtime.durable.jobs.listing import JobFinder, JobsRequest
 from zmqagents.runtime.durable.scheduler.scheduler import DUE_MESSAGES, MESSAGE_STORED, Insertion, Scheduler
 from zmqagents.runtime.durable.store.approvals import Answer, OpenRequest, decide, read_inbox, send_signal
 from zmqagents.runtime.durable.store.journal_records import (
     Signal,
     check_resumable,
+    lacks_a_child,
     not_found,
     read_children,
     read_history,
@@ -190,14 +192,22 @@ class JobQueries:
 
     async def _children(self, request: DetailsRequest) -> Listing[str]:
         job = await self._get(request)
-        while job.cleanup is not None and await self._is_submitting(job):  # noqa: ASYNC110 - in another process
+        while job.cleanup is not None and await self._is_submitting(job):
             await asyncio.sleep(POLL_S)
+            job = await self._get(request)
         keys = await read_children(self._records.store, job)
         return self._fitting(sorted(keys)[request.skip :], MAX_LISTED)
 
     async def _is_submitting(self, job: DurableMessage) -> bool:
         """Whether a child from before the job's cancellation is still on its way, as to a blocked home."""
-        return await self._operations.try_ask(job.runner, IS_SUBMITTING, job.key, timeout_s=NOTIFY_S) is True
+        if not await lacks_a_child(self._records.store, job):
+            return False
+        response = await self._operations.try_ask(job.runner, IS_SUBMITTING, job.key, timeout_s=NOTIFY_S)
+        if not isinstance(response, NoResponse):
+            return response
+        view = self._scheduler.view
+        is_apart = not view.is_member(job.runner) or view.node.is_cut_off(job.runner)
+        return is_apart and await self._scheduler.liveness.status_of(job) is RunnerStatus.ALIVE
 
     async def _list(self, request: JobsRequest) -> Listing[DurableMessage]:
         limit = min(request.limit, MAX_LISTED)

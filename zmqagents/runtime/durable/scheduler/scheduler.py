@@ -206,7 +206,7 @@ class Scheduler:
     def __init__(self, services: SchedulerServices, storage: MessageStore, relay: EventDeliverer | None) -> None:
         self.storage = storage
         self.view = self._view = services.view
-        self._liveness = services.liveness
+        self.liveness = self._liveness = services.liveness
         self._node = services.view.node
         self._client = services.client
         self._operations = services.operations

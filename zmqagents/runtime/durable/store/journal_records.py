@@ -304,12 +304,21 @@ def label_of(entry: Entry) -> str:
     return f"{'step' if entry.kind == 'step' else 'wait'} {entry.name!r}"
 
 
-async def read_children(store: RecordStore, job: DurableMessage) -> list[str]:
-    """The keys of the jobs that this one has submitted, except those that its clean-up has."""
+async def _read_named_children(store: RecordStore, job: DurableMessage) -> list[DurableMessage | None]:
     entries = [entry for entry, _ in (await read_journal(store, job))[0]]
     cancelled_at = min((entry.index for entry in entries if entry.kind == "cancel"), default=job.entries)
     keys = [one.path[0][0] for one in entries if one.kind == "job" and max(one.seen[:1], default=-1) < cancelled_at]
-    children = await read_jobs(store, keys)
+    return await read_jobs(store, keys)
+
+
+async def lacks_a_child(store: RecordStore, job: DurableMessage) -> bool:
+    """Whether its journal names a child that isn't stored: one that is on its way, was cut off, or has expired."""
+    return any(child is None for child in await _read_named_children(store, job))
+
+
+async def read_children(store: RecordStore, job: DurableMessage) -> list[str]:
+    """The keys of the jobs that this one has submitted, except those that its clean-up has."""
+    children = await _read_named_children(store, job)
     # The journal also lists jobs that it has only awaited, or found submitted by someone else.
     return [child.key for child in children if child is not None and job.reference.matches(child.parent)]
 
