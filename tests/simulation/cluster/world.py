@@ -23,7 +23,8 @@ from zmqagents.runtime.durable.scheduler.reader import SchedulerLimits
 
 CLIENTS_START_S = 0.3
 WARM_S = 1.0  # a plan's times count from here
-STALL_S = 90.0  # without any progress, after the last fault has ended
+STALL_S = 150.0
+"""Without progress, after the last fault. By docs/jobs.md, a job that has seen two crashes may wait two minutes."""
 MAX_CALLBACKS = 500_000  # about thirty times those of a usual run
 SMALL_QUEUES = SchedulerLimits(page_size=2, max_waiting_per_agent=4, max_in_flight_per_agent=2)
 
