@@ -7,6 +7,7 @@ awaits no response, and is retained until its next hop has finished it.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Hashable
 from enum import Enum, auto
 from typing import Protocol
@@ -376,13 +377,17 @@ class Arrivals:
     def _pass_on(self, peer: NodeId, receipt: Receipt | None, frame: f.Event, rank: int) -> None:
         [key] = frame.recipients
         activation = self._activations.get(key)
+        # A window may have admitted it again, while later events were still on their way back.
+        earlier = None if receipt is None else receipt.ranks
+        ranks = {key: rank, **(earlier or {})}
         if receipt is None or peer not in self._state.membership:  # this node stands in for a publisher that is gone
             peer, receipt, frame = self._state.node_id, Receipt(1), replace(frame, hops=0)
+        receipt.ranks = ranks
         if activation is None:
             self._locations.forget(key)
             self.routes.forward(frame, self._origin(peer, receipt, frame))
         else:
-            self._activations.put_back(activation, HeldMessage(peer, receipt, frame, self._now_s, rank))
+            self._activations.put_back(activation, HeldMessage(peer, receipt, frame, self._now_s, ranks[key]))
 
     def _origin(self, peer: NodeId, receipt: Receipt, frame: f.Event) -> Origin | None:
         """Where an event came from; None if it is our own."""
@@ -419,7 +424,8 @@ class Arrivals:
         activation = self._activations.get(frame.recipients[0])
         if activation is None:
             raise LocalProtocolError(f"nothing holds events for {frame.recipients[0]}")
-        self._activations.hold(activation, HeldMessage(peer, receipt, frame, now_s))
+        rank = math.inf if receipt.ranks is None else receipt.ranks.get(activation.key, math.inf)
+        self._activations.hold(activation, HeldMessage(peer, receipt, frame, now_s, rank))
 
     def _forward(self, peer: NodeId, receipt: Receipt, frame: f.Event, place: NodeId | None) -> None:
         """Forward an event for one agent, and notify the previous hop of the agent's location."""

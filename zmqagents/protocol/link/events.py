@@ -44,6 +44,8 @@ class Receipt(Struct, eq=False, gc=False):
     hops: int = 0
     ended: set[AgentKey] | None = None
     """The recipients that have finished it, if there are others that have not."""
+    ranks: dict[AgentKey, int] | None = None
+    """By recipient that has handed it back: its place among that agent's events, which it keeps from then on."""
 
     def finish(self, recipients: int = 1) -> bool:
         """Count recipients that have finished it. Returns whether to notify its sender that all have."""
