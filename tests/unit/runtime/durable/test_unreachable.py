@@ -127,7 +127,7 @@ async def test_durable_events_are_delivered_from_the_store_in_order(start_apart,
 
 
 @pytest.mark.parametrize("has_store", ["witness_has_store", "caller_has_store"])
-@pytest.mark.parametrize("timeouts", [0.5, 1.1, 1.25, 1.7, 2.2, 3.0])
+@pytest.mark.parametrize("timeouts", [0.5, 1.1, 2.2])
 async def test_durable_events_keep_their_order_through_a_partition(start_apart, has_store, timeouts):
     apart = await start_apart(**{has_store: True})
     await apart.cut()

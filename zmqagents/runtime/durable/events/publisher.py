@@ -101,6 +101,8 @@ class DurableEvents:
         self._dead_letters = dead_letters
         self._tasks = tasks
         self._last_parked: OrderedDict[AgentKey, _Parked] = OrderedDict()
+        self._last_certain: dict[AgentKey, _Parked | None] = {}
+        """While an agent's last event is being parked: the one that takes its place if that fails."""
         self._unannounced: set[AgentKey] = set()
         """The agents whose last event was parked without their scheduler's knowledge."""
         self._absent: dict[str, list[str]] = {}
@@ -205,24 +207,39 @@ class DurableEvents:
         """``added`` gets what has to be withdrawn if this fails."""
         agent = message.agent
         rescan = agent in self._unannounced
-        earlier = self._last_parked.get(agent)
+        self._last_certain.setdefault(agent, self._last_parked.get(agent))
         parked = _Parked(message.created_us, message.key)
         self._parked(agent, parked)
         try:
-            if not self._outbox.would_be_overtaken(agent):
+            if self._outbox.would_be_overtaken(agent):
+                await self._park_behind_held(token, message, publisher, added)
+            else:
                 await self._store_parked(token, message, publisher, rescan=rescan)
-                return
-            was_sent = self._outbox.is_delivering(token, agent)  # by an earlier publication, which then ends it
-            held = self._outbox.hold(token, message, publisher)
-            added += [] if was_sent else [held]
-            if publisher is None:
-                await self._put(held.message)
-            if not was_sent:
-                self._outbox.release_in_order(added.pop())
         except BaseException:
-            if earlier is not None and self._last_parked.get(agent) is parked:  # its record may not exist
-                self._parked(agent, earlier)
+            if self._last_parked.get(agent) is parked:  # its record may not exist, and would then hold back nothing
+                self._parked(agent, self._last_certain.pop(agent, None))
             raise
+        self._confirm_parked(agent, parked)
+
+    async def _park_behind_held(
+        self, token: str, message: DurableMessage, publisher: AgentKey | None, added: list[HeldEvent]
+    ) -> None:
+        was_sent = self._outbox.is_delivering(token, message.agent)  # by an earlier publication, which then ends it
+        held = self._outbox.hold(token, message, publisher)
+        added += [] if was_sent else [held]
+        if publisher is None:
+            await self._put(held.message)
+        if not was_sent:
+            self._outbox.release_in_order(added.pop())
+
+    def _confirm_parked(self, agent: AgentKey, parked: _Parked) -> None:
+        last = self._last_parked.get(agent)
+        if last is None or last < parked:
+            self._parked(agent, parked)
+        if last is None or last <= parked:
+            self._last_certain.pop(agent, None)
+        elif agent in self._last_certain:
+            self._last_certain[agent] = max(parked, self._last_certain[agent] or parked)
 
     async def _store_parked(
         self, token: str, message: DurableMessage, publisher: AgentKey | None, *, rescan: bool
@@ -244,6 +261,7 @@ class DurableEvents:
     def _parked(self, agent: AgentKey, last: _Parked | None) -> None:
         if last is None:
             self._last_parked.pop(agent, None)
+            self._last_certain.pop(agent, None)
             self._unannounced.discard(agent)
             return
         self._last_parked[agent] = last
@@ -285,8 +303,8 @@ class DurableEvents:
             if may_wait and event.token is not None and self._can_have_record(event, key):
                 # A forwarded event gets a record of its own: its holder takes it for finished, and deletes the first.
                 held = held or self._outbox.hold(event.token, self._records.message_of(event, key, new_token()), None)
-                released = _Parked(held.message.created_us, held.message.key)
-                self._parked(key, max(released, self._last_parked.get(key, released)))
+                self._confirm_parked(key, _Parked(held.message.created_us, held.message.key))
+                self._unannounced.add(key)
                 writes.append(self._outbox.release(held, event.crashes))
                 continue
             self._dead_letters.add_event(replace(event, recipients=[key]), reason)
