@@ -110,7 +110,7 @@ MUTANTS = {
     "journal_is_not_read": Mutant(Journal, "load", resolving_to(None), seeds("saga", "kill")),
     "resume_drops_journal": Mutant(DurableMessage, "resumed", drop_journal, seeds("repair", "kill")),
     "cancel_skips_cleanup": Mutant(DurableMessage, "cancel_requested", skip_cleanup, seeds("saga", "kill_all")),
-    "outage_is_a_failure": Mutant(attempt, "outage_in", resolving_to(None), seeds("saga", "store_down", 14)),
+    "outage_is_a_failure": Mutant(attempt, "outage_in", resolving_to(None), seeds("saga", "store_down", 22)),
     "heartbeat_never_expires": Mutant(Liveness, "_update", expire_nothing, seeds("jobs", "power_off", 3)),
     "split_is_not_noticed": Mutant(Liveness, "_publish_split", returning(None), seeds("turns", "isolate_client", 8)),
     "later_jobs_are_not_held_back": Mutant(Executor, "_hold_back", returning(None), seeds("jobs", "freeze", 2)),
