@@ -52,21 +52,6 @@ class Injector:
         if may_split and fault.for_s > LEASE_S - BEAT_S:
             self._world.oracle.excuses[worker.process] = Waiver.SILENT_IN_SPLIT
 
-    def _excuse_silence_before_a_start(self, fault):
-        """Nobody can write. A worker that starts after the others' heartbeats have expired never sees them alive."""
-        silent = {}
-
-        def compare():
-            if any(worker.process not in silent for worker in self._fleet.workers):
-                for worker in silent.values():
-                    self._excuse_silence(fault, worker)
-
-        if fault.for_s > LEASE_S - BEAT_S:
-            self._kernel.after(
-                LEASE_S - BEAT_S, lambda: silent.update({one.process: one for one in self._fleet.workers})
-            )
-            self._kernel.after(fault.for_s, compare)
-
     # -- processes ---------------------------------------------------------------------------------------------
 
     def kill(self, fault, worker):
@@ -159,11 +144,9 @@ class Injector:
     # -- the store ---------------------------------------------------------------------------------------------
 
     def store_down(self, fault, _worker):
-        self._excuse_silence_before_a_start(fault)
         self._outage(Trouble.DOWN, None, fault.for_s)
 
     def store_full(self, fault, _worker):
-        self._excuse_silence_before_a_start(fault)
         self._outage(Trouble.FULL, None, fault.for_s)
 
     def store_lost(self, fault, worker):

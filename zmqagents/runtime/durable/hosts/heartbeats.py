@@ -148,6 +148,8 @@ class Liveness:
         """When this process last wrote before its latest outage."""
         self._outage_noticed_ms = 0
         """Until when the others may need to notice the end of that outage."""
+        self._doubts_expiry_until_ms = 0.0
+        """A process that starts during an outage doesn't know since when the others have been unable to write."""
         self._known: set[NodeId] = set()
         """The processes that have a heartbeat, expired or not."""
         self._stopping: set[NodeId] = set()
@@ -193,8 +195,10 @@ class Liveness:
         if other is not None:
             other.running.add(message.agent)
             is_alive = other.is_alive
-        else:  # its heartbeat has expired, or it has none
-            is_alive = runner not in self._known and (self._may_be_unwritten() or self._may_be_legacy(message))
+        elif runner in self._known:  # its heartbeat has expired
+            is_alive = self._store is not None and self._store.now_ms() < self._doubts_expiry_until_ms
+        else:
+            is_alive = self._may_be_unwritten() or self._may_be_legacy(message)
         if is_alive:
             return RunnerStatus.ALIVE
         return RunnerStatus.WITHDRAWN if runner in self._stopping else RunnerStatus.LOST
@@ -447,7 +451,13 @@ class Liveness:
             agents = frozenset(self._busy if self._is_split else ())
             self._reserved &= agents
             record = _record_of(self._heartbeat(now_ms, agents), now_ms + int(self._lease_s * 1_000))
-            await store.transact([Transaction([Write(record.key, None, record)])])
+            try:
+                await store.transact([Transaction([Write(record.key, None, record)])])
+            except StoreError:
+                if self._written_s == -math.inf:
+                    self._doubts_expiry_until_ms = math.inf
+                raise
+            self._doubts_expiry_until_ms = min(self._doubts_expiry_until_ms, store.now_ms() + LEASE_S * 1_000)
             self._detect_outage(store.now_ms())
             self._written_s = started_s
             self._written_ms = now_ms
