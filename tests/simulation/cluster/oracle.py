@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import json
 import logging
+import sys
 import traceback
 from collections import Counter, defaultdict
 from enum import Enum
@@ -16,7 +17,7 @@ from autogen_core.exceptions import UndeliverableException
 
 from zmqagents import DeliveryError
 from zmqagents.errors import StoreError
-from zmqagents.runtime.durable.store.message import Kind
+from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.durable.store.schema import MESSAGE, key_of
 from zmqagents.runtime.durable.store.storage import message_of
 
@@ -237,7 +238,7 @@ class Oracle(logging.Handler):
             self._unexpected(record.exc_info[1])
 
     def _unexpected(self, error):
-        frames = traceback.extract_tb(error.__traceback__)
+        frames = traceback.extract_tb(error.__traceback__, limit=sys.maxsize)
         place = f" in {Path(frames[-1].filename).name}:{frames[-1].name}" if frames else ""
-        self._kernel.show("".join(traceback.format_exception(error)))
+        self._kernel.show("".join(traceback.format_exception(error, limit=sys.maxsize)))
         self.check(False, f"unhandled {type(error).__name__}{place}", str(error))

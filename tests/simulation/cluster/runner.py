@@ -134,6 +134,8 @@ def serve():
         return report
 
     gc.disable()
+    # Exceptions are sent and stored with their tracebacks, whose paths and line numbers must not change a fingerprint.
+    sys.tracebacklimit = 0
     sys.addaudithook(_refuse_sockets)
     # So that no fork has to import, compile or cache anything. Their tasks must stay referenced.
     _warmed_up = [world.World(plan_of(seed, faults=("upgrade",)), None).run() for seed in range(2)]
@@ -144,7 +146,7 @@ def serve():
                 _respond(report_of(msgspec.json.decode(line, type=PlanRequest | ScenarioRequest)))
                 os._exit(0)
             except BaseException:  # noqa: BLE001 - a fork must not return
-                traceback.print_exc()
+                traceback.print_exc(limit=sys.maxsize)
                 os._exit(1)
         if status := os.waitpid(fork, 0)[1]:
             _respond(Report({"the simulation crashes or spins": f"exit status {os.waitstatus_to_exitcode(status)}"}))
