@@ -10,8 +10,8 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from benchmarks.serving import Command
 from zmqagents import ZmqAgentRuntime
+from zmqagents.runtime.durable.core.message import Body, DurableMessage, Kind, encode
 from zmqagents.runtime.durable.scheduler.reader import Backlogs, SchedulerLimits
-from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, encode
 from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import MessageStore, versioned
 from zmqagents.state import open_store

@@ -9,12 +9,13 @@ import httpx
 import pytest
 from autogen_core import AgentId
 
+from tests import phases
 from tests.integration.clusters import eventually, within
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from zmqagents import InvalidAnswerError, ReplaceRefusedError, Retry, UnsupportedError
 from zmqagents.conversations import Conversation, CustomEvent, File, TextDelta, ToolCall, TurnResponse, Usage, ask, host
 from zmqagents.http import create_app
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind, encode_header
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind, encode_header
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -168,4 +169,4 @@ def test_old_worker_can_not_read_a_job_that_has_waited_for_approvers(package_0_3
         assert done.returncode == 0 or b"ValidationError" in done.stderr, done.stderr
         return done.returncode == 0
 
-    assert (is_readable(job), is_readable(job.succeeded(0))) == (False, True)
+    assert (is_readable(job), is_readable(phases.succeeded(job, 0))) == (False, True)

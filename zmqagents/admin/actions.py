@@ -9,9 +9,9 @@ from typing import NamedTuple
 from zmqagents.admin import durable
 from zmqagents.errors import JobError, JobNotFoundError, NotApproverError
 from zmqagents.runtime.context import User
+from zmqagents.runtime.durable.core.message import DAY_MS, DurableMessage, Kind, Payload, RetryPolicy
 from zmqagents.runtime.durable.store.approvals import Answer, OpenRequest, decide, read_all, send_signal
 from zmqagents.runtime.durable.store.journal_records import Signal
-from zmqagents.runtime.durable.store.message import DAY_MS, DurableMessage, Kind, Payload, RetryPolicy
 from zmqagents.runtime.durable.store.schema import APPROVALS, key_of
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.state.group_commit import GroupCommit
@@ -40,7 +40,7 @@ class Change(NamedTuple):
     done: str
     states: tuple[str, ...]
     """Those to which it applies, as applications see them."""
-    transition: durable.Transition
+    rewrite: durable.Rewrite
 
     def applies(self, subject: Subject, message: DurableMessage) -> bool:
         """Whether the message can be changed so."""
@@ -59,7 +59,7 @@ CHANGES = {
 def change_for(name: str, subject: Subject) -> Change:
     """The change with this name. A cancelled reminder leaves no outcome, as after ``cancel_reminder``."""
     change = CHANGES[name]
-    return change._replace(transition=durable.deleted) if change is CANCEL and subject is Subject.REMINDERS else change
+    return change._replace(rewrite=durable.deleted) if change is CANCEL and subject is Subject.REMINDERS else change
 
 
 class Changed(NamedTuple):
@@ -93,7 +93,7 @@ class Operator:
         def is_eligible(one: DurableMessage) -> bool:
             return change.applies(subject, one)
 
-        is_changed = await durable.change(records, message, is_eligible, change.transition, records.clock.now_ms())
+        is_changed = await durable.change(records, message, is_eligible, change.rewrite, records.clock.now_ms())
         if not is_changed:
             message = await self.find(subject, message.agent, message.id, message.kind)
             if not children:
@@ -126,6 +126,6 @@ class Operator:
             raise NotApproverError(f"{user!r} has made this request, and can't decide it")
         answer = Answer(identifier, approver, json.loads(value[2]), value, RetryPolicy(), DAY_MS)
         job = await decide(self._records, answer)
-        if job is not None and job.state == "queued":
+        if job is not None and job.is_idle:
             await self._records.swap_with_notice(job, job)  # fails only if a host has got ahead of us
         return request

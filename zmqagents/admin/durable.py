@@ -12,9 +12,15 @@ import msgspec
 
 from zmqagents.errors import JobError
 from zmqagents.protocol.wire.ids import agent_type_of
+from zmqagents.runtime.durable.core.life_cycle import apply
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind
+from zmqagents.runtime.durable.core.transitions import (
+    CancelRequested,
+    Resumed,
+    Retried,
+)
 from zmqagents.runtime.durable.retention import UserDeletion, delete_agent
 from zmqagents.runtime.durable.store.journal_records import check_resumable, read_children, read_jobs, wake_parent
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.schema import (
     BACKLOG,
     BLOCKED,
@@ -40,7 +46,7 @@ PAGE = 100  # records read at a time; each may have megabytes
 SUBMISSION_S = 0.5  # for a running job's ``submit`` to reach the store
 _TURN_TYPES = ("ConversationTurn", "ExtendedConversationTurn")
 
-Transition: TypeAlias = Callable[[RecordStore, DurableMessage, int], Awaitable[DurableMessage | None]]
+Rewrite: TypeAlias = Callable[[RecordStore, DurableMessage, int], Awaitable[DurableMessage | None]]
 """What a message becomes at this time; None deletes it. Raises JobError to refuse."""
 
 
@@ -112,38 +118,38 @@ async def change(
     records: MessageStore,
     message: DurableMessage,
     is_eligible: Callable[[DurableMessage], bool],
-    transition: Transition,
+    rewrite: Rewrite,
     now_ms: int,
 ) -> bool:
     """Replace or delete a message that hosts may be changing too. Returns False once it is not eligible."""
     latest: DurableMessage | None = message
     while latest is not None and is_eligible(latest):
-        if await records.swap_with_notice(latest, await transition(records.store, latest, now_ms)):
+        if await records.swap_with_notice(latest, await rewrite(records.store, latest, now_ms)):
             return True
         latest = await records.get(message.key)
     return False
 
 
 async def cancelled(_store: RecordStore, job: DurableMessage, now_ms: int) -> DurableMessage:
-    """A ``Transition``. A job with steps stays queued until a host has run its clean-up."""
-    return job.cancel_requested(now_ms)
+    """A ``Rewrite``. A job with steps stays queued until a host has run its clean-up."""
+    return apply(job, CancelRequested(), now_ms=now_ms).message
 
 
 async def retried(store: RecordStore, message: DurableMessage, now_ms: int) -> DurableMessage:
-    """A ``Transition``. It doesn't wait for a clean-up, since there may be no host to run that."""
-    if message.cleanup is not None:
+    """A ``Rewrite``. It doesn't wait for a clean-up, since there may be no host to run that."""
+    if message.is_cleaning_up:
         raise JobError(f"{message.label} can't be retried yet: its clean-up is still {message.state}")
     await _refuse_kept_turn(store, message)
-    return message.requeued(now_ms)
+    return apply(message, Retried(), now_ms=now_ms).message
 
 
 async def resumed(store: RecordStore, message: DurableMessage, now_ms: int) -> DurableMessage:
-    """A ``Transition``. Reminders and events have no journal, and are retried."""
+    """A ``Rewrite``. Reminders and events have no journal, and are retried."""
     if message.kind is not Kind.JOB:
-        return message.requeued(now_ms)
+        return apply(message, Retried(), now_ms=now_ms).message
     await check_resumable(store, message)
     await _refuse_kept_turn(store, message)
-    return message.resumed(now_ms)
+    return apply(message, Resumed(), now_ms=now_ms).message
 
 
 async def _refuse_kept_turn(store: RecordStore, job: DurableMessage) -> None:
@@ -156,7 +162,7 @@ async def _refuse_kept_turn(store: RecordStore, job: DurableMessage) -> None:
 
 
 async def deleted(_store: RecordStore, _message: DurableMessage, _now_ms: int) -> None:
-    """A ``Transition``."""
+    """A ``Rewrite``."""
 
 
 async def cancel_descendants(records: MessageStore, jobs: list[DurableMessage]) -> list[DurableMessage]:
@@ -167,7 +173,7 @@ async def cancel_descendants(records: MessageStore, jobs: list[DurableMessage]) 
     done: list[DurableMessage] = []
     seen = {job.key for job in jobs}
     while jobs:
-        if any(job.state == "running" for job in jobs):  # a child is in its parent's journal before it is stored
+        if any(job.is_running for job in jobs):  # a child is in its parent's journal before it is stored
             await asyncio.sleep(SUBMISSION_S)
         keys: list[str] = []
         for parent in filter(None, await read_jobs(records.store, [job.key for job in jobs])):
@@ -220,7 +226,7 @@ async def forget_user(store: GroupCommit, user_id: str) -> int:
 
 async def _cancel_running(records: MessageStore, deleted: list[DurableMessage]) -> None:
     """The notices name their agents, and are deleted next."""
-    if running := [message for message in deleted if message.state == "running"]:
+    if running := [message for message in deleted if message.is_running]:
         await records.notify_hosts(running)
         await asyncio.sleep(NOTICE_WAIT_S)
 

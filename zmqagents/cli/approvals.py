@@ -16,7 +16,7 @@ from zmqagents.cli.state import Cluster, Prefix, StoreUrl
 
 if TYPE_CHECKING:
     from zmqagents.cli.store import StoreTarget
-    from zmqagents.runtime.durable.store.message import Payload
+    from zmqagents.runtime.durable.core.message import Payload
 
 MAX_REQUEST_CHARS = 100
 

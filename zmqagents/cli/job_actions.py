@@ -23,8 +23,8 @@ from zmqagents.cli.output import format_duration, format_time, print_json, print
 from zmqagents.cli.session import FAILED, CommandError
 from zmqagents.cli.store import StoreTarget
 from zmqagents.errors import JobError, JobNotFoundError
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.journal_records import Signal
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.inspection.reports import TimelineEntry
 from zmqagents.runtime.inspection.stored import details_of, iso_time, readable, summary_of
@@ -82,7 +82,7 @@ class Actions:
         submitted = format_time(iso_time(one.created_us // 1_000))
         status = one.kind.value if self._subject is Subject.DEAD_LETTERS else one.status
         error = textwrap.shorten(one.error or "-", MAX_DETAIL_CHARS, placeholder=" ...")
-        if one.cleanup is not None:
+        if one.is_cleaning_up:
             status = "cancelled, cleaning up"
         elif one.is_blocked:  # the reason ends with the class or the version
             status, error = "blocked", (one.error or "").removeprefix("blocked: ")
@@ -131,7 +131,7 @@ class Actions:
 
         async def change_or_refuse(one: DurableMessage, now_ms: int) -> None:
             try:
-                if await durable.change(records, one, is_eligible, change.transition, now_ms):
+                if await durable.change(records, one, is_eligible, change.rewrite, now_ms):
                     changed.append(one)
             except JobError as refusal:
                 refused.append({"agent": one.agent, "id": one.id, "reason": str(refusal)})
@@ -171,7 +171,7 @@ class Actions:
             print_table(headings, [*map(_timeline_row, details.timeline)], needs_labels=False)
         if details.traceback and not verbose:
             print_note("--verbose adds the whole traceback")
-        if message.state == "running":
+        if message.is_running:
             print_note(f"`zmqagents inspect {shlex.quote(message.agent)}` shows the steps that are running")
 
     async def signal(self, agent: str, job_id: str, signal: Signal) -> None:

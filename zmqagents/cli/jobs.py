@@ -73,7 +73,7 @@ class Filters:
     def select(self, prefix: str, *, agent: str | None = None) -> MessageFilter:
         """The filter of these options and arguments. Raises typer.BadParameter."""
         from zmqagents.admin.durable import MessageFilter
-        from zmqagents.runtime.durable.store.message import Kind
+        from zmqagents.runtime.durable.core.message import Kind
 
         kind, state = getattr(self, "kind", None), getattr(self, "status", None)
         return MessageFilter(

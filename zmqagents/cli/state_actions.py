@@ -15,8 +15,8 @@ from zmqagents.cli.messages import read_id
 from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.store import StoreTarget
+from zmqagents.runtime.durable.core.message import DurableMessage
 from zmqagents.runtime.durable.retention import owns_anything
-from zmqagents.runtime.durable.store.message import DurableMessage
 from zmqagents.runtime.durable.store.schema import REMINDER_ROWS, reminder_row_of
 from zmqagents.runtime.durable.store.storage import MessageStore, by_prefix
 from zmqagents.runtime.legacy import reminders

@@ -26,9 +26,9 @@ from zmqagents.conversations.order import UNFINISHED
 from zmqagents.conversations.stopping import StoredSteps, WatchedJournal
 from zmqagents.conversations.transcript import Transcript
 from zmqagents.errors import InvalidAnswerError, JobNotFoundError, StateError, StateStoreError
+from zmqagents.runtime.durable.core.message import JobState
 from zmqagents.runtime.durable.execution.outcomes import StoredJournal
 from zmqagents.runtime.durable.jobs import steps
-from zmqagents.runtime.durable.store.message import JobState
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 logger = logging.getLogger("zmqagents")

@@ -20,6 +20,7 @@ from zmqagents.conversations.messages import Decision, InputRequest, TurnInput, 
 from zmqagents.conversations.transcript import Transcript
 from zmqagents.errors import InvalidAnswerError, StateError, StateStoreError, StoreError
 from zmqagents.runtime.context import current_user
+from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.durable.jobs.handle import time_of
 from zmqagents.runtime.durable.jobs.steps import current_run
 from zmqagents.runtime.durable.store import approvals
@@ -32,7 +33,6 @@ from zmqagents.runtime.durable.store.approvals import (
     turn_approval_key,
 )
 from zmqagents.runtime.durable.store.journal_records import Guard
-from zmqagents.runtime.durable.store.message import Kind
 from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.runtime import ZmqAgentRuntime

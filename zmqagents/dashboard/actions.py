@@ -13,9 +13,9 @@ from zmqagents.admin.actions import Operator, Subject, change_for
 from zmqagents.admin.inspection import StoreOpener
 from zmqagents.admin.raw import json_payload
 from zmqagents.errors import JobError, JobNotFoundError, ZmqAgentsError
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind, Payload
 from zmqagents.runtime.durable.jobs.steps import check_name
 from zmqagents.runtime.durable.store.journal_records import Signal
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind, Payload
 from zmqagents.runtime.inspection.stored import summary_of
 
 Name = Annotated[str, Meta(min_length=1, max_length=MAX_TEXT_CHARS)]

@@ -14,6 +14,7 @@ from autogen_core import AgentId
 from msgspec.structs import replace
 from playwright.async_api import Page, Request, async_playwright, expect
 
+from tests import phases
 from tests.effort import soak
 from tests.integration.analysts import Analyst, Ask
 from tests.integration.clusters import Cluster, within
@@ -22,7 +23,8 @@ from tests.internals import limit_scheduler
 from tests.requirements import require_tool
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, reach, script
 from zmqagents import step, wait_for_signal
-from zmqagents.runtime.durable.store.message import NEVER_MS, DurableMessage, Kind
+from zmqagents.runtime.durable.core import transitions as t
+from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage, Kind
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -208,8 +210,8 @@ async def test_operator_deals_with_what_was_stored_before_the_page_opened(cluste
 
     records = host._records()
     stuck = DurableMessage(Kind.JOB, "absent/1", "stuck", "Renamed", 1, 0, body=b"")
-    await records.put(stuck.blocked_by(None, records.clock.now_ms(), NEVER_MS))
-    await records.put(replace(stuck, id="dead").dead_lettered("unreadable", records.clock.now_ms()))
+    await records.put(phases.after(stuck, t.NoCapableHost(None, NEVER_MS), now_ms=records.clock.now_ms()))
+    await records.put(phases.after(replace(stuck, id="dead"), t.GivenUp("unreadable"), now_ms=records.clock.now_ms()))
     await page.get_by_role("link", name="Cluster", exact=True).click()
     await expect(page.get_by_role("status")).to_contain_text(re.compile("1 blocked message:.*handles 'Renamed'"))
     await page.get_by_role("link", name="1 dead letter:").click()

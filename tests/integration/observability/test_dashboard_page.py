@@ -11,11 +11,14 @@ import msgspec
 import pytest
 from playwright.async_api import Page, Route, async_playwright, expect
 
+from tests import phases
 from tests.requirements import require_tool
 from zmqagents.dashboard.feed import ClusterSample, ProcessSample
 from zmqagents.dashboard.server import STATIC
-from zmqagents.runtime.durable.store.journal_records import FAILURE, Entry, JobHistory, Signal
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind
+from zmqagents.runtime.durable.core import transitions as t
+from zmqagents.runtime.durable.core.entries import Entry
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind
+from zmqagents.runtime.durable.store.journal_records import FAILURE, JobHistory, Signal
 from zmqagents.runtime.inspection.reports import Cursor, Inspection, JobDetails, Listing, StoreSummary
 from zmqagents.runtime.inspection.stored import summary_of, timeline_of
 from zmqagents.runtime.telemetry.stats import Backlog, Lag, Queue, Row, Run, Runs, Stats, Waiting
@@ -234,7 +237,7 @@ async def test_search_that_has_stopped_early_claims_neither_none_nor_calm(show):
 async def test_job_shows_its_failed_steps_and_its_clean_up(show):
     at_ms = BEGAN_MS
     job = DurableMessage(Kind.JOB, "shop/1", "o", "Order", 1_000 * at_ms, at_ms, has_steps=True)
-    job = job.cancel_requested(at_ms + 20_000).started(b"n", "worker-1", at_ms + 21_000)
+    job = phases.started(phases.after(job, t.CancelRequested(), now_ms=at_ms + 20_000), at_ms + 21_000, host="worker-1")
     failure = FAILURE, "application/json", b'{"name": "OSError", "text": "busy"}'
     entries = [
         Entry("step", (("ship", 0),), at_ms + 1_000, at_ms + 9_000, "failed", released=1),

@@ -15,13 +15,13 @@ from tests.simulation.cluster.plan import SAVED, Plan, plan_of
 from zmqagents.runtime.activations.rollback import Rollbacks
 from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.dispatch.inbox import Receipts
+from zmqagents.runtime.durable.core.transitions import CancelRequested, Resumed
 from zmqagents.runtime.durable.events.holders import HolderAudit
 from zmqagents.runtime.durable.execution import attempt
 from zmqagents.runtime.durable.execution.executor import Executor
 from zmqagents.runtime.durable.execution.journal import Journal
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.store import storage
-from zmqagents.runtime.durable.store.message import DurableMessage
 from zmqagents.state.records import Transaction
 
 HUNTED_SEEDS = 60
@@ -85,8 +85,8 @@ def expire_nothing(original):
     return lambda self, store, records, _expired_ms: original(self, store, records, 0)
 
 
-def skip_cleanup(_original):
-    return DurableMessage.cancelled
+def skip_cleanup(original):
+    return lambda event, job, *rest: original(event, replace(job, has_steps=False), *rest)
 
 
 def drop_steps(original):
@@ -98,7 +98,7 @@ def drop_steps(original):
 
 
 def drop_journal(original):
-    return lambda self, due_ms: replace(original(self, due_ms), entries=0)
+    return lambda event, job, *rest: original(event, replace(job, entries=0), *rest)
 
 
 MUTANTS = {
@@ -108,8 +108,8 @@ MUTANTS = {
     "cut_off_call_is_kept": Mutant(Rollbacks, "undo", resolving_to(None), seeds("calls", "reset", 3)),
     "step_is_not_stored": Mutant(Journal, "append", drop_steps, seeds("saga", "kill")),
     "journal_is_not_read": Mutant(Journal, "load", resolving_to(None), seeds("saga", "kill")),
-    "resume_drops_journal": Mutant(DurableMessage, "resumed", drop_journal, seeds("repair", "kill")),
-    "cancel_skips_cleanup": Mutant(DurableMessage, "cancel_requested", skip_cleanup, seeds("saga", "kill_all")),
+    "resume_drops_journal": Mutant(Resumed, "happen", drop_journal, seeds("repair", "kill")),
+    "cancel_skips_cleanup": Mutant(CancelRequested, "happen", skip_cleanup, seeds("saga", "kill_all")),
     "outage_is_a_failure": Mutant(attempt, "outage_in", resolving_to(None), seeds("saga", "store_down", 22)),
     "heartbeat_never_expires": Mutant(Liveness, "_update", expire_nothing, seeds("jobs", "power_off", 3)),
     "split_is_not_noticed": Mutant(Liveness, "_publish_split", returning(None), seeds("turns", "isolate_client", 8)),

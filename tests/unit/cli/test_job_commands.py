@@ -10,14 +10,16 @@ from autogen_core import TopicId, TypeSubscription, UnknownPayload
 from pydantic import BaseModel
 from typer.testing import CliRunner
 
+from tests import phases
 from tests.integration.clusters import eventually, new_cluster
 from tests.internals import lifecycle_of
 from tests.unit.runtime.durable.workers import WORKER, Work, Worker
 from zmqagents import JobFailedError
 from zmqagents.cli.main import app
+from zmqagents.runtime.durable.core import transitions as t
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.scheduler.reader import Backlogs, SchedulerLimits
 from zmqagents.runtime.durable.store import storage
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.telemetry.stats import Asked
 from zmqagents.state import open_store
@@ -94,7 +96,7 @@ async def add_dead_letters(url):
     store = open_store(url)
     for key, name in (("1", "Older"), ("10", "Old"), ("2", "Oldest")):
         job = DurableMessage(Kind.JOB, f"worker/{key}", name, name, time.time_ns() // 1_000, 0, body=b"")
-        await storage.MessageStore(store).put(job.dead_lettered("unreadable", store.now_ms()))
+        await storage.MessageStore(store).put(phases.after(job, t.GivenUp("unreadable"), now_ms=store.now_ms()))
     await store.close()
 
 
@@ -161,7 +163,9 @@ async def test_blocked_work_is_listed_and_counted(tmp_path):
     now_ms = store.now_ms()
     for kind in (Kind.JOB, Kind.EVENT):
         message = DurableMessage(kind, "worker/1", "new", "Refund", now_ms * 1_000, now_ms, body=b"")
-        await storage.MessageStore(store).put(message.blocked_by(None, now_ms, now_ms + 3_600_000))
+        await storage.MessageStore(store).put(
+            phases.after(message, t.NoCapableHost(None, now_ms + 3_600_000), now_ms=now_ms)
+        )
     await store.close()
     [event] = (await asyncio.to_thread(document, "events list"))["events"]
     assert event["waits_for"] == "a host that can handle it"

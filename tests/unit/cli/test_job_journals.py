@@ -6,18 +6,20 @@ from contextlib import suppress
 
 import pytest
 from autogen_core import AgentId
+from msgspec.structs import replace
 from typer.testing import CliRunner
 
+from tests import phases
 from tests.integration.clusters import eventually, new_cluster, within
 from tests.internals import limit_scheduler
 from tests.timeouts import NEVER_S
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, calls, paid, reach, script
 from zmqagents import JobCancelledError, Retry, step, wait_for_job, wait_for_signal
 from zmqagents.cli.main import app
+from zmqagents.runtime.durable.core import transitions as t
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.jobs.server import JobServer
-from zmqagents.runtime.durable.store import message as messages
 from zmqagents.runtime.durable.store.journal_records import JobHistory
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.inspection import stored
@@ -145,7 +147,7 @@ async def test_dead_letter_is_resumed_with_its_signals(host, url):
     store = open_store(url)
     records = MessageStore(store)
     failed = await records.get(key_of("actor/1", Kind.JOB, job.id))
-    await records.put(failed.dead_lettered("three crashes", store.now_ms()))
+    await records.put(replace(failed, dead=True, error="three crashes"))
     await store.close()
     calls["fixed"] = 1
     assert await run("dead-letters resume --all") == "resumed 1 dead letter\n"
@@ -300,7 +302,7 @@ async def test_cancelled_child_wakes_its_parent(host, monkeypatch):
     async def parent(agent):
         return await wait_for_job(await agent.runtime.submit("never", OTHER, job_id="child", in_s=3_600))
 
-    monkeypatch.setattr(messages, "MIN_RECHECK_MS", 3_600_000)
+    monkeypatch.setattr(t, "MIN_RECHECK_MS", 3_600_000)
     job = await reaching("waiting", host, parent, "top")
     assert await timeline(job) == [("child actor/2 child", "waiting", "", None)]
     await run("jobs cancel actor/2 child")
@@ -358,7 +360,11 @@ async def test_timeline_shows_how_each_step_and_job_has_ended(host):
 
 
 def test_attempt_that_ends_for_a_late_signal_is_no_failure():
-    job = DurableMessage(Kind.JOB, "actor/1", "o", "str", 1_000, 1).started(b"n", "w", 2).released(3, "late signal")
+    job = phases.after(
+        phases.started(DurableMessage(Kind.JOB, "actor/1", "o", "str", 1_000, 1), 2, host="w"),
+        t.SignalMissed(),
+        now_ms=3,
+    )
     assert [row.status for row, _ in stored.timeline_of(job, JobHistory([], []), 4)] == ["", "late signal"]
 
 

@@ -7,7 +7,9 @@ from collections import defaultdict
 import pytest
 from msgspec.structs import replace
 
-from zmqagents.runtime.durable.store.message import DAY_MS, DurableMessage, JobReference, Kind, Wait
+from tests import phases
+from zmqagents.runtime.durable.core import transitions as t
+from zmqagents.runtime.durable.core.message import DAY_MS, DurableMessage, JobReference, Kind, Wait
 from zmqagents.runtime.durable.store.schema import backlog_of, markers_of
 from zmqagents.runtime.durable.store.storage import record_of, versioned
 from zmqagents.runtime.inspection import listing
@@ -55,7 +57,7 @@ def job(job_id, agent="shop/1", at_ms=NOW_MS, **more):
 
 
 def failed(job_id, agent="shop/1", at_ms=NOW_MS):
-    return replace(job(job_id, agent, at_ms).succeeded(at_ms), state="failed", error="KeyError: 1")
+    return replace(phases.succeeded(job(job_id, agent, at_ms), at_ms), state="failed", error="KeyError: 1")
 
 
 def records_of(messages):
@@ -95,19 +97,19 @@ async def test_pages_add_up_to_each_list(engine_url, monkeypatch):
     past_ms, later_ms = store.now_ms() - 60_000, store.now_ms() + DAY_MS
     parent = JobReference("message/parent", 1)
     messages = [
-        job("running", at_ms=past_ms).started(b"n"),
+        phases.started(job("running", at_ms=past_ms), 0),
         job("queued", "shop-eu/1", past_ms),
         job("delayed", at_ms=later_ms),
-        job("waiting", at_ms=past_ms).suspended([Wait("signal", "go", past_ms)], past_ms),
-        job("blocked", at_ms=past_ms).blocked_by(None, past_ms, later_ms),
-        job("done").succeeded(past_ms + 1),
-        job("child", "other/1", parent=parent).succeeded(past_ms + 2),
-        job("dead").dead_lettered("its payload can't be read", past_ms + 3),
+        phases.suspended(job("waiting", at_ms=past_ms), Wait("signal", "go", past_ms), past_ms),
+        phases.after(job("blocked", at_ms=past_ms), t.NoCapableHost(None, later_ms), now_ms=past_ms),
+        phases.succeeded(job("done"), past_ms + 1),
+        phases.succeeded(job("child", "other/1", parent=parent), past_ms + 2),
+        phases.after(job("dead"), t.GivenUp("its payload can't be read"), now_ms=past_ms + 3),
         failed("failed", "shop/2", past_ms + 4),
-        job("cancelled").cancelled(past_ms + 5),
-        job("cleaning", has_steps=True).cancel_requested(past_ms + 6),
+        phases.after(job("cancelled"), t.CancelRequested(), now_ms=past_ms + 5),
+        phases.after(job("cleaning", has_steps=True), t.CancelRequested(), now_ms=past_ms + 6),
         replace(job("hourly", at_ms=later_ms), kind=Kind.REMINDER, every_ms=3_600_000),
-        replace(job("lost"), kind=Kind.EVENT).dead_lettered("no handler", past_ms + 7),
+        phases.after(replace(job("lost"), kind=Kind.EVENT), t.GivenUp("no handler"), now_ms=past_ms + 7),
     ]
     records = records_of(messages)
     for key in "ab":
@@ -143,10 +145,13 @@ async def test_pages_add_up_to_each_list(engine_url, monkeypatch):
 def large_store():
     """100,000 finished jobs within a day, of which only the oldest has failed, and a job that waits behind 10,000."""
     messages = [
-        job(str(number), f"shop/{number % 1_000}").succeeded(NOW_MS - 800 * number) for number in range(100_000)
+        phases.succeeded(job(str(number), f"shop/{number % 1_000}"), NOW_MS - 800 * number) for number in range(100_000)
     ]
     messages += (job(f"q{number}", f"shop/{number}", NOW_MS - 1) for number in range(10_000))
-    messages += [failed("old", "shop/ann", NOW_MS - DAY_MS), job("w").suspended([Wait("signal", "go", 0)], NOW_MS)]
+    messages += [
+        failed("old", "shop/ann", NOW_MS - DAY_MS),
+        phases.suspended(job("w"), Wait("signal", "go", 0), NOW_MS),
+    ]
     return CountingStore(records_of(messages))
 
 

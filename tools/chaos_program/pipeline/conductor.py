@@ -20,7 +20,7 @@ from tools.chaos_program.pipeline.worker import Setup, Worker
 from tools.chaos_program.site import ChaosError
 from tools.netlab_program.lab import Lab
 from zmqagents import ZmqAgentRuntime
-from zmqagents.runtime.durable.store.message import DurableMessage
+from zmqagents.runtime.durable.core.message import DurableMessage
 from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.state import open_store

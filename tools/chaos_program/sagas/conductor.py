@@ -19,7 +19,8 @@ from tools.chaos_program.pipeline.stages import RESEND_S, Work
 from tools.chaos_program.sagas.audit import audit_steps, effects_in, wrong_effects
 from tools.chaos_program.sagas.shop import SHOP, Order
 from zmqagents import JobFinishedError, ZmqAgentsError
-from zmqagents.runtime.durable.store.message import CLEANUP_FAILED, DurableMessage, Kind, decode_body
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind, decode_body
+from zmqagents.runtime.durable.core.transitions import CLEANUP_FAILED
 from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import MessageStore
 

@@ -8,14 +8,21 @@ from threading import Lock
 from typing import Any
 
 from autogen_core import CancellationToken, MessageContext
-from autogen_core.exceptions import UndeliverableException
+from autogen_core.exceptions import MessageDroppedException, UndeliverableException
 from msgspec import Struct
 
-from zmqagents.errors import CallTimeoutError, DeliveryError, MessageTooLargeError, RuntimeNotStartedError
+from zmqagents.errors import (
+    CallTimeoutError,
+    DeliveryError,
+    MessageTooLargeError,
+    RuntimeNotStartedError,
+    StateVersionError,
+)
 from zmqagents.protocol.wire import frames as f
 from zmqagents.runtime.activations.interleaving import OtherHandler
 from zmqagents.runtime.activations.state_manager import Activation
 from zmqagents.runtime.context import User
+from zmqagents.runtime.dispatch.failures import Cause
 
 _initializing = Lock()  # a handler may pass its token to other threads
 
@@ -108,6 +115,35 @@ class Outcome(Struct, frozen=True):
     error: BaseException | None = None
     committed: bool = False
     """For an event whose handler raised: whether its changes are persisted all the same, with its receipt."""
+
+
+class UnhandledError(Exception):
+    """A stored event has to wait for a host that has a handler for its class."""
+
+
+def cause_of(status: Status, error: BaseException, outage: Cause | None = None, *, can_block: bool = True) -> Cause:
+    """Classify a failed ``Outcome``.
+
+    ``outage`` is OUTAGE or LOST_PEER if the caller has found the error to be one, which may take a lookup in the store.
+    """
+    # A StateVersionError that the handler raises is about another agent, which it has called.
+    if can_block and isinstance(error, (UnhandledError, StateVersionError)) and status is not Status.RAISED:
+        return Cause.NO_CAPABLE_HOST
+    if outage is not None:
+        return outage
+    if status is Status.REFUSED and isinstance(error, MessageDroppedException):
+        return Cause.DROPPED
+    return _CAUSES[status]
+
+
+_CAUSES = {
+    Status.RAISED: Cause.RAISED,
+    Status.UNREADABLE: Cause.UNREADABLE,
+    Status.REFUSED: Cause.REFUSED,
+    Status.NOT_ACTIVATED: Cause.NOT_ACTIVATED,
+    Status.STORE_FAILED: Cause.LOST_COMMIT,
+    Status.INTERRUPTED: Cause.CANCELLED,
+}
 
 
 # -- whether the handler ran ---------------------------------------------------------------------------------------

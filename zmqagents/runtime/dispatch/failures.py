@@ -1,7 +1,7 @@
 """What follows when a message fails: one table, without I/O, clock or randomness.
 
-``cause_of`` names why an attempt failed, and ``decide`` looks up the action. Its callers only count failures, and carry
-the action out: a job's counters are in its header, a stored event's in its token, and the inbox has its own in memory.
+``decide`` looks up the action for a cause. Its callers only count failures, and carry the action out: a job's counters
+are in its header, a stored event's in its token, and the inbox has its own in memory.
 
 Two principles shape the table. A failure that is no fault of the message uses up none of its retries. And whatever a
 message may itself be causing has a limit, so that it can't hold its agent, or kill processes, for ever.
@@ -15,11 +15,7 @@ from collections.abc import Callable
 from enum import Enum, auto
 from typing import NamedTuple, TypeAlias
 
-from autogen_core.exceptions import MessageDroppedException
-
-from zmqagents.errors import StateVersionError
 from zmqagents.protocol.agents.event_order import MAX_CRASHES, POISON
-from zmqagents.runtime.dispatch.delivery import Status
 
 MAX_LOST_COMMITS = 8  # although the store works; then the agent's state can't be saved at all
 MAX_FAILED_ACTIVATIONS = 8  # of a job or reminder; they span about two minutes
@@ -122,25 +118,6 @@ class Decision(NamedTuple):
     """Why it is a dead letter, if its error doesn't say that."""
 
 
-class UnhandledError(Exception):
-    """A stored event has to wait for a host that has a handler for its class."""
-
-
-def cause_of(status: Status, error: BaseException, outage: Cause | None = None, *, can_block: bool = True) -> Cause:
-    """Classify a failed ``Outcome``.
-
-    ``outage`` is OUTAGE or LOST_PEER if the caller has found the error to be one, which may take a lookup in the store.
-    """
-    # A StateVersionError that the handler raises is about another agent, which it has called.
-    if can_block and isinstance(error, (UnhandledError, StateVersionError)) and status is not Status.RAISED:
-        return Cause.NO_CAPABLE_HOST
-    if outage is not None:
-        return outage
-    if status is Status.REFUSED and isinstance(error, MessageDroppedException):
-        return Cause.DROPPED
-    return _CAUSES[status]
-
-
 def decide(work: Work, cause: Cause, history: History = History()) -> Decision:  # noqa: B008 - it is immutable
     """What follows this failure. Raises LookupError for a cause that this kind of work can't have."""
     rule = _TABLE[cause][work.value]
@@ -238,15 +215,6 @@ def _doubled(first_ms: int, doublings: int, max_ms: int) -> int:
 
 
 # -- the table -----------------------------------------------------------------------------------------------------
-
-_CAUSES = {
-    Status.RAISED: Cause.RAISED,
-    Status.UNREADABLE: Cause.UNREADABLE,
-    Status.REFUSED: Cause.REFUSED,
-    Status.NOT_ACTIVATED: Cause.NOT_ACTIVATED,
-    Status.STORE_FAILED: Cause.LOST_COMMIT,
-    Status.INTERRUPTED: Cause.CANCELLED,
-}
 
 _Rule: TypeAlias = Action | Callable[[History], Decision] | None
 _FAIL = Action.FAIL

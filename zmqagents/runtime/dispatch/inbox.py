@@ -37,8 +37,8 @@ from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.persistence import state_of
 from zmqagents.runtime.activations.state_manager import Activation, StateManager
 from zmqagents.runtime.context import running_handler
-from zmqagents.runtime.dispatch.delivery import Outcome, Status
-from zmqagents.runtime.dispatch.failures import Action, Cause, History, Work, cause_of, decide
+from zmqagents.runtime.dispatch.delivery import Outcome, Status, cause_of
+from zmqagents.runtime.dispatch.failures import Action, Cause, History, Work, decide
 from zmqagents.runtime.durable.store.schema import RECEIPT, RECEIPTS
 from zmqagents.runtime.limits.pool import RedirectedError
 from zmqagents.state.records import StoredRecord, Write
@@ -325,7 +325,7 @@ class Inbox:
                 await self._start_batch(key, queue)
             except BaseException as error:  # noqa: BLE001 - whatever the factory or load_state() raises
                 raise_if_interrupted(error)
-                if isinstance(error, StoreError) or isinstance(error.__cause__, StoreError):
+                if any(isinstance(one, StoreError) and not one.is_permanent for one in (error, error.__cause__)):
                     await _stall(queue, pause_s)
                     pause_s = min(2 * pause_s, MAX_PAUSE_S)
                     if self._must_migrate(key):

@@ -31,6 +31,7 @@ from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.persistence import usage_record
 from zmqagents.runtime.cluster.view import ClusterView
+from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.durable.events.records import EventRecords
 from zmqagents.runtime.durable.events.relay import EventRelay
 from zmqagents.runtime.durable.execution.executor import Executor
@@ -39,7 +40,6 @@ from zmqagents.runtime.durable.retention import delete_unused_agent, gather_all,
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
 from zmqagents.runtime.durable.scheduler.reader import Backlogs
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.store.message import Kind
 from zmqagents.runtime.durable.store.schema import (
     LAST_USES,
     MESSAGE,

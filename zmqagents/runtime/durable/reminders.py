@@ -26,10 +26,8 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime import validation
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.ordering import Lanes
-from zmqagents.runtime.durable.hosts.heartbeats import Liveness
-from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.store.cron import UTC, Cron
-from zmqagents.runtime.durable.store.message import (
+from zmqagents.runtime.durable.core.cron import UTC, Cron
+from zmqagents.runtime.durable.core.message import (
     DAY_MS,
     DETACHED,
     Body,
@@ -39,6 +37,8 @@ from zmqagents.runtime.durable.store.message import (
     decode_body,
     encode,
 )
+from zmqagents.runtime.durable.hosts.heartbeats import Liveness
+from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.store.occurrences import detached, has_open_occurrence, replace_reminder
 from zmqagents.runtime.durable.store.schema import RECEIPT, RECEIPTS, key_of
 from zmqagents.runtime.durable.store.storage import Clock
@@ -366,7 +366,7 @@ class ReminderServer:
 
     def _must_detach(self, old: DurableMessage, now_ms: int) -> bool:
         """An earlier release finishes its attempt, and would then run the detached occurrence as well."""
-        is_running_in_older = old.state == "running" and self._view.lacks_replay(old.runner)
+        is_running_in_older = old.is_running and self._view.lacks_replay(old.runner)
         return has_open_occurrence(old, now_ms) and not is_running_in_older
 
     async def _delete(self, argument: tuple[AgentKey, str]) -> bool:
@@ -440,7 +440,7 @@ def _is_unchanged(old: DurableMessage, given: RemindRequest) -> bool:
 
 def _next_delivery_ms(reminder: DurableMessage, now_ms: int) -> int:
     """The occurrence that is running has been sent already."""
-    if reminder.state == "running" and reminder.repeats:
+    if reminder.is_running and reminder.repeats:
         with suppress(ValueError):  # this host lacks the time zone
             return reminder.next_occurrence_ms(now_ms)
     return reminder.due_ms

@@ -19,8 +19,8 @@ import msgspec
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.context import belongs_to, user_prefix
+from zmqagents.runtime.durable.core.message import DurableMessage, JobReference, decode_body
 from zmqagents.runtime.durable.store.journal_records import Ownership
-from zmqagents.runtime.durable.store.message import DurableMessage, JobReference, decode_body
 from zmqagents.runtime.durable.store.schema import (
     JOURNAL,
     MAILBOX,
@@ -98,8 +98,8 @@ async def delete_agent(
     running: list[DurableMessage] = []
 
     async def on_page(messages: list[DurableMessage]) -> None:
-        running.extend(message for message in messages if message.state == "running")
-        await on_deleted([message for message in messages if message.state != "running"])
+        running.extend(message for message in messages if message.is_running)
+        await on_deleted([message for message in messages if not message.is_running])
 
     names = await _delete_owned(store, records, agent, on_page)
     await on_deleted(running)  # together, since it may wait for the hosts' next sweep

@@ -14,9 +14,10 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import STORES_EVENTS
 from zmqagents.runtime.cluster.view import ClusterView
+from zmqagents.runtime.durable.core.message import DurableMessage
 from zmqagents.runtime.durable.events.publisher import DurableEvents
-from zmqagents.runtime.durable.execution.attempt import current_attempt
 from zmqagents.runtime.durable.execution.executor import Executor
+from zmqagents.runtime.durable.execution.handler import current_attempt
 from zmqagents.runtime.durable.execution.parts import PartBuffers
 from zmqagents.runtime.durable.execution.withdrawal import Withdrawal
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
@@ -25,8 +26,8 @@ from zmqagents.runtime.durable.jobs.client import JobClient
 from zmqagents.runtime.durable.jobs.server import JobServer
 from zmqagents.runtime.durable.reminders import LegacyReminders, ReminderClient
 from zmqagents.runtime.durable.retention import UserDeletion, delete_agent, owns_anything
-from zmqagents.runtime.durable.scheduler.scheduler import Scheduler, SchedulerServices
-from zmqagents.runtime.durable.store.message import DurableMessage
+from zmqagents.runtime.durable.scheduler.routing import SchedulerServices
+from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
 from zmqagents.runtime.serialization.exceptions import AgentNotFound
 from zmqagents.runtime.tasks import Tasks
@@ -147,7 +148,7 @@ class StoreWork:
                 self._parts.drop(message.key)
                 if records is not None:
                     records.scheduler.invalidate(message)
-                if message.state == "running" and message.key != spared:
+                if message.is_running and message.key != spared:
                     running.append(message)
 
         storage = None if records is None else records.scheduler.storage
@@ -184,7 +185,7 @@ class StoreWork:
                 for message in messages:
                     self._parts.drop(message.key)
                     records.scheduler.invalidate(message)
-                await records.job_server.interrupt_all([one for one in messages if one.state == "running"])
+                await records.job_server.interrupt_all([one for one in messages if one.is_running])
 
         try:
             return await UserDeletion(self._store, user_id, on_deleted, drop).run()

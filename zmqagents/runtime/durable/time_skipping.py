@@ -12,12 +12,13 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
 from zmqagents.protocol.wire.ids import agent_type_of
+from zmqagents.runtime.durable.core.message import DurableMessage
+from zmqagents.runtime.durable.core.transitions import (
+    Retained,
+)
 from zmqagents.runtime.durable.execution.executor import CHECK_SIGNALS
 from zmqagents.runtime.durable.service import DurableService
-from zmqagents.runtime.durable.store.message import DurableMessage
 from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.state.clock import SkippedTime
@@ -90,14 +91,14 @@ class TimeSkipper:
         """When a pending message next has something to do; a time that has passed if that is now."""
         pause_ends_ms = self._skipped.pause_ends_ms(message.key)
         if not message.waits:
-            return min(pause_ends_ms, default=0) if message.state == "running" else message.due_ms
+            return min(pause_ends_ms, default=0) if message.is_running else message.due_ms
         for wait in message.waits:
             other = messages.get(wait.name)
             if wait.kind == "job" and (other is None or other.has_outcome):
                 # A parent is about to be woken. Any other job finds out when it is next due.
                 is_parent = other is not None and message.reference.matches(other.parent)
-                return 0 if is_parent or message.state == "running" else message.due_ms
-        if message.state == "queued" and message.due_ms <= self._now_ms():
+                return 0 if is_parent or message.is_running else message.due_ms
+        if message.is_idle and message.due_ms <= self._now_ms():
             return 0
         # Its due time may be earlier, but only to check on other jobs.
         return min([*pause_ends_ms, *(wait.deadline_ms for wait in message.waits)])
@@ -106,7 +107,7 @@ class TimeSkipper:
         """A test reads the outcomes afterwards, which must not depend on whether a purge has come first."""
         for one in snapshot.messages.values():
             if not one.is_pending and one.due_ms < target_ms + MIN_RETENTION_MS:
-                await self._records.swap(one, replace(one, due_ms=target_ms + 2 * MIN_RETENTION_MS))
+                await self._records.apply(one, Retained(target_ms + 2 * MIN_RETENTION_MS))
 
     async def _wake(self, snapshot: _Snapshot) -> None:
         """The timers of schedulers and of running jobs were set before the jump."""
@@ -116,5 +117,5 @@ class TimeSkipper:
             for queue in service.records.scheduler.queues():
                 queue.rescan()
             for one in snapshot.messages.values():
-                if one.state == "running" and one.runner == service.view.own:
+                if one.is_running and one.runner == service.view.own:
                     await service.operations.ask(one.runner, CHECK_SIGNALS, one.key)

@@ -15,8 +15,9 @@ from typing import NamedTuple, TypeAlias
 
 import msgspec
 
+from zmqagents.runtime.durable.core.message import DAY_MS, DurableMessage, Kind
+from zmqagents.runtime.durable.core.transitions import DEAD_LETTER_RETENTION_MS
 from zmqagents.runtime.durable.store.approvals import is_open, read_requests
-from zmqagents.runtime.durable.store.message import DAY_MS, DEAD_LETTER_RETENTION_MS, DurableMessage, Kind
 from zmqagents.runtime.durable.store.schema import (
     APPROVALS,
     DEAD,

@@ -25,11 +25,8 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.cluster.view import ClusterView
-from zmqagents.runtime.durable.store.approvals import OpenRequest, described, opened_ms, read_all
-from zmqagents.runtime.durable.store.journal_records import Entry, JobHistory, read_history
-from zmqagents.runtime.durable.store.message import (
-    CANCELLED_LATE,
-    CLEANUP_FAILED,
+from zmqagents.runtime.durable.core.entries import Entry
+from zmqagents.runtime.durable.core.message import (
     MAX_ERROR_CHARS,
     NEVER_MS,
     DurableMessage,
@@ -38,6 +35,9 @@ from zmqagents.runtime.durable.store.message import (
     Wait,
     decode_body,
 )
+from zmqagents.runtime.durable.core.transitions import CANCELLED_LATE, CLEANUP_FAILED
+from zmqagents.runtime.durable.store.approvals import OpenRequest, described, opened_ms, read_all
+from zmqagents.runtime.durable.store.journal_records import JobHistory, read_history
 from zmqagents.runtime.durable.store.schema import (
     APPROVALS,
     MESSAGE,
@@ -118,7 +118,7 @@ def _attempts(job: DurableMessage, now_ms: int) -> Iterator[TimelineEntry]:
         if ended.started_ms:  # release 0.2.0 records no times
             yield entry
     if job.started_ms and job.state in ("running", "succeeded"):
-        ended_ms = now_ms if job.state == "running" else job.changed_ms
+        ended_ms = now_ms if job.is_running else job.changed_ms
         yield _entry("attempt", f"on {job.host}", job.started_ms, ended_ms, job.state)
 
 
@@ -127,7 +127,7 @@ def _cancellation(job: DurableMessage, cancelled_ms: int | None, now_ms: int) ->
     started_ms = cancelled_ms or job.changed_ms
     yield _entry("cancelled", "", started_ms)
     error = job.error or ""
-    if job.cleanup is not None:
+    if job.is_cleaning_up:
         yield _entry("clean-up", "", started_ms, now_ms, job.state)
     elif error.startswith(CLEANUP_FAILED):
         failed = _entry("clean-up", "", started_ms, job.changed_ms, "failed")
@@ -145,7 +145,7 @@ def _of_step(job: DurableMessage, step: Entry, value: Payload | None, until_ms: 
         row.detail = (f"in try {step.tries + 1}: " if step.tries else "") + _exception_in(value)
     elif step.outcome == "retrying":
         row.detail = f"try {step.tries} failed: {_exception_in(value)}"
-        if job.has_outcome and job.cleanup is None:
+        if job.has_outcome and not job.is_cleaning_up:
             row.status = "cut off"
         else:
             row.deadline = iso_time(step.deadline_ms)
@@ -415,7 +415,7 @@ def summary_of(message: DurableMessage) -> MessageSummary:
         due=None if message.has_outcome else due,
         expires=None if message.is_pending else due,
         dead=message.dead,
-        cleaning_up=message.cleanup is not None,
+        cleaning_up=message.is_cleaning_up,
         every_s=message.every_ms / 1_000 or None,
         cron=None if message.cron is None else message.cron.expression,
         timezone=None if message.cron is None else message.cron.timezone,

@@ -20,11 +20,16 @@ from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.calls.client import Call, RpcClient
 from zmqagents.runtime.context import RunningHandler
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
+from zmqagents.runtime.durable.core.life_cycle import apply
+from zmqagents.runtime.durable.core.message import Body, DurableMessage, Kind, Payload, decode_body
+from zmqagents.runtime.durable.core.transitions import (
+    Succeeded,
+)
 from zmqagents.runtime.durable.housekeeping import Chore, Housekeeper
 from zmqagents.runtime.durable.reminders import LATEST_MS, REMIND, RemindRequest, new_reminder
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
-from zmqagents.runtime.durable.scheduler.scheduler import Scheduler, SchedulerServices
-from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, Payload, decode_body
+from zmqagents.runtime.durable.scheduler.routing import SchedulerServices
+from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.store.schema import REMINDER_ROWS, key_of, queue_of, reminder_row_of, split_key
 from zmqagents.runtime.durable.store.storage import (
     Codec,
@@ -66,7 +71,7 @@ class ReminderRow(msgspec.Struct, array_like=True):
     def of(cls, one: DurableMessage) -> ReminderRow:
         """The row of a reminder that has its body."""
         payload = decode_body(one.body or b"").message
-        return cls(one.agent, one.id, one.unblocked().due_ms, one.every_ms, *payload, one.planned_ms, one.failures)
+        return cls(one.agent, one.id, one.place_ms, one.every_ms, *payload, one.planned_ms, one.failures)
 
     @property
     def message(self) -> Payload:
@@ -170,7 +175,7 @@ class ReminderRows(MessageStore):
         moves = {}
         for key, row in zip(keys, await self._store.claim([_row_key(key) for key in keys]), strict=True):
             message = _read(row)
-            if message is None or message.state == "queued":  # a running one has to finish as a row
+            if message is None or message.is_idle:  # a running one has to finish as a row
                 writes = [] if message is None else [Write(key, None, record_of(versioned(message)))]
                 moves[key] = Transaction(writes, [Change(row.key, row.version, b"")])
         applied = dict(zip(moves, await records.store.transact(list(moves.values())), strict=True))
@@ -324,15 +329,16 @@ class RowReminders:
                 if reminder is None or not self._view.needs_reminder_rows(agent_type):
                     continue
                 # A live process finishes the attempt under way, so only the next period is left to set.
-                is_running = reminder.state == "running" and self._view.is_member(reminder.runner)
-                await self._set_again(reminder.succeeded(records.clock.now_ms()) if is_running else reminder)
+                if not (reminder.is_running and self._view.is_member(reminder.runner)):
+                    await self._set_again(reminder)
+                elif reminder.repeats:
+                    await self._set_again(apply(reminder, Succeeded(), now_ms=records.clock.now_ms()).message)
                 # If the older host has left meanwhile, the reminder was set as this very record.
                 if self._view.needs_reminder_rows(agent_type):
                     await records.delete([key])
 
-    async def _set_again(self, one: DurableMessage | None) -> None:
-        if one is not None:
-            in_ms = one.due_ms - self._rows.clock.now_ms()
-            body = decode_body(one.body or b"")
-            request = RemindRequest(one.agent, one.id, in_ms, one.every_ms, *body.message, request_id=body.submitter)
-            await self._operations.ask(await self._view.home_of(one.agent), REMIND, request, timeout_s=RESPONSE_S)
+    async def _set_again(self, one: DurableMessage) -> None:
+        in_ms = one.due_ms - self._rows.clock.now_ms()
+        body = decode_body(one.body or b"")
+        request = RemindRequest(one.agent, one.id, in_ms, one.every_ms, *body.message, request_id=body.submitter)
+        await self._operations.ask(await self._view.home_of(one.agent), REMIND, request, timeout_s=RESPONSE_S)

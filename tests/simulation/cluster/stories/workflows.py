@@ -13,7 +13,7 @@ from tests.simulation.cluster.oracle import Waiver
 from tests.simulation.cluster.stories.messages import cancel_in_time
 from tests.simulation.cluster.stories.user import ANN, MANAGER, RETRY
 from zmqagents import JobFinishedError, RemoteCallError
-from zmqagents.runtime.durable.store.message import CANCELLED_LATE
+from zmqagents.runtime.durable.core.transitions import CANCELLED_LATE
 
 
 async def saga(user):

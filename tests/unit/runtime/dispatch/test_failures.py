@@ -7,10 +7,12 @@ import pytest
 from autogen_core.exceptions import MessageDroppedException
 from msgspec.structs import replace
 
+from tests import phases
 from zmqagents.errors import StateVersionError
-from zmqagents.runtime.dispatch.delivery import Status
-from zmqagents.runtime.dispatch.failures import Action, Cause, History, Policy, UnhandledError, Work, cause_of, decide
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind, RetryPolicy, Wait
+from zmqagents.runtime.dispatch.delivery import Status, UnhandledError, cause_of
+from zmqagents.runtime.dispatch.failures import Action, Cause, History, Policy, Work, decide
+from zmqagents.runtime.durable.core import transitions as t
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind, RetryPolicy, Wait
 
 NOW_MS = 1_000_000
 JOB = DurableMessage(Kind.JOB, "worker/a", "id", "Work", 5_000, 5)
@@ -22,7 +24,7 @@ def fate_of(message, fail):
     """Fail every attempt. Each pause in ms, or None where the message retains its place; then how it ends."""
     fate = []
     for number in range(60):
-        before = message.started(bytes([number]), "host", NOW_MS)
+        before = phases.started(message, NOW_MS, bytes([number]))
         message = fail(before)
         if not message.is_pending:
             return [*fate, "dead letter" if message.dead else message.state]
@@ -32,11 +34,11 @@ def fate_of(message, fail):
 
 
 def raising(name, jitter=0.0):
-    return lambda message: message.failed(Cause.RAISED, "error", NOW_MS, jitter, {name})
+    return lambda message: phases.after(message, t.Failed(Cause.RAISED, "error", {name}), now_ms=NOW_MS, jitter=jitter)
 
 
 def failing(cause):
-    return lambda message: message.failed(cause, "error", NOW_MS)
+    return lambda message: phases.after(message, t.Failed(cause, "error"), now_ms=NOW_MS)
 
 
 OUTAGE_PAUSES = [None, 1_000, 2_000, 4_000, 8_000, *[16_000] * 55]
@@ -56,10 +58,14 @@ OUTAGE_PAUSES = [None, 1_000, 2_000, 4_000, 8_000, *[16_000] * 55]
         (JOB, failing(Cause.LOST_PEER), [*OUTAGE_PAUSES[:49], "dead letter"]),
         (JOB, failing(Cause.LOST_COMMIT), [*[None] * 7, "dead letter"]),
         (JOB, failing(Cause.NOT_ACTIVATED), [*(1_000 << n for n in range(7)), "dead letter"]),
-        (JOB, lambda job: job.crashed(NOW_MS, b"survivor"), [None, None, "dead letter"]),
-        (replace(JOB, group_size=2), lambda job: job.crashed(NOW_MS, b"survivor"), [*[None] * 49, "dead letter"]),
-        (JOB, lambda job: job.blocked_by(None, NOW_MS, NOW_MS + 9), [9] * 60),
-        (JOB, lambda job: job.blocked_by(None, NOW_MS, NOW_MS), ["dead letter"]),
+        (JOB, lambda job: phases.after(job, t.Crashed(b"survivor"), now_ms=NOW_MS), [None, None, "dead letter"]),
+        (
+            replace(JOB, group_size=2),
+            lambda job: phases.after(job, t.Crashed(b"survivor"), now_ms=NOW_MS),
+            [*[None] * 49, "dead letter"],
+        ),
+        (JOB, lambda job: phases.after(job, t.NoCapableHost(None, NOW_MS + 9), now_ms=NOW_MS), [9] * 60),
+        (JOB, lambda job: phases.after(job, t.NoCapableHost(None, NOW_MS), now_ms=NOW_MS), ["dead letter"]),
     ],
 )
 def test_durable_message_that_keeps_failing_has_its_fate(message, fail, fate):
@@ -125,23 +131,23 @@ def test_architecture_document_has_the_same_table():
     assert documented == {cause.name: [cell_of(work, cause) for work in Work] for cause in Cause}
 
 
-RUNNING = JOB.started(b"a", "host", NOW_MS)
-ASLEEP = RUNNING.suspended([Wait("sleep", "pause", NOW_MS, NOW_MS)], NOW_MS)
+RUNNING = phases.started(JOB, NOW_MS)
+ASLEEP = phases.suspended(JOB, Wait("sleep", "pause", NOW_MS, NOW_MS), NOW_MS)
 
 
 @pytest.mark.parametrize(
     ("job", "was_interrupted"),
     [
         (JOB, False),
-        (RUNNING.released(NOW_MS), True),
-        (RUNNING.crashed(NOW_MS, b"b"), True),
-        (RUNNING.failed(Cause.OUTAGE, "error", NOW_MS), True),
+        (phases.after(RUNNING, t.Interrupted(), now_ms=NOW_MS), True),
+        (phases.after(RUNNING, t.Crashed(b"b"), now_ms=NOW_MS), True),
+        (failing(Cause.OUTAGE)(RUNNING), True),
         (ASLEEP, False),
-        (ASLEEP.woken(NOW_MS), False),
-        (ASLEEP.started(b"a", "host", NOW_MS + 1).crashed(NOW_MS + 2, b"b"), True),
-        (replace(RUNNING, outages=1).failed(Cause.OUTAGE, "error", NOW_MS), False),
-        (RUNNING.failed(Cause.NOT_ACTIVATED, "error", NOW_MS), False),
-        (RUNNING.failed(Cause.RAISED, "error", NOW_MS).requeued(NOW_MS + 1), False),
+        (phases.after(ASLEEP, t.Woken(), now_ms=NOW_MS), False),
+        (phases.after(phases.started(ASLEEP, NOW_MS + 1), t.Crashed(b"b"), now_ms=NOW_MS + 2), True),
+        (failing(Cause.OUTAGE)(replace(RUNNING, outages=1)), False),
+        (failing(Cause.NOT_ACTIVATED)(RUNNING), False),
+        (phases.after(failing(Cause.RAISED)(RUNNING), t.Retried(), now_ms=NOW_MS + 1), False),
     ],
 )
 def test_only_a_job_that_lost_its_turn_skips_the_rotation(job, was_interrupted):

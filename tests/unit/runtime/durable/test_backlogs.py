@@ -10,6 +10,7 @@ import pytest
 from autogen_core import AgentId
 from msgspec.structs import replace
 
+from tests import phases
 from tests.integration.clusters import eventually, node_of
 from tests.internals import lifecycle_of, limit_scheduler
 from tests.timeouts import NEVER_S
@@ -17,9 +18,9 @@ from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, gates, started
 from zmqagents import JobCancelledError, JobNotFoundError, concurrency
 from zmqagents.errors import StoreError
+from zmqagents.runtime.durable.core.message import Body, DurableMessage, Kind, Wait, encode
 from zmqagents.runtime.durable.scheduler import reader, scheduler
 from zmqagents.runtime.durable.store import storage
-from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, Wait, encode
 from zmqagents.runtime.durable.store.schema import key_of
 
 NAMES = [f"{number:03}" for number in range(120)]
@@ -162,7 +163,7 @@ async def test_woken_job_does_not_overtake_its_agents_backlog(data, start_host):
     await store_jobs(data, NAMES[:40], in_backlog=lambda number: number < 39, per_ms=1)
     records = storage.MessageStore(MemoryRecordStore(data))
     last = await records.get(key_of(str(SERIAL), Kind.JOB, str(999 - 39)))
-    await records.swap(last, last.started(b"former host").suspended([Wait("sleep", "pause", 0, last.due_ms)], 1))
+    await records.swap(last, phases.suspended(last, Wait("sleep", "pause", 0, last.due_ms), 1))
     await start_host()
     await eventually(lambda: len(started) == 40)
     assert started == NAMES[:40]
@@ -351,7 +352,7 @@ async def test_job_that_is_written_without_a_notice_is_found(host, data, due_ms)
     job = await host.submit(Work("a"), WORKER, in_s=3_600)
     records = storage.MessageStore(MemoryRecordStore(data))
     stored = await records.get(key_of(str(WORKER), Kind.JOB, job.id))
-    await records.swap(stored, stored.requeued(due_ms))
+    await records.swap(stored, replace(stored, due_ms=due_ms))
     assert await job.result() == "A"
 
 

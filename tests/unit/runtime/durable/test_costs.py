@@ -14,9 +14,9 @@ from tests.integration.clusters import eventually
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, gates, started
 from zmqagents import JobConflictError, step
 from zmqagents.runtime.activations import state_manager
+from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
 from zmqagents.runtime.durable.store import storage
-from zmqagents.runtime.durable.store.message import Kind
 from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.operations import long_polls
 from zmqagents.runtime.operations.requests import Operations

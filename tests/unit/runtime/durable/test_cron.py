@@ -8,10 +8,11 @@ from zoneinfo import ZoneInfo
 import pytest
 from msgspec.structs import replace
 
+from tests import phases
 from zmqagents import Reminder
+from zmqagents.runtime.durable.core.cron import Cron
+from zmqagents.runtime.durable.core.message import Body
 from zmqagents.runtime.durable.reminders import Timing, new_reminder
-from zmqagents.runtime.durable.store.cron import Cron
-from zmqagents.runtime.durable.store.message import Body
 
 BERLIN = "Europe/Berlin"  # in 2026 it skips from 02:00 to 03:00 on 29 March, and repeats that hour on 25 October
 
@@ -64,11 +65,11 @@ def nightly(zone):
 
 
 def test_missed_occurrences_are_skipped_after_one_late_delivery():
-    assert nightly(BERLIN).succeeded(ms("2026-01-09T12:00+01:00")).due_ms == ms("2026-01-10T02:00+01:00")
+    assert phases.succeeded(nightly(BERLIN), ms("2026-01-09T12:00+01:00")).due_ms == ms("2026-01-10T02:00+01:00")
 
 
 def test_host_without_the_time_zone_leaves_a_dead_letter():
-    after = nightly("Mars/Olympus").succeeded(ms("2026-01-01T02:00+01:00"))
+    after = phases.succeeded(nightly("Mars/Olympus"), ms("2026-01-01T02:00+01:00"))
     assert after.dead
     assert "tzdata" in after.error
 

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from tests.integration.clusters import eventually
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.execution import order as ordering
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 
 OWN, OLD, NEW = b"own", b"old", b"new"
 

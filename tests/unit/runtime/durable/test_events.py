@@ -8,12 +8,14 @@ import json
 import pytest
 from autogen_core import AgentId, DefaultInterventionHandler
 
+from tests import phases
 from tests.integration.clusters import eventually, node_of, within
 from tests.internals import lifecycle_of, registry_of
 from tests.twins.records import MemoryRecordStore, RecordData
 from tests.unit.runtime.durable.books import BOOK, DESK, NOTES, Book, Desk, Mailer, Note, SerialBook
 from tests.unit.runtime.durable.workers import gates, started
 from zmqagents import SerializationError, StateError
+from zmqagents.runtime.durable.core import transitions as t
 from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import MessageStore, message_of
 
@@ -180,7 +182,7 @@ async def test_durable_event_whose_handler_raises_can_be_retried(start_host, dat
     await eventually(lambda: [(one.id, one.dead) for one in stored(data)] == [("n", True)])
     [letter] = stored(data)
     await within(host.stop())
-    await MessageStore(MemoryRecordStore(data)).swap(letter, letter.requeued(0))
+    await MessageStore(MemoryRecordStore(data)).swap(letter, phases.after(letter, t.Retried(), now_ms=0))
     await start_host(Book)
     await eventually(lambda: is_settled(data))
     assert booked(data) == [-1]

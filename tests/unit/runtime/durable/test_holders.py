@@ -14,9 +14,9 @@ from tests.unit.runtime.durable.books import NOTES, Book, Desk, Mailer, Note
 from tests.unit.runtime.durable.test_events import booked, stored
 from tests.unit.runtime.durable.workers import gates, started
 from zmqagents import MessageTooLargeError
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.events.outbox import Outbox
 from zmqagents.runtime.durable.events.records import EventRequest
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.tasks import Tasks
 

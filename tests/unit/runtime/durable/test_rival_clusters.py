@@ -12,9 +12,9 @@ from tests.integration.clusters import eventually, within
 from tests.twins.records import MemoryRecordStore
 from zmqagents import StateError
 from zmqagents.cli.checks.cluster import ClusterView, check_shared_store
+from zmqagents.runtime.durable.core.message import Body, DurableMessage, Kind, encode
 from zmqagents.runtime.durable.hosts import heartbeats, rivals
 from zmqagents.runtime.durable.hosts.rivals import GRACE_MS, MEMORY_MS, Claim, Seniority
-from zmqagents.runtime.durable.store.message import Body, DurableMessage, Kind, encode
 from zmqagents.testing import AgentCluster
 
 # -- the decision --------------------------------------------------------------------------------------------------

@@ -16,7 +16,7 @@ from tests.twins.store import MemoryStore
 from tests.unit.runtime.durable.workers import gates, started
 from zmqagents import ConfigError, Retry, StateError, concurrency, idempotent, interleave, persistent, send_part
 from zmqagents.runtime.durable import reminders
-from zmqagents.runtime.durable.store.message import RetryPolicy
+from zmqagents.runtime.durable.core.message import RetryPolicy
 from zmqagents.runtime.inspection.inspector import await_stack
 
 ANN = AgentId("account", "ann")

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 from autogen_core import AgentId
 
+from tests import phases
 from tests.integration.clusters import eventually, node_of
 from tests.internals import lifecycle_of, limit_scheduler
 from tests.twins.records import MemoryRecordStore
@@ -14,8 +15,10 @@ from tests.twins.store import MemoryStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Work, Worker, done_by, gates, started
 from zmqagents import JobCancelledError, JobFailedError, Placement
 from zmqagents.runtime.dispatch import failures
+from zmqagents.runtime.durable.core import message
+from zmqagents.runtime.durable.core import transitions as t
 from zmqagents.runtime.durable.execution.order import RESEND_S
-from zmqagents.runtime.durable.store import message, storage
+from zmqagents.runtime.durable.store import storage
 from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.telemetry.metrics import metrics_of
 
@@ -121,7 +124,9 @@ async def test_handler_is_stopped_when_an_operator_cancels_its_job_in_the_store(
     await eventually(lambda: started)
     records = storage.MessageStore(MemoryRecordStore(data))
     running = await records.get(message.key_of(str(SERIAL), message.Kind.JOB, job.id))
-    assert await records.swap_with_notice(running, running.cancelled(records.clock.now_ms()))
+    assert await records.swap_with_notice(
+        running, phases.after(running, t.CancelRequested(), now_ms=records.clock.now_ms())
+    )
     with pytest.raises(JobCancelledError):
         await job.result()
     await host.send_message(Work("b"), SERIAL)

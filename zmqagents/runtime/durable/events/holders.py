@@ -21,7 +21,7 @@ from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.runtime.cluster.view import ClusterView
-from zmqagents.runtime.durable.store.message import DurableMessage
+from zmqagents.runtime.durable.core.message import DurableMessage
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks

@@ -10,6 +10,7 @@ more. ``holders.py`` releases that, and a copy is delivered.
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import OrderedDict
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -20,14 +21,18 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
+from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.dispatch.ordering import Lanes
-from zmqagents.runtime.durable.events.records import RETRY_S, UNAVAILABLE, EventRecords, EventRequest
-from zmqagents.runtime.durable.store.message import DurableMessage
+from zmqagents.runtime.durable.core.message import DurableMessage
+from zmqagents.runtime.durable.events.records import UNAVAILABLE, EventRecords, EventRequest
+from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.storage import record_of, versioned
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.records import Write
+
+logger = logging.getLogger("zmqagents")
 
 
 @dataclass(slots=True, eq=False)
@@ -171,18 +176,18 @@ class Outbox:
 
     async def _write(self, held: HeldEvent) -> None:
         """Bring the record up to date, also with what changes meanwhile."""
-        agent = held.message.agent
         written = None
+
+        def note_failure(_error: Exception) -> bool:
+            self._failing.setdefault(held.message.agent, set()).add(held)
+            return True
+
         try:
             while written != _request_for(held):
-                if held.is_released and held.is_first is not None and agent in self._failing:
-                    await held.is_first.wait()  # an event is delivered as soon as it is free
-                request = _request_for(held)
-                if await self._try_write(held, request):
-                    written = request
-                else:
-                    self._failing.setdefault(agent, set()).add(held)
-                    await asyncio.sleep(RETRY_S)
+                written = await retrying(partial(self._try_write, held, written), note_failure, errors=UNAVAILABLE)
+        except StoreError as rejection:
+            text = "the store rejects the record of the %s, which may therefore be lost: %s"
+            logger.error(text, held.message.label, rejection)  # noqa: TRY400
         finally:
             self._end_write(held)
         if held.is_ending:
@@ -198,14 +203,18 @@ class Outbox:
             held.place.close()
             held.place = held.is_first = None
 
-    async def _try_write(self, held: HeldEvent, request: EventRequest) -> bool:
+    async def _try_write(self, held: HeldEvent, written: EventRequest | None) -> EventRequest:
+        """Returns what is written now."""
+        agent = held.message.agent
+        if written is not None and written == _request_for(held):  # it has changed back while a write was failing
+            return written
+        if held.is_released and held.is_first is not None and agent in self._failing:
+            await held.is_first.wait()  # an event is delivered as soon as it is free
+        request = _request_for(held)
         # Through a peer, as after an outage here, it could overtake the commit that creates the record.
         follows_commit = self._states.is_committing(held.publisher or "", held.message.key)
-        try:
-            await self._records.ask(held.message.agent, request, self._node_id if follows_commit else None)
-        except UNAVAILABLE:
-            return False
-        return True
+        await self._records.ask(agent, request, self._node_id if follows_commit else None)
+        return request
 
     def _forget(self, held: HeldEvent) -> None:
         if not held.ended.is_set():

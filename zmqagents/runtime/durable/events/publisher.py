@@ -29,6 +29,12 @@ from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.failures import Action, Cause, History, Work, decide
 from zmqagents.runtime.dispatch.inbox import base_of
+from zmqagents.runtime.durable.core.life_cycle import apply
+from zmqagents.runtime.durable.core.message import MAX_ERROR_CHARS, DurableMessage
+from zmqagents.runtime.durable.core.transitions import (
+    GivenUp,
+    NoCapableHost,
+)
 from zmqagents.runtime.durable.events.outbox import HeldEvent, Outbox
 from zmqagents.runtime.durable.events.records import (
     ABSENT_SUBSCRIBERS,
@@ -38,7 +44,7 @@ from zmqagents.runtime.durable.events.records import (
     EventRequest,
 )
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers, outage_in
-from zmqagents.runtime.durable.store.message import MAX_ERROR_CHARS, DurableMessage
+from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.events.storage import Accepted, EventHistory, new_token, revived
@@ -315,11 +321,8 @@ class DurableEvents:
 
     async def must_block(self, recipient: AgentKey, type_name: str, token: str) -> bool:
         """See ``EventStorage``."""
-        while not EventHistory.of(token).was_blocked:
-            with suppress(*UNAVAILABLE):
-                return await self._announcements.is_expected(recipient, type_name)
-            await asyncio.sleep(RETRY_S)
-        return True
+        is_expected = partial(self._announcements.is_expected, recipient, type_name)
+        return EventHistory.of(token).was_blocked or await retrying(is_expected, errors=UNAVAILABLE)
 
     async def block(self, event: Event, error: StateVersionError | None) -> None:
         """See ``EventStorage``."""
@@ -329,8 +332,9 @@ class DurableEvents:
         message = self._next_copy(event, history)
         message = replace(message, created_us=history.first_us, due_ms=history.first_us // 1_000)
         now_ms = self._records.now_us() // 1_000
-        retention_ms = self._announcements.retention_ms
-        await self._store_copy(event, self._announcements.block(message, error, now_ms, message.due_ms + retention_ms))
+        self._announcements.warn_of_blocking(message, error)
+        blocking = NoCapableHost(error, until_ms=message.due_ms + self._announcements.retention_ms)
+        await self._store_copy(event, apply(message, blocking, now_ms=now_ms).message)
 
     async def retry(self, event: Event, cause: Cause, reason: str, error: BaseException) -> None:
         """See ``EventStorage``."""
@@ -352,7 +356,7 @@ class DurableEvents:
         message = replace(message, attempts=failures, error=abridged(reason, MAX_ERROR_CHARS))
         now_ms = now_us // 1_000
         if decision.action is Action.DEAD_LETTER:
-            message = message.dead_lettered(reason, now_ms)
+            message = apply(message, GivenUp(reason), now_ms=now_ms).message
         else:
             message = replace(message, created_us=first_us, due_ms=now_ms + (decision.pause_ms or 0))
         await self._store_copy(event, message)
@@ -390,29 +394,31 @@ class DurableEvents:
         crashes = event.crashes or 0
         failures = history.failures  # before the last attempt
         message = replace(message, attempts=crashes + failures + 1, crashes=crashes + (reason == POISON))
-        await self._store(event, message.dead_lettered(reason, self._records.now_us() // 1_000))
+        await self._store(event, apply(message, GivenUp(reason), now_ms=self._records.now_us() // 1_000).message)
 
     async def _store(self, event: Event, message: DurableMessage) -> None:
         """Write what replaces the event for one recipient; at its scheduler if that is to run it."""
         key = message.agent
         tries = 0
         at = None if message.dead else self._records.scheduler_of(key)
-        while True:
-            try:
-                await self._records.ask(key, EventRequest(put=message), at)
-                break
-            except UNAVAILABLE as error:
-                at = None  # any process with the store will do; the scheduler finds the record with a sweep
-                # A store of our own is worth waiting for, and so is any store for an event that has a record there.
-                may_give_up = not self._records.has_store and self._outbox.get((event.token or "", key)) is None
-                tries += may_give_up
-                if tries == REMOTE_TRIES or isinstance(error, MessageTooLargeError):
-                    logger.warning("the undelivered %s was not stored: %s", message.label, error)
-                    if not message.dead:
-                        self._dead_letters.add_event(event, message.error or "")
-                    self._has_seen_store = bool(self._records.members())
-                    return
-            await asyncio.sleep(RETRY_S)
+
+        def should_retry(error: Exception) -> bool:
+            nonlocal at, tries
+            at = None  # any process with the store will do; the scheduler finds the record with a sweep
+            # A store of our own is worth waiting for, and so is any store for an event that has a record there.
+            tries += not self._records.has_store and self._outbox.get((event.token or "", key)) is None
+            return tries < REMOTE_TRIES and not isinstance(error, MessageTooLargeError)
+
+        try:
+            await retrying(
+                lambda: self._records.ask(key, EventRequest(put=message), at), should_retry, errors=UNAVAILABLE
+            )
+        except UNAVAILABLE as error:
+            logger.warning("the undelivered %s was not stored: %s", message.label, error)
+            if not message.dead:
+                self._dead_letters.add_event(event, message.error or "")
+            self._has_seen_store = bool(self._records.members())
+            return
         self.finished(event.token or "", key)
 
     # -- the cluster and this process --------------------------------------------------------------------------

@@ -17,9 +17,9 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import STORES_EVENTS, Phase, Record
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.inbox import is_stored
+from zmqagents.runtime.durable.core.message import Body, DurableMessage, EventHeader, Kind, decode_body, encode
 from zmqagents.runtime.durable.hosts.absent_types import Subscribers
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.store.message import Body, DurableMessage, EventHeader, Kind, decode_body, encode
 from zmqagents.runtime.durable.store.storage import Clock
 from zmqagents.runtime.events.storage import OUTBOX
 from zmqagents.runtime.operations.flow_control import limit_bytes

@@ -22,11 +22,16 @@ from zmqagents.runtime.cluster.presence import has_withdrawn
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.inbox import base_of
 from zmqagents.runtime.dispatch.ordering import Lanes
+from zmqagents.runtime.durable.core.life_cycle import apply
+from zmqagents.runtime.durable.core.message import DurableMessage
+from zmqagents.runtime.durable.core.transitions import (
+    GivenUp,
+)
 from zmqagents.runtime.durable.events.holders import HolderAudit, Holdings
 from zmqagents.runtime.durable.events.outbox import Outbox
 from zmqagents.runtime.durable.events.records import RETRY_S, EventRecords, event_of
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness, RunnerStatus
-from zmqagents.runtime.durable.store.message import DurableMessage
+from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.schema import RECEIPT
 from zmqagents.runtime.durable.store.storage import MessageStore, Swap
 from zmqagents.runtime.events.dead_letters import DeadLetters
@@ -126,16 +131,23 @@ class EventRelay:
 
     async def _claim_patiently(self, message: DurableMessage, is_first: asyncio.Event, reservation: ExitStack) -> Swap:
         """The event keeps its place while it waits for the store, or for another side of a split."""
-        while True:
+
+        async def try_claim() -> Swap | None:
             if self._view.is_split:  # an earlier one may wait for the other side, which must not wait for this one
                 await is_first.wait()
-            try:
-                if (swap := await self._try_claim(message.key, is_first, reservation)) is not None:
-                    return swap
-            except StoreError:
-                if self._records.scheduler_of(message.agent) != self._view.own:  # as after a withdrawal
-                    return Swap(applied=False, latest=message)
-            await asyncio.sleep(RETRY_S)
+            return await self._try_claim(message.key, is_first, reservation)
+
+        def is_scheduler(_error: Exception) -> bool:
+            return self._records.scheduler_of(message.agent) == self._view.own
+
+        try:
+            while (swap := await retrying(try_claim, is_scheduler)) is None:  # noqa: ASYNC110 - only the store shows it
+                await asyncio.sleep(RETRY_S)
+        except StoreError as error:
+            if error.is_permanent:
+                raise
+            return Swap(applied=False, latest=message)  # as after a withdrawal
+        return swap
 
     async def _try_claim(self, key: str, place: asyncio.Event, reservation: ExitStack) -> Swap | None:
         """None if it has to be tried again. ``reservation`` gets that of the agent, if the claim succeeds."""
@@ -177,7 +189,8 @@ class EventRelay:
     async def dead_letter(self, message: DurableMessage, reason: str) -> Swap:
         """Make a stored event, which has its body, a dead letter. Raises StoreError."""
         released = replace(message, runner=b"", attempts=max(message.starts, message.crashes))
-        swap = await self._store.swap(message, released.dead_lettered(reason, self._store.clock.now_ms()))
+        letter = apply(released, GivenUp(reason), now_ms=self._store.clock.now_ms()).message
+        swap = await self._store.swap(message, letter)
         if swap.applied:
             try:
                 self._dead_letters.add_event(event_of(message), reason)

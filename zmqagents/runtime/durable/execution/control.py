@@ -17,11 +17,13 @@ from functools import cached_property
 from typing import Any, NoReturn, Protocol
 
 from zmqagents._tasks import create_task
+from zmqagents.runtime.durable.core.entries import Entry, Path
+from zmqagents.runtime.durable.core.message import MAX_LISTED_WAITS, Wait
+from zmqagents.runtime.durable.execution.identities import Identities
 from zmqagents.runtime.durable.execution.journal import Journal
-from zmqagents.runtime.durable.execution.replay import MAX_PAUSE_S, PAUSE_S, SETTLE_TICKS, Identities, Order, TimedWait
+from zmqagents.runtime.durable.execution.replay import MAX_PAUSE_S, PAUSE_S, SETTLE_TICKS, Order, TimedWait
 from zmqagents.runtime.durable.execution.waits import Waits
-from zmqagents.runtime.durable.store.journal_records import MAX_CLOSING_S, Entry, Path
-from zmqagents.runtime.durable.store.message import MAX_LISTED_WAITS, Wait
+from zmqagents.runtime.durable.store.journal_records import MAX_CLOSING_S
 
 SUSPEND_AFTER_S = 0.1  # bridges the gap between two steps of a task that runs beside a wait
 IDLE_AFTER_S = 1.0  # then the header says that the job only waits, although it is not suspended
@@ -59,7 +61,7 @@ class Suspendable(Protocol):
         """Surrounds a step that runs."""
 
 
-class Phase(Enum):
+class HandlerPhase(Enum):
     """How far the cancellation of a job has got."""
 
     RUNNING = auto()
@@ -79,7 +81,7 @@ class Control:
         self.identities = Identities(journal, ())
         """These two are for the code outside all steps."""
         self.waits = Waits(journal, self.order, self._on_change, self.on_lost)
-        self.phase = Phase.RUNNING
+        self.phase = HandlerPhase.RUNNING
         self.is_closed = self.has_handler_ended = False
         self.running_steps = self.submitting = 0
         self.asking: dict[object, asyncio.Task[Any] | None] = {}
@@ -140,7 +142,7 @@ class Control:
 
     def check_may_begin(self, task: asyncio.Task[Any] | None) -> None:
         """Raises CancelledError unless this task may begin a step or a wait outside all steps."""
-        if self.phase is not Phase.CLEANING_UP:
+        if self.phase is not HandlerPhase.CLEANING_UP:
             may_begin = not self.has_handler_ended
         else:  # a task that nobody has cancelled would carry on with the job's work
             may_begin = task not in self._bystanders or _is_cancelling(task, default=True)
@@ -149,7 +151,7 @@ class Control:
 
     async def admit(self, *, is_between_steps: bool = False) -> None:
         """Something new is about to run. This never returns if the handler is about to be cancelled instead."""
-        if self.phase is Phase.CANCELLING:
+        if self.phase is HandlerPhase.CANCELLING:
             await self._park()
         if is_between_steps and not self.has_handler_ended and self._attempt.should_hand_over():
             self._is_handing_over = True
@@ -158,7 +160,7 @@ class Control:
     def begin_effect(self) -> None:
         """A step runs, or a child is submitted."""
         self._journal.reopen_mailbox()
-        if self.phase is Phase.CLEANING_UP:
+        if self.phase is HandlerPhase.CLEANING_UP:
             self._journal.has_cleaned_up = True
             self.has_begun_cleanup.set()
 
@@ -184,11 +186,11 @@ class Control:
 
     def cancel(self, *, is_replay: bool) -> None:
         """The job is cancelled. In a replay, the handler first gets as far as the journal takes it."""
-        if self.phase is Phase.RUNNING:
+        if self.phase is HandlerPhase.RUNNING:
             is_replay = is_replay or self.order.is_replaying or self.has_unreached_wait()
-            self.phase = Phase.CANCELLING
+            self.phase = HandlerPhase.CANCELLING
             self._journal.is_cancelled = True
-            self._cancellation = self._journal.find("cancel", _CANCELLATION)
+            self._cancellation = self._journal.entries.find("cancel", _CANCELLATION)
             self._cancelling = create_task(self._deliver_cancellation(is_replay=is_replay))
 
     async def _deliver_cancellation(self, *, is_replay: bool) -> None:
@@ -204,7 +206,7 @@ class Control:
             await asyncio.sleep(SUSPEND_AFTER_S / 10)
         unfinished = dict(self.asking)
         self._bystanders = set(self.identities.tasks()) - {self._handler_task, *unfinished.values()}
-        self.phase = Phase.CLEANING_UP
+        self.phase = HandlerPhase.CLEANING_UP
         self._attempt.cancel_handler()
         # The handler passes that on to the tasks that it awaits. A second cancellation would hit their clean-up.
         for _ in range(SETTLE_TICKS):
@@ -230,7 +232,7 @@ class Control:
         return self._unreached_wait() is not None
 
     def _unreached_wait(self) -> Entry | None:
-        names = self._journal.names_in(())
+        names = self._journal.entries.names_in(())
         begun = (entry for counts in names.values() for entry in counts.values() if not entry.outcome)
         waits = (one for one in begun if one.kind not in ("step", "job", "note"))
         return next((one for one in waits if not self.identities.is_claimed(one)), None)
@@ -301,7 +303,7 @@ class Control:
                 self._is_drained.set()
         elif self._is_handing_over:
             self._attempt.hand_over()
-        elif self.phase is Phase.RUNNING:
+        elif self.phase is HandlerPhase.RUNNING:
             self.suspended_on = self.waits.open
             if self._children or self._has_short_timeout() or not self._attempt.suspend():
                 pause_s = IDLE_AFTER_S - SUSPEND_AFTER_S
@@ -332,9 +334,9 @@ class Control:
         """The handler has ended early. Let the steps in its other tasks finish, or a retry would run them again."""
         self.has_handler_ended = True
         self.waits.close()
-        if self.phase is not Phase.CLEANING_UP:  # nothing new will begin, so the order no longer matters
+        if self.phase is not HandlerPhase.CLEANING_UP:  # nothing new will begin, so the order no longer matters
             self.order.close()
-        if self.running_steps or (self.asking and self.phase is Phase.CLEANING_UP):
+        if self.running_steps or (self.asking and self.phase is HandlerPhase.CLEANING_UP):
             self._on_change()
             await self._is_drained.wait()
 

@@ -20,13 +20,18 @@ from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.cluster.presence import has_withdrawn
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.ordering import Lanes
-from zmqagents.runtime.durable.execution.attempt import Attempt, AttemptServices, Dispatch, Interruption
-from zmqagents.runtime.durable.execution.control import Phase
+from zmqagents.runtime.durable.core.endings import Interruption
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind
+from zmqagents.runtime.durable.core.transitions import (
+    Interrupted,
+)
+from zmqagents.runtime.durable.execution.attempt import Attempt, Dispatch
+from zmqagents.runtime.durable.execution.control import HandlerPhase
 from zmqagents.runtime.durable.execution.order import ReturnedMessages
 from zmqagents.runtime.durable.execution.parts import JOB_PARTS
+from zmqagents.runtime.durable.execution.record import AttemptServices
 from zmqagents.runtime.durable.hosts.heartbeats import POLL_S, Liveness, RunnerStatus
 from zmqagents.runtime.durable.retention import gather_all
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.schema import key_of, split_key
 from zmqagents.runtime.durable.store.storage import MessageStore, Swap
 from zmqagents.runtime.operations.requests import Handler, OperationSpec
@@ -108,12 +113,12 @@ class Executor:
 
     def awaiting_store(self) -> int:
         """How many attempts are reading or writing their record."""
-        return sum(not attempt.interruptible for attempt, _ in self._attempts.values())
+        return sum(not attempt.handler.interruptible for attempt, _ in self._attempts.values())
 
     def running(self, key: str) -> DurableMessage | None:
         """The record of a job whose handler runs here, as its attempt has last written it."""
         attempt, _ = self._attempts.get(key, (None, None))
-        return attempt.stored if attempt is not None and attempt.has_started else None
+        return attempt.handler.stored if attempt is not None and attempt.has_started else None
 
     async def run(
         self, storage: MessageStore, message: DurableMessage, dispatch: Dispatch | None = None
@@ -151,7 +156,7 @@ class Executor:
         """The attempt that began under the reminder's own key. It writes its outcome to the detached occurrence."""
         key = key_of(occurrence.agent, Kind.REMINDER, occurrence.reminder_name)
         asked = self._asked.get(key)
-        is_under_way = asked is not None and asked.created_us == occurrence.created_us and occurrence.state == "running"
+        is_under_way = asked is not None and asked.created_us == occurrence.created_us and occurrence.is_running
         return self._attempts[key][1] if is_under_way else None
 
     async def _run(self, attempt: Attempt, storage: MessageStore, asked: DurableMessage) -> DurableMessage | None:
@@ -162,7 +167,7 @@ class Executor:
         is_reserved = False
         try:
             message: DurableMessage | None = asked
-            has_nothing_to_await = asked.body is not None and asked.state == "queued" and agent not in self._order.busy
+            has_nothing_to_await = asked.body is not None and asked.is_idle and agent not in self._order.busy
             is_reserved = has_nothing_to_await and self._liveness.try_reserve(agent)
             if not is_reserved:
                 is_reserved, message = await self._admit_in_order(attempt, storage, asked)
@@ -176,7 +181,7 @@ class Executor:
         except StoreError as error:
             if not error.is_permanent and self.is_serial(agent):
                 self._hold_back(asked)
-            if attempt.is_withdrawn:  # its home has to ask another host
+            if attempt.record.is_withdrawn:  # its home has to ask another host
                 return asked.header()
             raise
         finally:
@@ -204,17 +209,17 @@ class Executor:
     async def _read(self, attempt: Attempt, storage: MessageStore) -> DurableMessage | None:
         """If a failed read ended the attempt, the agent's next message would overtake this one."""
         return await storage.get_despite_outage(
-            attempt.key, lambda: not (attempt.is_interrupted() or attempt.is_withdrawn)
+            attempt.key, lambda: not (attempt.handler.is_interrupted() or attempt.record.is_withdrawn)
         )
 
     async def _admit(self, attempt: Attempt, storage: MessageStore, message: DurableMessage) -> Swap:
         """Whether the agent is reserved for the attempt, and the latest record. Waits while a split has the agent."""
         liveness = self._liveness
         while True:
-            status = await liveness.status_of(message) if message.state == "running" else None
+            status = await liveness.status_of(message) if message.is_running else None
             # If this process is the runner, the store applied its start, but the response was lost.
             if status is RunnerStatus.WITHDRAWN or (status and message.runner == self._view.own):
-                applied, latest = await storage.swap(message, message.released(storage.clock.now_ms()))
+                applied, latest = await storage.apply(message, Interrupted())
                 if not applied or latest is None:
                     return Swap(applied=False, latest=latest)
                 message = latest
@@ -229,7 +234,7 @@ class Executor:
             await asyncio.sleep(POLL_S)
             latest = await storage.get(message.key)
             is_waiting = latest is not None and latest.is_pending and latest.due_ms <= message.due_ms
-            if latest is None or not is_waiting or attempt.is_interrupted():
+            if latest is None or not is_waiting or attempt.handler.is_interrupted():
                 return Swap(applied=False, latest=latest)
             message = latest
 
@@ -248,7 +253,7 @@ class Executor:
     def _return(self, attempt: Attempt) -> None:
         """Give a message that has not started back to its home, which may send it here again."""
         attempt.is_returned = True
-        attempt.interrupt(Interruption.STOP)
+        attempt.handler.interrupt(Interruption.STOP)
         if not self._view.is_keyless(attempt.agent):
             self._returned.add(self._asked[attempt.key])
 
@@ -264,30 +269,30 @@ class Executor:
     async def _cancel(self, key: str) -> None:
         if key in self._attempts:
             attempt, task = self._attempts[key]
-            attempt.interrupt(Interruption.CANCEL)
-            if attempt.steps is None:
+            attempt.handler.interrupt(Interruption.CANCEL)
+            if attempt.handler.steps is None:
                 await asyncio.wait([task], timeout=CANCEL_S)
                 return
             # Once a step of its clean-up begins, the store says that it is cancelled.
-            cleanup: asyncio.Future[Any] = create_task(attempt.steps.control.has_begun_cleanup.wait())
+            cleanup: asyncio.Future[Any] = create_task(attempt.handler.steps.control.has_begun_cleanup.wait())
             try:
                 await asyncio.wait([task, cleanup], timeout=CANCEL_S, return_when=asyncio.FIRST_COMPLETED)
             finally:
                 cleanup.cancel()
 
     async def _check_signals(self, key: str) -> None:
-        if key in self._attempts and (steps := self._attempts[key][0].steps) is not None:
+        if key in self._attempts and (steps := self._attempts[key][0].handler.steps) is not None:
             steps.control.waits.notify()
 
     async def _is_submitting(self, key: str) -> bool:
-        steps = self._attempts[key][0].steps if key in self._attempts else None
-        return steps is not None and steps.control.phase is Phase.CANCELLING and steps.control.submitting > 0
+        steps = self._attempts[key][0].handler.steps if key in self._attempts else None
+        return steps is not None and steps.control.phase is HandlerPhase.CANCELLING and steps.control.submitting > 0
 
     def cancel_outdated(self, message: DurableMessage) -> None:
         """Cancel the attempt at this version of a message, which an operator has replaced or deleted."""
         running = self._attempts.get(message.key)
-        if running is not None and running[0].stored.version == message.version:
-            running[0].interrupt(Interruption.CANCEL)
+        if running is not None and running[0].handler.stored.version == message.version:
+            running[0].handler.interrupt(Interruption.CANCEL)
 
     async def abandon_superseded(self) -> None:
         """Interrupt the jobs that others have taken over. They can't commit, but might hold their turns for hours."""
@@ -298,8 +303,8 @@ class Executor:
     def abandon_withdrawn(self) -> None:
         """Interrupt the attempts that this process has left to other hosts."""
         for attempt, _ in list(self._attempts.values()):
-            if attempt.is_withdrawn:
-                attempt.interrupt(Interruption.STOP)
+            if attempt.record.is_withdrawn:
+                attempt.handler.interrupt(Interruption.STOP)
 
     def release_misplaced(self) -> None:
         """Hosts have changed: leave the queued attempts of agents that don't exist yet to their new view."""
@@ -313,7 +318,9 @@ class Executor:
             returned: set[AgentKey] = set()
             for attempt, _ in list(self._attempts.values()):
                 # One that is still reading its record goes back too, if it would otherwise overtake a returned one.
-                may_return = attempt.agent in returned or (attempt.interruptible and self._is_misplaced(attempt.agent))
+                may_return = attempt.agent in returned or (
+                    attempt.handler.interruptible and self._is_misplaced(attempt.agent)
+                )
                 if may_return and not attempt.has_started:
                     self._return(attempt)
                     returned.add(attempt.agent)
@@ -349,11 +356,13 @@ class Executor:
             stalled = {
                 (key, child)
                 for key, (attempt, _) in self._attempts.items()
-                for child in (attempt.steps.control.awaited_children() if attempt.steps is not None else ())
+                for child in (
+                    attempt.handler.steps.control.awaited_children() if attempt.handler.steps is not None else ()
+                )
                 if child not in self._attempts and self._is_stuck_here(split_key(child)[0], split_key(key)[0])
             }
             for key, _ in stalled & suspects:  # a child that has just finished is not seen twice
-                self._attempts[key][0].abandon()
+                self._attempts[key][0].handler.abandon()
             suspects = stalled
 
     def _is_stuck_here(self, agent: AgentKey, parent: AgentKey) -> bool:
@@ -363,7 +372,7 @@ class Executor:
         """Cancel the handlers that still run, and queue their messages again."""
         running = list(self._attempts.values())
         for attempt, _ in running:
-            attempt.interrupt(Interruption.STOP)
+            attempt.handler.interrupt(Interruption.STOP)
         if running:
             await asyncio.wait([task for _, task in running], timeout=RELEASE_S)
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left, bisect_right
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
@@ -18,12 +18,20 @@ from msgspec.structs import replace
 
 from zmqagents._tasks import create_task
 from zmqagents.errors import StoreError
+from zmqagents.runtime.durable.core.entries import (
+    Entry,
+    EntryIndex,
+    Path,
+    is_progress,
+    unused_failures,
+    with_entries,
+)
+from zmqagents.runtime.durable.core.life_cycle import apply
+from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage, Wait
+from zmqagents.runtime.durable.core.transitions import CancellationSeen, JobEvent, JournalWritten, Suspended, Woken
 from zmqagents.runtime.durable.store.approvals import OpenRequest, read_requests
 from zmqagents.runtime.durable.store.journal_records import (
-    Entry,
-    EntryKind,
     Mailbox,
-    Path,
     Signal,
     ends_wait,
     entry_write,
@@ -31,9 +39,8 @@ from zmqagents.runtime.durable.store.journal_records import (
     owned_write,
     read_jobs,
     read_journal,
-    unused_failures,
 )
-from zmqagents.runtime.durable.store.message import NEVER_MS, DurableMessage, State, Wait
+from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.schema import MAILBOX, PIN, journal_of
 from zmqagents.runtime.durable.store.storage import MessageStore, Swap, replacement
 from zmqagents.state.group_commit import GroupCommit
@@ -41,11 +48,9 @@ from zmqagents.state.records import Transaction, Write
 
 T = TypeVar("T")
 
-STORE_RETRY_S = 0.5
+MAX_JOURNAL_BYTES = 256 << 20  # each attempt reads all results
 
 
-Names: TypeAlias = dict[tuple[EntryKind, str], dict[int, Entry]]
-"""The entries directly inside one step, or outside all steps: by kind and name, and then by count."""
 _Callbacks: TypeAlias = list[Callable[[], object]]
 
 
@@ -88,31 +93,27 @@ class Journal:
         self.job = job
         """As the store holds it."""
         self.waits: tuple[Wait, ...] = ()
-        self.is_cancelled = job.cleanup is not None
+        self.is_cancelled = job.is_cleaning_up
         self.has_cleaned_up = False
         self._is_closing = job.is_closing
         """These four are for the header, with the next write."""
         self.is_lost = False
         """Whether a write has failed for good, so that the attempt must end."""
+        self.rejection: StoreError | None = None
+        """The latest permanent error, which another attempt would meet too."""
         self.writes_begun = 0
-        self.size_bytes = 0
-        self._count = 0
+        self.entries = EntryIndex()
         self._has_published = False
-        self._names: dict[Path, Names] = {}
         self._bodies: dict[int, bytes] = {}
         self._unwritten: list[tuple[Entry, bytes]] = []
         self._amended: dict[int, tuple[Entry, bytes | None]] = {}
         self.mailbox: Mailbox | None = None
         self.mailbox_read_ms = 0
-        self._consumed: set[int] = set()
         self.guarded: set[Path] = set()
         """The waits with approvers that this attempt has reached."""
         self._requests: dict[str, Write] = {}
         self._writer: asyncio.Future[Any] | None = None
         self._after_next_write: _Callbacks = []
-
-    def __len__(self) -> int:
-        return self._count
 
     # -- reading -----------------------------------------------------------------------------------------------
 
@@ -130,28 +131,10 @@ class Journal:
         self.mailbox_read_ms = self.now_ms()
         entries, self.mailbox = await self.retrying(lambda: read_journal(self._records.store, self.job))
         for entry, body in entries:
-            self._index(entry, body)
+            self.entries.add(entry, len(body))
             self._bodies[entry.index] = body
         if self.job.planned_ms:  # ``retry()`` undoes the failures that the rest of the journal doesn't depend on
-            self.release(one for one in unused_failures(self.within(())) if one.epoch != self.job.planned_ms)
-
-    def names_in(self, scope: Path) -> Names:
-        """The entries directly inside the step with this path."""
-        return self._names.get(scope, {})
-
-    def within(self, scope: Path) -> Iterator[Entry]:
-        """The entries inside the step with this path, at any depth."""
-        if scope and scope not in self._names:  # as for most steps, which have no inner ones
-            return
-        for path, names in self._names.items():
-            if path[: len(scope)] == scope:
-                for entries in names.values():
-                    yield from entries.values()
-
-    def find(self, kind: EntryKind, path: Path) -> Entry | None:
-        """The latest entry of this kind and path."""
-        name, count = path[-1]
-        return self.names_in(path[:-1]).get((kind, name), {}).get(count)
+            self.release(one for one in unused_failures(self.entries.within(())) if one.epoch != self.job.planned_ms)
 
     def body_of(self, entry: Entry) -> bytes:
         """The body of an entry that can be replayed."""
@@ -172,19 +155,17 @@ class Journal:
     def next_signal(self, wait: Wait) -> tuple[int, Signal] | None:
         """The first unconsumed signal that ends this wait, and its position."""
         for position, signal in enumerate(self.mailbox.signals if self.mailbox is not None else ()):
-            if ends_wait(signal, wait) and position not in self._consumed:
+            if ends_wait(signal, wait) and position not in self.entries.consumed:
                 return position, signal
         return None
 
     def final_timeouts(self) -> list[Entry]:
-        """The waits for signals that have timed out, and that no step or wait has followed."""
-        if self.mailbox is None:
-            return []
-        entries = [entry for entry in self.within(()) if entry.kind != "note"]
-        # Entries of release 0.3.0 don't say what they have seen.
-        seen = max((entry.seen[0] if entry.seen else entry.index - 1 for entry in entries), default=-1)
-        timeouts = [one for one in entries if one.kind == "signal" and one.outcome == "timeout" and one.index > seen]
-        return [one for one in timeouts if one.path not in self.guarded]  # an approver's deadline is final
+        """The timeouts that a late signal undoes. An approver's deadline is final."""
+        return (
+            []
+            if self.mailbox is None
+            else [one for one in self.entries.final_timeouts() if one.path not in self.guarded]
+        )
 
     async def read_request(self, key: str) -> OpenRequest | None:
         """The inbox's record of a wait. Raises StoreError if the attempt is abandoned."""
@@ -197,7 +178,7 @@ class Journal:
         """Add an entry to the next write."""
         entry.index = self.job.entries + len(self._unwritten)
         entry.epoch = self.job.planned_ms
-        self._index(entry, body)
+        self.entries.add(entry, len(body))
         self._unwritten.append((entry, body))
         if len(entry.path) > 1:  # a further try of the enclosing step replays it
             self._bodies[entry.index] = body
@@ -214,19 +195,7 @@ class Journal:
             seen = tuple(bisect_right(indexes, index) - 1 for index in entry.seen)
             batch = None if entry.batch is None else bisect_left(indexes, entry.batch)
             self.append(replace(entry, seen=seen, batch=batch, released=bisect_left(indexes, entry.released)), body)
-        self.release(unused_failures(self.within(())))
-
-    def _index(self, entry: Entry, body: bytes) -> None:
-        name, count = entry.path[-1]
-        entries = self._names.setdefault(entry.path[:-1], {}).setdefault((entry.kind, name), {})
-        replaced = entries.get(count)
-        entries[count] = entry
-        self._count += replaced is None
-        self.size_bytes += len(body)
-        if replaced is not None and replaced.signal is not None:  # the wait was cancelled before it got its signal
-            self._consumed.discard(replaced.signal)
-        if entry.signal is not None:
-            self._consumed.add(entry.signal)
+        self.release(unused_failures(self.entries.within(())))
 
     def change_request(self, write: Write) -> None:
         """Add a change of the inbox to the next write. It must have no condition."""
@@ -241,7 +210,7 @@ class Journal:
         """Put an entry in the place of one with the same path, with the next write."""
         entry.index = earlier.index
         entry.epoch = earlier.epoch
-        self._index(entry, b"")
+        self.entries.add(entry, 0)
         self._amended[entry.index] = entry, body
 
     def release(self, entries: Iterable[Entry]) -> None:
@@ -316,18 +285,14 @@ class Journal:
         has_new_header = self.waits != job.waits or self._is_closing != job.is_closing
         if self.is_lost or not (self._unwritten or self._amended or self._requests or has_new_header):
             return None
-        cleanup: State | None = "running" if self.is_cancelled else None
-        after = job
-        if has_new_header or cleanup != job.cleanup:
-            after = replace(job, waits=self.waits, cleanup=cleanup, is_closing=self._is_closing)
-        return self._changes(self._with_progress(after))
+        after = self._after(job, JournalWritten(self.waits, self._is_closing, self._has_progressed()))
+        return self._changes(self._after(after, CancellationSeen()) if self.is_cancelled else after)
 
-    def _with_progress(self, after: DurableMessage) -> DurableMessage:
-        """Crashes count only since the latest step, child or wait that has ended for the first time."""
-        if not (after.crashes or after.lost_runners or after.outages or after.failed_activations):
-            return after
-        ended = (entry for entry, _ in self._unwritten if entry.outcome in ("done", "timeout"))
-        return after.progressed() if any(entry.kind != "cancel" for entry in ended) else after
+    def _after(self, job: DurableMessage, event: JobEvent) -> DurableMessage:
+        return apply(job, event, now_ms=self.now_ms()).message
+
+    def _has_progressed(self) -> bool:
+        return self.job.has_setbacks and any(is_progress(entry) for entry, _ in self._unwritten)
 
     def writes_for(self, after: DurableMessage, *more: Write) -> tuple[list[Write], DurableMessage | None]:
         """What replaces the job's record and applies the changes to the journal, and the job as it then is."""
@@ -340,7 +305,9 @@ class Journal:
             mailbox = owned_write(self._prefix + MAILBOX, after, self.now_ms(), None)
             writes.setdefault(mailbox.key, mailbox)
         entries = [entry_write(self._prefix, entry, body) for entry, body in self._changed_entries()]
-        write, stored = replacement(self.job, self._with_unwritten(after))
+        appended = [entry for entry, _ in self._unwritten]
+        after = with_entries(after, appended, has_cleaned_up=self.has_cleaned_up, has_approvals=bool(self.guarded))
+        write, stored = replacement(self.job, after)
         return [write, *writes.values(), *entries], stored
 
     def _changed_entries(self) -> Iterable[tuple[Entry, bytes | None]]:
@@ -351,25 +318,6 @@ class Journal:
             if amendment[1] is not None or index not in changed:
                 changed[index] = amendment
         return changed.values()
-
-    def _with_unwritten(self, after: DurableMessage) -> DurableMessage:
-        # ``retry()`` cuts the journal at ``first_outcome``. After a clean-up, no step's effect can be relied on.
-        first_outcome = 0 if self.has_cleaned_up else after.first_outcome
-        has_steps = after.has_steps
-        for entry, _ in self._unwritten:
-            if entry.kind == "step":
-                has_steps = True
-                continue
-            if first_outcome is None and entry.is_wait and entry.outcome in ("done", "timeout"):
-                first_outcome = entry.index
-            # Children, and results that don't suspend, leave a job that release 0.2.0 can continue.
-            is_suspending = entry.is_wait or (entry.kind == "result" and not entry.outcome)
-            has_steps = has_steps or is_suspending
-        entries = after.entries + len(self._unwritten)
-        has_approvals = after.has_approvals or bool(self.guarded)
-        return replace(
-            after, entries=entries, first_outcome=first_outcome, has_steps=has_steps, has_approvals=has_approvals
-        )
 
     async def write(self, after: DurableMessage, *more: Write) -> Swap:
         """Replace the job's record, together with the changes. Raises StoreError if the attempt is abandoned."""
@@ -409,23 +357,23 @@ class Journal:
         applied, latest = False, None
         while not applied:
             mailbox = await self.read_mailbox()
-            now_ms = self.now_ms()
-            after = self._with_progress(self.job.suspended(waits, now_ms))
+            after = self._after(self.job, Suspended(waits, self._has_progressed()))
             if any(self.next_signal(wait) for wait in waits if wait.kind == "signal"):
-                after = after.woken(now_ms)
+                after = self._after(after, Woken())
             applied, latest = await self.write(after, self._mailbox_guard(mailbox.version))
             if latest is None or latest.version != self.job.version:
                 return latest
         # A child that finished just now has found its parent still running, and has not woken it.
         awaited = await self.read_jobs([wait.name for wait in waits if wait.kind == "job"])
         if any(job is not None and job.has_outcome for job in awaited):
-            _, latest = await self.write(self.job.woken(self.now_ms()))
+            _, latest = await self.write(self._after(self.job, Woken()))
         return latest
 
     async def close_mailbox(self, timeouts: Sequence[Entry]) -> bool:
         """Keep signals out until the job's commit. If these waits have missed one, undo them and return False."""
         if not self.job.is_closing:  # if this fails, the record is no longer this attempt's, as its commit will find
-            await self.write(replace(self.job, is_closing=True), self._mailbox_guard(None))
+            closing = self._after(self.job, JournalWritten(self.job.waits, is_closing=True))
+            await self.write(closing, self._mailbox_guard(None))
         await self.read_mailbox()
         missed = [entry for entry in timeouts if self.next_signal(Wait("signal", entry.path[-1][0], 0))]
         for entry in missed:
@@ -457,11 +405,10 @@ class Journal:
             self._writer.cancel()
 
     async def retrying(self, request: Callable[[], Awaitable[T]]) -> T:
-        """Repeat a request until the store is back. Raises StoreError if the attempt is abandoned."""
-        while True:
-            try:
-                return await request()
-            except StoreError:
-                if self._is_abandoned():
-                    raise
-            await asyncio.sleep(STORE_RETRY_S)
+        """Wait out an outage. Raises StoreError if the attempt is abandoned, or if the request is rejected."""
+        try:
+            return await retrying(request, lambda _: not self._is_abandoned())
+        except StoreError as error:
+            if error.is_permanent:
+                self.rejection = error
+            raise

@@ -19,7 +19,7 @@ from operator import attrgetter
 from msgspec import Struct, field
 
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
-from zmqagents.runtime.durable.store.message import DurableMessage, Rank
+from zmqagents.runtime.durable.core.message import DurableMessage, Rank
 
 RETURN_S = 2.0  # for a previous host to return a message; after a partition, its own instance may be running it
 RESEND_S = 5.0  # for the home to send a returned message again; it may have been cancelled, or have gone elsewhere

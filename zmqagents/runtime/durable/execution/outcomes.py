@@ -11,8 +11,9 @@ from zmqagents._platform import environment
 from zmqagents._tasks import catch_exit, create_task, result_or_exit
 from zmqagents.errors import MessageTooLargeError, SerializationError
 from zmqagents.runtime.dispatch.failures import Action, Cause, History, Policy, Work, decide
-from zmqagents.runtime.durable.store.journal_records import FAILURE, Entry, StepOutput, decode_output
-from zmqagents.runtime.durable.store.message import Payload, RetryPolicy, encode
+from zmqagents.runtime.durable.core.entries import Entry
+from zmqagents.runtime.durable.core.message import Payload, RetryPolicy, encode
+from zmqagents.runtime.durable.store.journal_records import FAILURE, StepOutput, decode_output
 from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.runtime.serialization import json_text
 from zmqagents.runtime.serialization.content_types import JSON

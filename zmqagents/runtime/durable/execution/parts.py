@@ -19,7 +19,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 
 from zmqagents.protocol.wire.frames import Operation
-from zmqagents.runtime.durable.store.message import DAY_MS, DurableMessage, Payload
+from zmqagents.runtime.durable.core.message import DAY_MS, DurableMessage, Payload
 from zmqagents.runtime.operations.requests import OperationSpec
 
 NUMBERS_PER_ATTEMPT = 1_000_000_000  # so that one number gives a reader's position, also across attempts

@@ -1,6 +1,6 @@
-"""What makes a replay take the branches that earlier attempts took: the order of outcomes, and the identity of steps.
+"""What makes a replay take the branches that earlier attempts took: the order of outcomes.
 
-**Order.** A handler's tasks react to each other, so it matters which step ends first, and which end together. Every
+A handler's tasks react to each other, so it matters which step ends first, and which end together. Every
 outcome therefore reaches the handler through an ``Order``, in the first attempt as in a replay. It delivers one *batch*
 at a time, in the order of the journal, and then lets the handler's tasks *settle* for some iterations of the event
 loop. A batch is the outcomes that shared a write. Entries record what a replay needs in order to do the same:
@@ -22,45 +22,20 @@ change its winner.
 
 *Rejected:* a deterministic event loop, as Temporal has, because handlers run on the application's loop with its
 libraries; and detecting that the tasks are idle, which needs the loop's private queue and never holds on a busy one.
-
-**Identity.** A step is identified by its name, and the count of equal names within the enclosing step. Arguments can't
-serve alone, since prompts contain timestamps; nor can the position among other names, since deploys reorder code. But
-the count of a name that concurrent tasks share depends on their timing outside steps, so there the arguments decide.
-So do they in a loop whose items come in another order, as those of a set do in another process.
 """
 
 from __future__ import annotations
 
 import asyncio
-import dataclasses
-import datetime as dt
-import hashlib
-import inspect
-import logging
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import suppress
-from decimal import Decimal
-from enum import Enum
+from collections.abc import Callable, Iterator
 from functools import partial
-from itertools import islice
-from pathlib import PurePath
-from types import CoroutineType, NoneType
+from types import CoroutineType
 from typing import Any, NamedTuple
-from uuid import UUID
-from weakref import WeakKeyDictionary
 
-import msgspec
-from autogen_core import AgentId, TopicId
-from msgspec import Struct, field
-from msgspec.structs import replace
-from pydantic import BaseModel
+from msgspec import Struct
 
+from zmqagents.runtime.durable.core.entries import Entry, Path
 from zmqagents.runtime.durable.execution.journal import Journal
-from zmqagents.runtime.durable.store.journal_records import Entry, EntryKind, Path
-
-logger = logging.getLogger("zmqagents")
-
-# -- order ---------------------------------------------------------------------------------------------------------
 
 SETTLE_TICKS = 16  # each level of gather, wait or wait_for passes an outcome on in two or three
 PAUSE_S = 1.0  # the least that a replay waits for the handler to ask for the next entry, or to cancel it
@@ -125,7 +100,7 @@ class Order:
         self._owner = owner
         self._on_lost = on_lost
         self._loop = asyncio.get_running_loop()
-        entries = (entry for counts in journal.names_in(scope).values() for entry in counts.values())
+        entries = (entry for counts in journal.entries.names_in(scope).values() for entry in counts.values())
         stored = sorted(filter(_has_place, entries), key=lambda entry: entry.index)
         self._slots = [_Slot(entry, position, _batch_of(entry)) for position, entry in enumerate(stored)]
         self._unasked = {slot.entry.index: slot for slot in self._slots}
@@ -372,215 +347,3 @@ def _has_place(entry: Entry) -> bool:
 
 def _batch_of(entry: Entry) -> int:
     return entry.index if entry.batch is None else entry.batch
-
-
-# -- identity ------------------------------------------------------------------------------------------------------
-
-CLAIM_S = 0.5  # for the other tasks to find their own steps, before one with unknown arguments takes the next
-MAX_DIGESTED = 256  # values in a step's arguments; the rest is ignored
-
-_SCALARS = (str, bytes, int, float, NoneType, Enum, UUID, Decimal, dt.date, dt.time, dt.timedelta, PurePath)
-_IDS = (AgentId, TopicId)
-_PLAIN = frozenset([str, bytes, int, float, bool, NoneType])
-
-
-class _Name(Struct):
-    """How one attempt has used a name."""
-
-    next_count: int = 0
-    """The least count that has not been claimed."""
-    claimed: set[int] = field(default_factory=set)
-    """The greater ones that have."""
-    task: asyncio.Task[Any] | None = None
-    number: int = 0
-    """The task of its latest use, and the number of that use among those of all names."""
-    is_shared: bool = False
-    has_waited: bool = False
-    has_warned: bool = False
-    is_reordered: bool = False
-    """Whether a loop's item was found under another count. That proves that its arguments identify it."""
-    guessed: set[bytes] = field(default_factory=set)
-    """The digests of the entries that went to steps with other arguments."""
-    unreserved: list[Entry] = field(default_factory=list)
-    """Its steps that have begun since ``reserve_running``."""
-    by_digest: dict[bytes, list[int]] | None = None
-    """The counts of its stored entries, in descending order."""
-    recurring: set[bytes] = field(default_factory=set)
-    """The digests that several of them have."""
-
-
-class Identities:
-    """Gives paths to the steps and waits directly inside one step, or outside all steps."""
-
-    def __init__(self, journal: Journal, scope: Path) -> None:
-        self._journal = journal
-        self._scope = scope
-        self._names: dict[tuple[EntryKind, str], _Name] = {}
-        self._uses = 0
-        self._first_uses: WeakKeyDictionary[asyncio.Task[Any], int] = WeakKeyDictionary()
-
-    def tasks(self) -> list[asyncio.Task[Any]]:
-        """Those that have begun a step or a wait here."""
-        return list(self._first_uses)
-
-    def clear(self) -> None:
-        """Drop the references to tasks."""
-        self._names.clear()
-
-    def is_claimed(self, entry: Entry) -> bool:
-        """Whether this attempt has asked for the entry."""
-        name, count = entry.path[-1]
-        use = self._names.get((entry.kind, name))
-        return use is not None and (count < use.next_count or count in use.claimed)
-
-    async def claim(
-        self, entry: Entry, name: str, function: Callable[[], Any] | None, *, is_sequential: bool
-    ) -> Entry | None:
-        """Set the path of a new entry, and return the stored one with that path.
-
-        A use that raises counts too, or the next item of a loop would take its place.
-        """
-        use = self._names.get((entry.kind, name))
-        if use is None:
-            use = self._names[entry.kind, name] = _Name()
-        is_same_task = self._note_task(use)
-        stored = self._journal.names_in(self._scope).get((entry.kind, name), {})
-        if stored and not use.next_count:
-            use.is_shared |= any(one.is_shared for one in stored.values())
-        if function is not None and (use.is_shared or not is_sequential):
-            entry.digest = digest_of(function)
-            use.unreserved.append(entry)
-        elif isinstance(function, partial) and (function.args or function.keywords):
-            entry.digest = digest_of(function)
-        count = use.next_count
-        if stored and entry.digest:
-            is_loop = not use.is_shared and (is_same_task or is_sequential)
-            count = await self._match(use, stored, entry.digest, name, is_loop=is_loop)
-        use.claimed.add(count)
-        while use.next_count in use.claimed:
-            use.claimed.remove(use.next_count)
-            use.next_count += 1
-        entry.path = (*self._scope, (name, count))
-        entry.is_shared = use.is_shared
-        return stored.get(count)
-
-    def reserve_running(self, ending: Entry) -> None:
-        """Store the arguments of the other running steps with its name, so that a replay knows their counts."""
-        use = self._names.get((ending.kind, ending.path[-1][0]))
-        while use is not None and use.unreserved:
-            other = use.unreserved.pop()
-            if other is not ending and other.path and self._journal.find(other.kind, other.path) is None:
-                self._journal.append(replace(other))
-
-    def _note_task(self, use: _Name) -> bool:
-        """Returns whether the current task has also made the previous use of the name."""
-        task, previous = asyncio.current_task(), use.task
-        self._uses += 1
-        if task is not None and task is not previous:
-            first_use = self._first_uses.setdefault(task, self._uses)
-            if previous is not None and (
-                not previous.done() or first_use < use.number or _may_be_older(task, previous)
-            ):
-                use.is_shared = True
-        use.task = task
-        use.number = self._uses
-        return task is previous
-
-    async def _match(self, use: _Name, stored: dict[int, Entry], digest: bytes, name: str, *, is_loop: bool) -> int:
-        """The count of the stored step that has these arguments, or else the next one."""
-        while True:
-            is_swapped = digest in use.guessed  # too late: another task has taken this one's entry
-            following = stored.get(use.next_count)
-            if not is_swapped and (following is None or following.digest in (b"", digest)):
-                return use.next_count
-            count = _equal_count(use, stored, digest)
-            # Arguments that recur in a loop may be a list which its steps change, and which a replay leaves as it was.
-            if count is not None and not (is_loop and digest in use.recurring):
-                use.is_reordered = is_loop
-                return count
-            if use.is_reordered and not is_swapped and digest not in use.recurring:  # a new item
-                return max([*stored, *use.claimed]) + 1
-            if not use.is_shared or use.has_waited:
-                break
-            await asyncio.sleep(CLAIM_S)
-            use.has_waited = True
-        if (use.is_shared or is_swapped) and not use.has_warned:
-            use.has_warned = True
-            logger.warning(
-                "%s: %s the step name %r with arguments that differ from the stored ones, so their results are matched"
-                " by order and may be swapped. Put the item into the name",
-                self._journal.job.label,
-                "the items of a loop use" if is_loop else "concurrent tasks use",
-                name,
-            )
-        if following is not None and not (is_loop and following.digest in use.recurring):
-            use.guessed.add(following.digest)
-        return use.next_count
-
-
-def _may_be_older(task: asyncio.Task[Any], other: asyncio.Task[Any]) -> bool:
-    """Whether the task was created before the other. Only the default names of tasks tell that."""
-    number, other_number = (one.get_name().removeprefix("Task-") for one in (task, other))
-    return not (number.isdecimal() and other_number.isdecimal()) or int(number) < int(other_number)
-
-
-def _equal_count(use: _Name, stored: dict[int, Entry], digest: bytes) -> int | None:
-    if use.by_digest is None:
-        use.by_digest = {}
-        for count in sorted(stored, reverse=True):
-            use.by_digest.setdefault(stored[count].digest, []).append(count)
-        use.recurring = {one for one, counts in use.by_digest.items() if len(counts) > 1}
-    counts = use.by_digest.get(digest, [])
-    while counts and (counts[-1] < use.next_count or counts[-1] in use.claimed):
-        counts.pop()
-    return counts[-1] if counts else None
-
-
-def digest_of(call: Callable[[], Any]) -> bytes:
-    """A hash of the plain data among a call's arguments, or else in its function's closure."""
-    digest = hashlib.blake2b(digest_size=8)
-    if isinstance(call, partial) and call.args and not call.keywords and _PLAIN.issuperset(map(type, call.args)):
-        try:  # the usual case, in a fifth of the time
-            digest.update(msgspec.msgpack.encode(call.args))
-            return digest.digest()
-        except (OverflowError, UnicodeEncodeError):  # a huge integer, or a lone surrogate
-            pass
-    pending: list[Any] = [call]
-    for _ in range(MAX_DIGESTED):
-        if not pending:
-            break
-        value = pending.pop(0)
-        if isinstance(value, bytes):
-            digest.update(value + b"\0")
-        elif isinstance(value, (*_SCALARS, *_IDS)):
-            text = hex(value) if type(value) is int else str(value)  # ``str`` refuses very long integers
-            digest.update(text.encode(errors="replace") + b"\0")
-        else:
-            digest.update(b"\1")
-            with suppress(Exception):  # an application's object may raise anything, and is then opaque
-                pending += islice(_members_of(value), MAX_DIGESTED)
-    return digest.digest()
-
-
-def _members_of(value: Any) -> Iterator[Any]:
-    """Nothing for an object that is not plain data, such as a client or an agent."""
-    if isinstance(value, partial):
-        # A closure often holds what changes during the job, so it counts only where there is nothing else to go by.
-        yield from (value.args, value.keywords) if value.args or value.keywords else (value.func,)
-    elif isinstance(value, (list, tuple)):
-        yield from value
-    elif isinstance(value, (set, frozenset)):
-        yield from sorted(repr(item) for item in value if isinstance(item, _SCALARS))
-    elif isinstance(value, Mapping):
-        yield from value.items()
-    elif isinstance(value, BaseModel):
-        yield from vars(value).values()
-    elif dataclasses.is_dataclass(value) and not isinstance(value, type):
-        yield from (getattr(value, member.name) for member in dataclasses.fields(value))
-    elif inspect.ismethod(value):
-        yield value.__self__
-    elif inspect.isfunction(value):
-        yield value.__defaults__
-        for cell in value.__closure__ or ():
-            with suppress(ValueError):  # not assigned yet
-                yield cell.cell_contents

@@ -18,22 +18,25 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from zmqagents.errors import JobError, StoreError
-from zmqagents.runtime.durable.execution.control import Control, Phase, Suspendable
-from zmqagents.runtime.durable.execution.journal import Journal
+from zmqagents.runtime.durable.core.entries import Ending, Entry, EntryKind, Path, released_by
+from zmqagents.runtime.durable.core.message import Payload, Wait, WaitKind
+from zmqagents.runtime.durable.core.transitions import Releasing
+from zmqagents.runtime.durable.execution.control import Control, HandlerPhase, Suspendable
+from zmqagents.runtime.durable.execution.identities import Identities, digest_of
+from zmqagents.runtime.durable.execution.journal import MAX_JOURNAL_BYTES, Journal
+from zmqagents.runtime.durable.execution.notes import AdapterNotes
 from zmqagents.runtime.durable.execution.outcomes import NO_POLICY, OutcomeCodec, StepPolicy, raised_from
 from zmqagents.runtime.durable.execution.parts import MAX_JOB_BYTES, PartBuffer, size_of
-from zmqagents.runtime.durable.execution.replay import Identities, Order, digest_of
+from zmqagents.runtime.durable.execution.replay import Order
 from zmqagents.runtime.durable.execution.waits import WaitEnd
 from zmqagents.runtime.durable.store.approvals import Approval, Asked, Content
-from zmqagents.runtime.durable.store.journal_records import Ending, Entry, EntryKind, GuardedWait, Path, unused_failures
-from zmqagents.runtime.durable.store.message import NEVER_MS, Payload, Wait, WaitKind
+from zmqagents.runtime.durable.store.journal_records import GuardedWait
 from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.runtime.events.storage import current_step, step_prefix
 from zmqagents.runtime.serialization.failures import is_failure
 from zmqagents.state.records import Write
 
 MAX_STEPS = 50_000  # steps, waits and children of one job; further children work, but are not recorded
-MAX_JOURNAL_BYTES = 256 << 20  # each attempt reads all results
 MIN_SUSPENDING_PAUSE_MS = 2_000  # between the tries of a step; a shorter pause costs less than a replay
 
 
@@ -112,7 +115,7 @@ class StepRunner:
         self._parts = parts
         self._now_ms = journal.now_ms
         self._root = _Scope(journal, inside=(self.control.order, self.control.identities))
-        self._stored_entries = journal.job.entries
+        self.notes = AdapterNotes(journal, self._outcomes, self.control)
         self.is_replay = journal.job.entries > 0
         self.has_begun_step = False
         self._has_finished_step = False
@@ -195,7 +198,7 @@ class StepRunner:
                 return await policy.call(function, name), None, inner
         except BaseException as error:
             if self.control.is_recording:
-                self._release(inner, error)  # for the steps inside it, this is an attempt that fails
+                self._release(inner, error, Releasing.UNUSED)  # for the steps inside it, this is an attempt that fails
             if is_failure(error):
                 return None, error, inner
             if inner.is_discarded:  # so that it isn't stored as abandoned either
@@ -229,7 +232,7 @@ class StepRunner:
         else:
             self.journal.append(ended, body)
             await self._flush()
-        if scope is self._root and self.control.phase is not Phase.RUNNING:
+        if scope is self._root and self.control.phase is not HandlerPhase.RUNNING:
             await self.control.check_not_cut_off(ended)
         self._has_finished_step |= entry.kind == "step"
 
@@ -251,7 +254,7 @@ class StepRunner:
         control = self.control
         await control.admit()
         pause_ms = retrying.deadline_ms - self._now_ms()
-        if scope is self._root and control.phase is Phase.RUNNING and pause_ms >= MIN_SUSPENDING_PAUSE_MS:
+        if scope is self._root and control.phase is HandlerPhase.RUNNING and pause_ms >= MIN_SUSPENDING_PAUSE_MS:
             control.check_may_begin(asyncio.current_task())
             with control.activity(-1):
                 await control.waits.until_end(Wait("sleep", retrying.name, retrying.ended_ms, retrying.deadline_ms))
@@ -328,7 +331,7 @@ class StepRunner:
     async def _open(self, entry: Entry, stored: Entry | None, deadline_of: Callable[[int], int]) -> Entry:
         """The entry of a wait that has no outcome yet. Its deadline counts from the first time that it was reached."""
         await self.control.admit()
-        if self.control.phase is Phase.CLEANING_UP or self.control.has_handler_ended:
+        if self.control.phase is HandlerPhase.CLEANING_UP or self.control.has_handler_ended:
             raise asyncio.CancelledError
         if stored is not None and not stored.outcome:
             return stored
@@ -386,8 +389,12 @@ class StepRunner:
         """Submit a child. Its entry is written first, so that no crash hides it from ``cancel(children=True)``."""
         control, journal = self.control, self.journal
         with control.activity():
-            is_at_cancellation = control.phase is Phase.CANCELLING and not control.is_behind()
-            if control.is_recording and journal.find("job", ((key, 0),)) is None and len(journal) < MAX_STEPS:
+            is_at_cancellation = control.phase is HandlerPhase.CANCELLING and not control.is_behind()
+            if (
+                control.is_recording
+                and journal.entries.find("job", ((key, 0),)) is None
+                and journal.entries.count < MAX_STEPS
+            ):
                 # During a replay it is an earlier child again, under a random id; unless only the cancellation is left.
                 if is_at_cancellation or not control.order.is_replaying:
                     await control.admit()
@@ -429,7 +436,7 @@ class StepRunner:
             if stored is not None and stored.has_ended and await self._has_replayed(scope, stored):
                 payload: Payload = self._outcome_of(scope, stored)
                 return payload
-            if self.control.phase is Phase.CLEANING_UP:  # it can't suspend, so ``read`` has to wait
+            if self.control.phase is HandlerPhase.CLEANING_UP:  # it can't suspend, so ``read`` has to wait
                 return await self._fetch(scope, entry, partial(read, WaitEnd(0)))
             entry = await self._open(entry, stored, deadline_of)
             wait = Wait("job", key, entry.started_ms, entry.deadline_ms)
@@ -439,7 +446,7 @@ class StepRunner:
     async def _fetch(self, scope: _Scope, entry: Entry, fetch: Callable[[], Awaitable[Payload]]) -> Payload:
         control, journal = self.control, self.journal
         # Steps need the rest of the journal. Without an entry, a replay looks the job up again.
-        has_capacity = len(journal) < MAX_STEPS and journal.size_bytes < MAX_JOURNAL_BYTES // 2
+        has_capacity = journal.entries.count < MAX_STEPS and journal.entries.size_bytes < MAX_JOURNAL_BYTES // 2
         try:
             with control.activity(-1), control.awaiting_child(entry.path[-1][0]):
                 payload = await fetch()
@@ -453,7 +460,7 @@ class StepRunner:
 
     def child_finished(self, key: str) -> None:
         """The handler sees a job finish. The first time, that is progress."""
-        entry = self.journal.find("job", ((key, 0),))
+        entry = self.journal.entries.find("job", ((key, 0),))
         if self.control.is_recording and entry is not None and not entry.outcome:
             self.journal.append(replace(entry, ended_ms=self._now_ms(), outcome="done"))
 
@@ -537,7 +544,7 @@ class StepRunner:
             self._abandon(scope, entry, phase, cancelled)
             raise
 
-    def _abandon(self, scope: _Scope, entry: Entry, phase: Phase, cancelled: asyncio.CancelledError) -> None:
+    def _abandon(self, scope: _Scope, entry: Entry, phase: HandlerPhase, cancelled: asyncio.CancelledError) -> None:
         """If the handler has cancelled a step or wait that began in ``phase``, store that: a replay must not end it."""
         control = self.control
         is_by_handler = control.is_recording and control.phase is phase and not control.has_handler_ended
@@ -555,8 +562,8 @@ class StepRunner:
         self.control.check_running()
 
     def _check_capacity(self, entry: Entry, size_bytes: int = 0) -> None:
-        is_full = not size_bytes and len(self.journal) >= MAX_STEPS
-        if is_full or self.journal.size_bytes + size_bytes > MAX_JOURNAL_BYTES:
+        is_full = not size_bytes and self.journal.entries.count >= MAX_STEPS
+        if is_full or self.journal.entries.size_bytes + size_bytes > MAX_JOURNAL_BYTES:
             raise JobError(
                 f"{entry.path[-1][0]!r} can't be stored: a job can have {MAX_STEPS:,} steps and waits with"
                 f" {MAX_JOURNAL_BYTES >> 20} MiB in all. Continue in another job, or store large results elsewhere"
@@ -564,40 +571,11 @@ class StepRunner:
 
     # -- releasing failures ------------------------------------------------------------------------------------
 
-    def release(self, error: BaseException, *, is_outage: bool = False) -> None:
-        """The attempt has failed. After an outage, only the request that it has interrupted runs again."""
-        self._release(self._root, error, only_raised=is_outage)
+    def release(self, error: BaseException, releasing: Releasing) -> None:
+        """The attempt has failed with this exception."""
+        if releasing is not Releasing.NOTHING:
+            self._release(self._root, error, releasing)
 
-    def _release(self, scope: _Scope, error: BaseException, *, only_raised: bool = False) -> None:
-        entries = list(self.journal.within(scope.path))
+    def _release(self, scope: _Scope, error: BaseException, releasing: Releasing) -> None:
         raised = [scope.failures[id(one)][1] for one in raised_from(error) if id(one) in scope.failures]
-        # A task group cancels the siblings of a step that fails. Nothing would cancel them once it succeeds.
-        first = min((entry.index for entry in raised if entry.outcome == "failed"), default=NEVER_MS)
-        siblings = [
-            one for one in entries if one.outcome == "abandoned" and one.seen and one.seen[-1] < first < one.index
-        ]
-        self.journal.release([*raised, *siblings, *(() if only_raised else unused_failures(entries))])
-
-    # -- for the adapters of agent frameworks ------------------------------------------------------------------
-
-    def release_steps(self, paths: Iterable[tuple[str, ...]]) -> None:
-        """See ``release_steps``."""
-        found = (self.journal.find("step", tuple((name, 0) for name in names)) for names in paths)
-        self.journal.release(entry for entry in found if entry is not None and entry.has_ended)
-
-    def add_note(self, note: Any) -> None:
-        """See ``add_note``."""
-        if not self.control.is_closed:
-            body = self._outcomes.encode_note(note, MAX_JOURNAL_BYTES - self.journal.size_bytes)
-            count = len(self.journal.names_in(()).get(("note", ""), ()))
-            self.journal.append(Entry("note", (("", count),), self._now_ms()), body)
-
-    def notes(self) -> list[Any]:
-        """See ``notes``."""
-        entries = self.journal.names_in(()).get(("note", ""), {}).values()
-        earlier = (entry for entry in entries if entry.index < self._stored_entries)
-        return [self._outcomes.decode_note(self.journal.body_of(entry)) for entry in earlier]
-
-    def has_stored_steps(self) -> bool:
-        """Whether an earlier attempt has stored a step."""
-        return any(entry.kind == "step" and entry.index < self._stored_entries for entry in self.journal.within(()))
+        self.journal.release(released_by(releasing, raised, list(self.journal.entries.within(scope.path))))

@@ -14,10 +14,10 @@ from msgspec import Struct
 
 from zmqagents._tasks import create_task
 from zmqagents.errors import StoreError
+from zmqagents.runtime.durable.core.entries import Entry
+from zmqagents.runtime.durable.core.message import DurableMessage, Wait
 from zmqagents.runtime.durable.execution.journal import Journal
 from zmqagents.runtime.durable.execution.replay import Order
-from zmqagents.runtime.durable.store.journal_records import Entry
-from zmqagents.runtime.durable.store.message import DurableMessage, Wait
 
 POLL_S = 5.0  # while the job can't suspend, for a notification that was lost
 

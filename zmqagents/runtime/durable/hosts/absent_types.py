@@ -20,7 +20,7 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import ANY_MESSAGE, STORES_EVENTS, Record, SubscriptionEntry, SubscriptionKind
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.failures import Cause
-from zmqagents.runtime.durable.store.message import DurableMessage, encode
+from zmqagents.runtime.durable.core.message import DurableMessage, encode
 from zmqagents.runtime.durable.store.schema import ANNOUNCEMENT, SUBSCRIPTIONS, RecordKind
 from zmqagents.runtime.durable.store.storage import Clock, MessageStore, by_prefix, clock_of, new_version
 from zmqagents.runtime.identities import without_uuids
@@ -150,14 +150,11 @@ class Announcements:
             self._warnings.warn("no host of %r has announced a handler for %.100r, so such messages don't wait", *name)
         return is_announced
 
-    def block(
-        self, message: DurableMessage, error: StateVersionError | None, now_ms: int, until_ms: int
-    ) -> DurableMessage:
-        """As ``DurableMessage.blocked_by``, with a warning for each type and class."""
+    def warn_of_blocking(self, message: DurableMessage, error: StateVersionError | None) -> None:
+        """Log ``NoCapableHost``, once for each type and class."""
         obstacle = "has a handler for them" if error is None else "can load their agents' states"
         text = f"durable messages for %r of class %.100r wait in the store until a host {obstacle}"
         self._warnings.warn(text, agent_type_of(message.agent), message.type_name)
-        return message.blocked_by(error, now_ms, until_ms)
 
     async def is_known_type(self, agent_type: str) -> bool:
         """Whether a process hosts the type, or has done so within the retention time. Raises StoreError."""

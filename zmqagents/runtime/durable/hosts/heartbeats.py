@@ -24,6 +24,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
 from enum import Enum, auto
+from functools import partial
 from typing import Any, TypeAlias
 
 import msgspec
@@ -39,8 +40,9 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of, short
 from zmqagents.protocol.wire.records import STORES_EVENTS, Phase
 from zmqagents.runtime.cluster.presence import has_withdrawn
 from zmqagents.runtime.cluster.view import ClusterView
+from zmqagents.runtime.durable.core.message import DurableMessage, encode
 from zmqagents.runtime.durable.hosts.rivals import GRACE_MS, Claim, Deferrals, Seniority
-from zmqagents.runtime.durable.store.message import DurableMessage, encode
+from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.schema import HEARTBEAT, HEARTBEATS
 from zmqagents.runtime.durable.store.storage import by_prefix
 from zmqagents.runtime.identities import without_uuids
@@ -384,20 +386,21 @@ class Liveness:
 
     async def _run(self, on_lapse: _OnLapse) -> None:
         while self._store is not None:
-            interval_s = max(SCAN_S, SCAN_PER_MEMBER_S * self._view.size)
-            try:
-                await self._scan(max_age_s=0 if self._is_unsettled else interval_s)
-                await self._write(max_age_s=BEAT_S / 2)
-                if self._written_ms < self._outage_noticed_ms:
-                    self._tasks.spawn(on_lapse(), self._tasks.context)
-            except StoreError:  # whatever needs the store reports it
-                await asyncio.sleep(POLL_S)  # the heartbeat may be expiring, and running work would be taken over
-                continue
+            with suppress(StoreError):  # whatever needs the store reports it
+                # Retried soon: the heartbeat may be expiring, and running work would be taken over.
+                await retrying(partial(self._beat, on_lapse), pause_s=POLL_S)
             started_s = self._now_s()
             await asyncio.sleep(BEAT_S)
             # A handler that blocks the event loop will do so again, and would be taken for dead on each side in turn.
             stall_s = self._now_s() - started_s
             self._lease_s = max(self._lease_s, min(2 * stall_s, MAX_LEASE_S)) if self._is_split else LEASE_S
+
+    async def _beat(self, on_lapse: _OnLapse) -> None:
+        interval_s = max(SCAN_S, SCAN_PER_MEMBER_S * self._view.size)
+        await self._scan(max_age_s=0 if self._is_unsettled else interval_s)
+        await self._write(max_age_s=BEAT_S / 2)
+        if self._written_ms < self._outage_noticed_ms:
+            self._tasks.spawn(on_lapse(), self._tasks.context)
 
     @property
     def _is_unsettled(self) -> bool:

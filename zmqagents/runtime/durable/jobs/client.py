@@ -23,7 +23,8 @@ from zmqagents.runtime import validation
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.context import User, add_user, current_deadline_s, running_handler
 from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions
-from zmqagents.runtime.durable.execution.attempt import current_steps
+from zmqagents.runtime.durable.core.message import Body, DurableMessage, JobReference, Kind, RetryPolicy
+from zmqagents.runtime.durable.execution.handler import current_steps
 from zmqagents.runtime.durable.jobs.continuity import Continuity
 from zmqagents.runtime.durable.jobs.server import (
     JOB_STATUS,
@@ -35,7 +36,7 @@ from zmqagents.runtime.durable.jobs.server import (
     SignalRequest,
     Submission,
 )
-from zmqagents.runtime.durable.store.message import Body, DurableMessage, JobReference, Kind, RetryPolicy
+from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.runtime.limits.turns import Turns
@@ -285,21 +286,25 @@ class JobClient:
         Raises UndeliverableException if neither its home nor a stand-in could be reached for ``send_timeout_s``.
         """
         began_s, warned = self._now_s(), False
-        while True:
-            try:
-                if (stand_in := self._stand_in(request.agent)) is not None:  # a finished job needs no home
-                    report = await self.operations.ask(stand_in, JOB_STATUS, replace(request, wait=False))
-                    if not report.job.is_pending:
-                        return await self.operations.ask(stand_in, JOB_STATUS, request)
-                return await self._ask(request.agent, JOB_STATUS, request, awaits_connection=False)
-            except (StoreError, *UNREACHABLE) as error:
-                home = self.view.home(request.agent)
-                if home is not None and self._stand_in(request.agent) is None:
-                    self._check_connection(home, request, began_s)
-                if not warned:
-                    logger.warning("still waiting for job %r of %r: %s", request.id, request.agent, error)
-                warned = True
-            await asyncio.sleep(POLL_S)
+
+        async def ask() -> JobReport:
+            if (stand_in := self._stand_in(request.agent)) is not None:  # a finished job needs no home
+                report = await self.operations.ask(stand_in, JOB_STATUS, replace(request, wait=False))
+                if not report.job.is_pending:
+                    return await self.operations.ask(stand_in, JOB_STATUS, request)
+            return await self._ask(request.agent, JOB_STATUS, request, awaits_connection=False)
+
+        def should_retry(error: Exception) -> bool:
+            nonlocal warned
+            home = self.view.home(request.agent)
+            if home is not None and self._stand_in(request.agent) is None:
+                self._check_connection(home, request, began_s)
+            if not warned:
+                logger.warning("still waiting for job %r of %r: %s", request.id, request.agent, error)
+            warned = True
+            return True
+
+        return await retrying(ask, should_retry, errors=(StoreError, *UNREACHABLE), pause_s=POLL_S)
 
     def _check_connection(self, home: NodeId, request: JobRequest, began_s: float) -> None:
         node = self._node
@@ -312,7 +317,7 @@ class JobClient:
         home = self.view.known_home(request.agent)
         if home is not None and self.view.lacks_long_polls(home):
             job = (await self.follow(request)).job
-            return job, home if job.state == "queued" else job.runner
+            return job, home if job.is_idle else job.runner
         report = await self.follow(replace(request, wait=True, seen=0 if seen is None else seen.version))
         is_queued = report.job.status == "queued"  # a waiting job's parts are still with its last runner
         return report.job, report.host if is_queued else report.job.runner

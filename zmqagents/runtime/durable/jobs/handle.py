@@ -25,7 +25,17 @@ from zmqagents.errors import (
 )
 from zmqagents.runtime import validation
 from zmqagents.runtime.context import User, as_user, current_deadline_s, running_handler
-from zmqagents.runtime.durable.execution.attempt import current_attempt, current_steps
+from zmqagents.runtime.durable.core.message import (
+    NEVER_MS,
+    DurableMessage,
+    JobPhase,
+    JobState,
+    Kind,
+    Payload,
+    Wait,
+    WaitKind,
+)
+from zmqagents.runtime.durable.execution.handler import current_attempt, current_steps
 from zmqagents.runtime.durable.execution.parts import JOB_PARTS, NUMBERS_PER_ATTEMPT, PartsBatch, PartsRequest
 from zmqagents.runtime.durable.execution.waits import WaitEnd
 from zmqagents.runtime.durable.hosts.absent_types import as_final
@@ -50,7 +60,6 @@ from zmqagents.runtime.durable.jobs.server import (
 )
 from zmqagents.runtime.durable.jobs.steps import check_name, deadline_after
 from zmqagents.runtime.durable.store.journal_records import Signal
-from zmqagents.runtime.durable.store.message import NEVER_MS, DurableMessage, JobState, Kind, Payload, Wait, WaitKind
 from zmqagents.runtime.durable.store.schema import key_of, split_key
 from zmqagents.runtime.identities import agent_id, agent_key
 from zmqagents.runtime.limits.turns import job_marker
@@ -137,7 +146,7 @@ def status_of(job: DurableMessage) -> JobStatus:
         job.attempts,
         job.error,
         submitted,
-        due=time_of(job.due_ms) if job.state == "queued" and job.due_ms != NEVER_MS and not job.is_blocked else None,
+        due=time_of(job.due_ms) if job.is_idle and job.due_ms != NEVER_MS and not job.is_blocked else None,
         started=time_of(job.started_ms) if job.started_ms else None,
         finished=None if job.is_pending else updated,
         updated=updated,
@@ -351,7 +360,7 @@ class Job:
     def _result_in(self, client: JobClient, report: JobReport) -> Payload:
         if (steps := current_steps()) is not None:
             steps.child_finished(self._record_key)
-        if report.job.state == "cancelled":
+        if report.job.phase is JobPhase.CANCELLED:
             raise JobCancelledError(f"{report.job.label} was cancelled")
         if report.result is not None:
             return report.result
@@ -455,22 +464,17 @@ class Job:
         job = None
         while True:
             # Only a later attempt can have more, and the job's record tells whether there is one.
-            has_no_later_attempt = job is None or (job.state == "succeeded" and job.starts == attempt)
+            has_no_later_attempt = job is None or (job.phase is JobPhase.SUCCEEDED and job.starts == attempt)
             batch = PartsBatch(0, [], ended=not runner or (has_attempt_ended and has_no_later_attempt))
             with suppress(*UNREACHABLE):
                 while not batch.parts and not batch.ended:
                     batch = await client.long_polls.ask(runner, JOB_PARTS, wanted)
-            if batch.parts or (job is not None and job.state == "succeeded"):
+            if batch.parts or (job is not None and job.phase is JobPhase.SUCCEEDED):
                 return runner, batch
             has_attempt_ended |= batch.ended and batch.first == after + 1
             if job is not None and not job.is_pending:
                 await self._fetch(client)  # raises its exception
-            if (
-                job is not None
-                and job.state == "queued"
-                and reported_starts is not None
-                and job.starts > reported_starts
-            ):
+            if job is not None and job.is_idle and reported_starts is not None and job.starts > reported_starts:
                 return runner, job
             await asyncio.sleep(pause_s)
             pause_s = min(max(2 * pause_s, FIRST_POLL_S), POLL_S)

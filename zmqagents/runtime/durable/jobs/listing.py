@@ -21,8 +21,8 @@ from msgspec import Struct
 
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.runtime.durable.core.message import DurableMessage, JobState, Kind
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.store.message import DurableMessage, JobState, Kind
 from zmqagents.runtime.durable.store.schema import (
     MARKER,
     MESSAGE,

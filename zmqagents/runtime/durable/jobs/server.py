@@ -16,12 +16,30 @@ from zmqagents.errors import JobConflictError, SerializationError, StateError, S
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.context import User
+from zmqagents.runtime.durable.core.life_cycle import allows
+from zmqagents.runtime.durable.core.message import (
+    Body,
+    DurableMessage,
+    JobReference,
+    Kind,
+    Payload,
+    RetryPolicy,
+    decode_body,
+    encode,
+)
+from zmqagents.runtime.durable.core.transitions import (
+    CancelRequested,
+    JobEvent,
+    Resumed,
+    Retried,
+)
 from zmqagents.runtime.durable.execution.executor import CANCEL_S, CHECK_SIGNALS, INTERRUPT_JOB, IS_SUBMITTING
 from zmqagents.runtime.durable.execution.outcomes import OutcomeCodec, StoredJournal
 from zmqagents.runtime.durable.hosts.absent_types import Announcements
 from zmqagents.runtime.durable.hosts.heartbeats import RunnerStatus
 from zmqagents.runtime.durable.jobs.listing import JobFinder, JobsRequest
-from zmqagents.runtime.durable.scheduler.scheduler import DUE_MESSAGES, MESSAGE_STORED, Insertion, Scheduler
+from zmqagents.runtime.durable.scheduler.insertion import Insertion
+from zmqagents.runtime.durable.scheduler.scheduler import DUE_MESSAGES, MESSAGE_STORED, Scheduler
 from zmqagents.runtime.durable.store.approvals import Answer, OpenRequest, decide, read_inbox, send_signal
 from zmqagents.runtime.durable.store.journal_records import (
     Signal,
@@ -31,16 +49,6 @@ from zmqagents.runtime.durable.store.journal_records import (
     read_children,
     read_history,
     read_journal,
-)
-from zmqagents.runtime.durable.store.message import (
-    Body,
-    DurableMessage,
-    JobReference,
-    Kind,
-    Payload,
-    RetryPolicy,
-    decode_body,
-    encode,
 )
 from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import Codec
@@ -159,13 +167,13 @@ class JobQueries:
 
     async def _decide(self, answer: Answer) -> None:
         job = await decide(self._records, answer)
-        if job is not None and job.state == "queued":
+        if job is not None and job.is_idle:
             await self._scheduler.announce(job)
         elif job is not None:
             await self._wake(job)
 
     async def _wake(self, job: DurableMessage) -> None:
-        if job.state == "running":
+        if job.is_running:
             # A wait also polls, in case this is lost.
             await self._operations.try_ask(job.runner, CHECK_SIGNALS, job.key, timeout_s=NOTIFY_S)
         elif job.status == "queued" and (job.has_steps or job.was_suspended):
@@ -192,7 +200,7 @@ class JobQueries:
 
     async def _children(self, request: DetailsRequest) -> Listing[str]:
         job = await self._get(request)
-        while job.cleanup is not None and await self._is_submitting(job):
+        while job.is_cleaning_up and await self._is_submitting(job):
             await asyncio.sleep(POLL_S)
             job = await self._get(request)
         keys = await read_children(self._records.store, job)
@@ -401,7 +409,7 @@ class JobServer:
         is_for_outcome = request.wait and request.seen is None
         if is_for_outcome and scheduler.queue(agent_type_of(request.agent)).is_delivering(key):
             if request.nested:
-                scheduler.let_overtake(key)
+                scheduler.router.let_overtake(key)
             watcher = scheduler.watchers.add(request.agent, key, partial(self._changed, request, responder))
             responder.on_cancel = partial(scheduler.watchers.remove, watcher)
             return
@@ -425,7 +433,7 @@ class JobServer:
 
     def _report(self, request: JobRequest, job: DurableMessage) -> JobReport:
         if request.seen is not None:
-            return JobReport(job.reported(), host=self._scheduler.host_of(request.key))
+            return JobReport(job.reported(), host=self._scheduler.router.host_of(request.key))
         return report_of(job) if request.wait else JobReport(job.reported())
 
     async def _read_report(self, request: JobRequest) -> JobReport:
@@ -435,7 +443,7 @@ class JobServer:
         scheduler, key = self._scheduler, request.key
         with scheduler.watchers.watch(request.agent, key, dispatch=request.seen is not None) as changed:
             job = await self._get(request)
-            has_news = request.seen is not None and (job.version != request.seen or scheduler.host_of(key))
+            has_news = request.seen is not None and (job.version != request.seen or scheduler.router.host_of(key))
             if has_news or job.has_outcome:
                 return self._report(request, job)
             latest = await changed
@@ -446,7 +454,7 @@ class JobServer:
         while not job.has_outcome:
             await self._interrupt(job)
             # This fails if the attempt has stored the cancellation itself, or has finished.
-            _, latest = await self._records.swap(job, job.cancel_requested(self._records.clock.now_ms()))
+            _, latest = await self._records.apply(job, CancelRequested())
             job = latest or await self._get(request)
             if job.status == "cancelled":
                 await self._scheduler.announce(job)
@@ -454,7 +462,7 @@ class JobServer:
 
     async def _interrupt(self, job: DurableMessage) -> None:
         """A runner that is blocked or cut off can't commit once the record has changed. A notice ends its attempt."""
-        if job.state != "running":
+        if not job.is_running:
             return
         response = await self._operations.try_ask(job.runner, INTERRUPT_JOB, job.key, timeout_s=CANCEL_S + 1)
         if isinstance(response, NoResponse):
@@ -462,21 +470,21 @@ class JobServer:
                 await self._records.notify_hosts([job])
 
     async def _retry(self, request: JobRequest) -> bool:
-        while (job := await self._get(request)).cleanup is not None:  # noqa: ASYNC110 - it may end in any process
+        while (job := await self._get(request)).is_cleaning_up:  # noqa: ASYNC110 - it may end in any process
             await asyncio.sleep(POLL_S / 5)
-        if job.state not in ("failed", "cancelled"):
+        if not allows(job, Retried):
             return False
-        return await self._queue_again(job, job.requeued(self._records.clock.now_ms()))
+        return await self._queue_again(job, Retried())
 
     async def _resume(self, request: JobRequest) -> bool:
         job = await self._get(request)
-        if job.state != "failed":
+        if not allows(job, Resumed):
             return False
         await check_resumable(self._records.store, job)
-        return await self._queue_again(job, job.resumed(self._records.clock.now_ms()))
+        return await self._queue_again(job, Resumed())
 
-    async def _queue_again(self, job: DurableMessage, queued: DurableMessage) -> bool:
-        applied, latest = await self._records.swap(job, queued)
+    async def _queue_again(self, job: DurableMessage, event: JobEvent) -> bool:
+        applied, latest = await self._records.apply(job, event)
         if latest is not None:
             await self._scheduler.announce(latest)
         return applied

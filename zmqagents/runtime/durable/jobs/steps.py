@@ -15,13 +15,13 @@ from zmqagents._awaiting import must_be_awaited
 from zmqagents.errors import UnsupportedError
 from zmqagents.runtime import validation
 from zmqagents.runtime.context import current_user, running_handler
-from zmqagents.runtime.durable.execution.attempt import current_attempt, current_steps, warn_if_step_is_repeated
-from zmqagents.runtime.durable.execution.control import Phase
+from zmqagents.runtime.durable.core.message import NEVER_MS
+from zmqagents.runtime.durable.execution.control import HandlerPhase
+from zmqagents.runtime.durable.execution.handler import current_attempt, current_steps, warn_if_step_is_repeated
 from zmqagents.runtime.durable.execution.outcomes import NO_POLICY, StepPolicy, StoredJournal
 from zmqagents.runtime.durable.execution.steps import StepRunner
 from zmqagents.runtime.durable.jobs.client import Retry, policy_of
 from zmqagents.runtime.durable.store.approvals import Asked, Content, JobRun, check_group, to_json
-from zmqagents.runtime.durable.store.message import NEVER_MS
 from zmqagents.runtime.serialization.failures import is_failure
 
 P = ParamSpec("P")
@@ -242,7 +242,7 @@ def forgo_cleanup() -> None:
     attempt = current_attempt.get()
     if attempt is not None and attempt.runs_this_code():
         attempt.cleans_up = False
-        if attempt.steps is not None and attempt.steps.control.phase is not Phase.RUNNING:
+        if attempt.steps is not None and attempt.steps.control.phase is not HandlerPhase.RUNNING:
             raise asyncio.CancelledError
 
 
@@ -274,7 +274,7 @@ async def stand_back(delay_s: float) -> None:
 async def start_from(other: StoredJournal) -> None:
     """If the job's journal is empty, fill it with another job's steps and notes, and run from the top."""
     steps = current_steps()
-    if steps is not None and not len(steps.journal):
+    if steps is not None and not steps.journal.entries.count:
         steps.journal.copy(other.entries)
         await steps.journal.flush()
         steps.control.check_running()
@@ -301,22 +301,22 @@ def allow_waits(on_wait: Callable[[], None]) -> None:
 def release_steps(paths: Iterable[tuple[str, ...]]) -> None:
     """Make these steps run again in the next attempt. Each is given by the names of its enclosing steps and its own."""
     if (steps := current_steps()) is not None:
-        steps.release_steps(paths)
+        steps.notes.release_steps(paths)
 
 
 def add_note(note: Any) -> None:
     """Store JSON data with the journal's next write. Raises MessageTooLargeError."""
     if (steps := current_steps()) is not None:
-        steps.add_note(note)
+        steps.notes.add(note)
 
 
 def notes() -> list[Any]:
     """The notes of earlier attempts, in order."""
     steps = current_steps()
-    return [] if steps is None else steps.notes()
+    return [] if steps is None else steps.notes.earlier()
 
 
 def has_stored_steps() -> bool:
     """Whether an earlier attempt has stored a step."""
     steps = current_steps()
-    return steps is not None and steps.has_stored_steps()
+    return steps is not None and steps.notes.has_stored_steps()

@@ -6,9 +6,6 @@
                                                                               ▲ refill    │ spill
                                                                               └─ backlog ◀┘
 
-Capacity goes to groups in turn, and within a group to its agents in turn. A group is a tenant (``fair_by``), an HTTP
-user, or one agent. Half of the capacity is reserved for groups that have nothing in flight.
-
 An agent's jobs start in the order of their *rank*: due time, then time of submission. They reach its queue from the
 type's queue and from its backlog, and move between the two while those are read. So a job enters the agent's queue
 only once every job of a lower rank is known to have entered it; see ``_first_unknown``.
@@ -17,27 +14,25 @@ only once every job of a lower rank is known to have entered it; see ``_first_un
 from __future__ import annotations
 
 import asyncio
-from collections import OrderedDict
 from collections.abc import Awaitable, Hashable, Sequence
 from contextlib import suppress
 from contextvars import Context
 from functools import partial
 from heapq import heappop, heappush
 from operator import attrgetter
-from typing import NamedTuple, Protocol
-
-from msgspec import Struct, field
+from typing import Protocol
 
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.dispatch.ordering import Lanes
+from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage, Kind, Rank
+from zmqagents.runtime.durable.scheduler.fair_shares import AgentQueue, FairShares, WaitingMessage
 from zmqagents.runtime.durable.scheduler.reader import Backlogs, DueBatch, QueueReader, SchedulerLimits
-from zmqagents.runtime.durable.store.message import NEVER_MS, DurableMessage, Kind, Rank
+from zmqagents.runtime.durable.store.retries import repeating
 from zmqagents.runtime.durable.store.schema import MESSAGE
-from zmqagents.runtime.durable.store.storage import START, MessageStore, Page, Position
+from zmqagents.runtime.durable.store.storage import START, MessageStore, Page
 from zmqagents.runtime.tasks import Tasks
 
-WEIGHT_BYTES = 8 << 10  # a message counts once more for each of these, which bounds payloads in flight to about 64 MiB
 MAX_LOOKUPS = 64  # at a time; see ``_look_up``
 MAX_LOOKUP_RECORDS = 1_024  # an agent with more has to wait for the reader
 BURST = 64  # messages started together, so that calls are served between them
@@ -90,43 +85,6 @@ class Owner(Protocol):
         """Run a message, which is read unless it is given, until it is no longer due. Returns what is left."""
 
 
-class _Waiting(NamedTuple):
-    rank_ms: int
-    created_us: int
-    key: str
-    weight: int
-
-
-class _Group(Struct, eq=False):
-    name: Hashable
-    agents: int = 0
-    weight: int = 0
-    ready: OrderedDict[_Agent, None] = field(default_factory=OrderedDict)
-    """The group's agents that have a message to start."""
-
-
-class _Agent(Struct, eq=False):
-    """Exists while the agent has due messages."""
-
-    key: AgentKey
-    group: _Group
-    waiting: list[_Waiting] = field(default_factory=list)
-    """A heap."""
-    in_flight: int = 0
-    weight: int = 0
-    reading: int = 0
-    """How many of those in flight are being read. A message that has its body must not overtake them."""
-    backlog: Position | None = None
-    """The position from which its backlog has yet to be read; None if it has no backlog."""
-    added: Rank | None = None
-    """The lowest rank that was added to the backlog since the last read started."""
-    adopted: Sequence[DurableMessage] = ()
-    """The head of its backlog from before the type's queue was read. The former home's attempts move jobs from one to
-    the other, so later reads could miss one in both."""
-    unspilled: list[DurableMessage] | None = None
-    """Set while a task synchronizes its backlog: the jobs that have to be moved there."""
-
-
 class DueQueue:
     """The due messages of one type in one storage."""
 
@@ -153,13 +111,8 @@ class DueQueue:
         """By key: the weights that ``_excuse`` has taken from their agents."""
         self._in_flight: dict[str, bool] = {}
         """By key: whether the message was written by someone else since it was started."""
-        self._weight = 0
+        self._shares = FairShares(owner.limits, owner.group_of)
         self._unspilled = 0
-        self._agents: dict[AgentKey, _Agent] = {}
-        self._groups: dict[Hashable, _Group] = {}
-        self._idle_groups: OrderedDict[_Group, None] = OrderedDict()
-        self._busy_groups: OrderedDict[_Group, None] = OrderedDict()
-        """The groups that have a message to start, by whether they have any in flight."""
         self._failed_reads = Lanes()
         self._is_ramping_up = False
         self._lookups: dict[AgentKey, Rank | None] = {}
@@ -180,7 +133,7 @@ class DueQueue:
         """A message has been written, or deleted."""
         if key in self._in_flight:  # its task reads it again when the attempt has ended
             self._in_flight[key] = True
-            if message is not None and message.state == "running" and message.waits:
+            if message is not None and message.is_running and message.waits:
                 self._excuse(message)
             return
         self._headers.pop(key, None)  # its entries in the heaps become stale, and are skipped
@@ -188,18 +141,18 @@ class DueQueue:
         if message is None or not message.is_pending or not self._owner.is_ours(message):
             return
         if self.can_start(message):
-            self._start(self._agent(message.agent), key, self._weight_of(message), message)
+            self._start(self._shares.agent(message.agent), key, self._shares.weight_of(message), message)
         elif in_backlog:
-            self._added_to_backlog(self._agent(message.agent), message)
+            self._added_to_backlog(self._shares.agent(message.agent), message)
         else:
             self.offer(message)
             self.release()
 
     def _excuse(self, job: DurableMessage) -> None:
         """A running job only waits, as for a child, so it leaves its agent's share. It still takes memory."""
-        agent = self._agents.get(job.agent)
+        agent = self._shares.agents.get(job.agent)
         if agent is not None and job.key not in self._excused:
-            self._excused[job.key] = self._weight_of(job)
+            self._excused[job.key] = self._shares.weight_of(job)
             agent.weight -= self._excused[job.key]
             self._requeue(agent)
             self._ramp_up()
@@ -212,25 +165,15 @@ class DueQueue:
         # An earlier message may be unread, or due with its timer yet to fire.
         if due_ms > self.reader.complete_ms or (self._upcoming and self._upcoming[0][0] <= due_ms):
             return False
-        if self._has_new_hosts():
-            return False
-        agent = self._agents.get(message.agent)
-        if agent is not None and (agent.waiting or agent.reading or agent.backlog is not None):
-            return False
-        limits = self._limits
-        group = self._groups.get(self._owner.group_of(message.agent)) if agent is None else agent.group
-        if group is None or not (group.weight or group.ready):  # an idle group may use the reserved half
-            return self._weight < limits.max_in_flight
-        is_below_share = agent is None or agent.weight < limits.max_in_flight_per_agent
-        return is_below_share and not self._busy_groups and self._weight < limits.max_in_flight // 2
+        return not self._has_new_hosts() and self._shares.can_start(message.agent)
 
     def start_new(self, job: DurableMessage, storage: MessageStore) -> None:
         """Start a job that ``can_start``, and that ``storage`` inserts with its first write."""
-        self._start(self._agent(job.agent), job.key, self._weight_of(job), job, storage)
+        self._start(self._shares.agent(job.agent), job.key, self._shares.weight_of(job), job, storage)
 
     def backlog_for(self, job: DurableMessage) -> str | None:
         """The queue in which to insert a new job, if that is its agent's backlog."""
-        agent = self._agents.get(job.agent)
+        agent = self._shares.agents.get(job.agent)
         if agent is None or self._backlogs is None or job.due_ms > self._now_ms() or not self._spills(agent, job):
             return None
         return self._backlogs.queue_for(job.agent)
@@ -240,7 +183,7 @@ class DueQueue:
         if message.key not in self._in_flight and message.is_pending and message.due_ms <= self._now_ms():
             self._headers.pop(message.key, None)
             self._waiting.discard(message.key)
-            self._start(self._agent(message.agent), message.key, 0, message)
+            self._start(self._shares.agent(message.agent), message.key, 0, message)
         return message.key in self._in_flight
 
     def is_delivering(self, key: str) -> bool:
@@ -253,12 +196,16 @@ class DueQueue:
 
     def agents_with_backlogs(self) -> set[AgentKey]:
         """Those that have due jobs which are neither in memory nor in the type's queue."""
-        return {key for key, agent in self._agents.items() if agent.backlog is not None or agent.unspilled is not None}
+        return {
+            key
+            for key, agent in self._shares.agents.items()
+            if agent.backlog is not None or agent.unspilled is not None
+        }
 
     def adopt_backlog(self, key: AgentKey, due_ms: int, head: Sequence[DurableMessage] = ()) -> None:
-        """The agent has a backlog in the store, whose first job has this due time. For ``head``, see ``_Agent``."""
+        """The agent has a backlog in the store, whose first job has this due time. For ``head``, see ``AgentQueue``."""
         if self._owner.is_home(key):
-            agent = self._agent(key)
+            agent = self._shares.agent(key)
             if agent.backlog is None and not agent.waiting:
                 agent.adopted = head
                 self._mark_unread(agent, (due_ms, 0))
@@ -267,8 +214,7 @@ class DueQueue:
         """Start nothing more."""
         self.reader.closed = True
         self.reader.resume()
-        self._idle_groups.clear()
-        self._busy_groups.clear()
+        self._shares.close()
         if self._timer is not None:
             self._timer.cancel()
 
@@ -276,7 +222,7 @@ class DueQueue:
 
     async def prepare(self) -> None:
         """See ``Sink``. Blocked jobs and backlogs come first, or later jobs in the type's queue would overtake them."""
-        for agent in list(self._agents.values()):
+        for agent in list(self._shares.agents.values()):
             if not self._owner.is_home(agent.key):
                 self._waiting.difference_update(one.key for one in agent.waiting)
                 agent.waiting = []
@@ -337,7 +283,7 @@ class DueQueue:
                 continue
             del self._headers[key]
             if due_ms <= reader.complete_ms:
-                self._enqueue(self._agent(message.agent), message)
+                self._enqueue(self._shares.agent(message.agent), message)
             else:  # the reader will get to it
                 self._look_up(message)
         self._ramp_up()
@@ -365,10 +311,9 @@ class DueQueue:
     def _look_up(self, message: DurableMessage) -> None:
         """The reader is far behind. Reading one agent's own records lets its job start all the same, and in order."""
         key = message.agent
-        agent = self._agents.get(key)
-        group = self._groups.get(self._owner.group_of(key))
+        agent = self._shares.agents.get(key)
         has_backlog = agent is not None and agent.backlog is not None
-        is_group_busy = group is not None and len(group.ready) >= MAX_LOOKUPS
+        is_group_busy = self._shares.ready_in_group_of(key) >= MAX_LOOKUPS
         if has_backlog or is_group_busy:  # the job would only wait in memory
             return
         rank = message.rank
@@ -391,24 +336,14 @@ class DueQueue:
                 # a later one without an earlier one.
                 for message in sorted(found, key=attrgetter("rank")):
                     if message.is_pending and message.rank <= last and self._owner.is_ours(message):
-                        self._enqueue(self._agent(key), message)
+                        self._enqueue(self._shares.agent(key), message)
                 self._ramp_up()
         except StoreError:  # the reader will get to them
             return
         finally:
             del self._lookups[key]
 
-    def _agent(self, key: AgentKey) -> _Agent:
-        """The agent's entry. ``_requeue`` must follow, which removes it again if it has nothing."""
-        agent = self._agents.get(key)
-        if agent is None:
-            name = self._owner.group_of(key)
-            group = self._groups.get(name) or self._groups.setdefault(name, _Group(name))
-            group.agents += 1
-            agent = self._agents[key] = _Agent(key, group)
-        return agent
-
-    def _enqueue(self, agent: _Agent, message: DurableMessage, *, may_spill: bool = True) -> None:
+    def _enqueue(self, agent: AgentQueue, message: DurableMessage, *, may_spill: bool = True) -> None:
         key = message.key
         if key in self._waiting or key in self._in_flight:
             pass
@@ -418,32 +353,32 @@ class DueQueue:
             rank_ms = message.due_ms
             if may_spill and agent.backlog is not None:  # retries, reminders and events don't wait for a whole backlog
                 rank_ms = min(rank_ms, agent.backlog[0])
-            heappush(agent.waiting, _Waiting(rank_ms, message.created_us, key, self._weight_of(message)))
+            heappush(agent.waiting, WaitingMessage(rank_ms, message.created_us, key, self._shares.weight_of(message)))
             self._waiting.add(key)
         self._requeue(agent)
 
     # -- backlogs ----------------------------------------------------------------------------------------------
 
-    def _spills(self, agent: _Agent, message: DurableMessage) -> bool:
+    def _spills(self, agent: AgentQueue, message: DurableMessage) -> bool:
         """Whether the message belongs in its agent's backlog."""
         if agent.backlog is None and len(agent.waiting) < self._limits.max_waiting_per_agent:
             return False
         # Woken jobs that stayed in memory could keep the agent's queue too long for any refill.
         is_in_line = not message.starts or message.was_suspended
-        if message.kind is not Kind.JOB or message.state != "queued" or not is_in_line:
+        if message.kind is not Kind.JOB or not message.is_idle or not is_in_line:
             return False
         # A job of the same millisecond as the backlog's head may rank before or after it. The refill sorts them.
         is_ahead = agent.backlog is not None and message.due_ms < agent.backlog[0]
         return not is_ahead and self._backlogs is not None and self._owner.may_use_backlogs(self.agent_type)
 
-    def _added_to_backlog(self, agent: _Agent, job: DurableMessage) -> None:
+    def _added_to_backlog(self, agent: AgentQueue, job: DurableMessage) -> None:
         if self._spills(agent, job) or job.due_ms > self.reader.complete_ms:
             self._mark_unread(agent, job.rank)
         else:  # the backlog has drained during the insertion
             self._enqueue(agent, job, may_spill=False)
             self._ramp_up()
 
-    def _mark_unread(self, agent: _Agent, rank: Rank, unspilled: DurableMessage | None = None) -> None:
+    def _mark_unread(self, agent: AgentQueue, rank: Rank, unspilled: DurableMessage | None = None) -> None:
         """The backlog has a job of this rank, or gets it."""
         position = rank[0], ""
         agent.backlog = min(agent.backlog or position, position)
@@ -454,10 +389,10 @@ class DueQueue:
         elif self._needs_refill(agent):
             self._synchronize(agent)
 
-    def _needs_refill(self, agent: _Agent) -> bool:
+    def _needs_refill(self, agent: AgentQueue) -> bool:
         return agent.backlog is not None and len(agent.waiting) <= self._limits.max_waiting_per_agent // 4
 
-    def _synchronize(self, agent: _Agent) -> list[DurableMessage]:
+    def _synchronize(self, agent: AgentQueue) -> list[DurableMessage]:
         """One task per agent both writes and reads, so that a read sees all earlier spills."""
         if agent.unspilled is None:
             agent.unspilled = []
@@ -465,27 +400,31 @@ class DueQueue:
                 self._tasks.spawn(self._spill_and_refill(self._backlogs, agent, agent.unspilled), self._tasks.context)
         return agent.unspilled
 
-    async def _spill_and_refill(self, backlogs: Backlogs, agent: _Agent, unspilled: list[DurableMessage]) -> None:
-        while not self.reader.closed and (unspilled or self._needs_refill(agent)):
-            try:
-                agent.added = None
-                count = len(unspilled)  # more may be appended during the write
-                if count:
-                    await backlogs.add(agent.key, list({job.key: job for job in unspilled}.values()))
-                    del unspilled[:count]
-                    self._unspilled -= count
-                    self.reader.resume()
-                if self._needs_refill(agent) and not await self._refill(backlogs, agent):
-                    self.reader.scan()
-                    await asyncio.sleep(BURST_S if not self.reader.is_lagging else RETRY_S)
-            except StoreError:
-                await asyncio.sleep(RETRY_S)
-            if unspilled:  # their write has failed, or is yet to come
-                self._mark_unread(agent, min(job.rank for job in unspilled))
+    async def _spill_and_refill(self, backlogs: Backlogs, agent: AgentQueue, unspilled: list[DurableMessage]) -> None:
+        await repeating(partial(self._synchronize_once, backlogs, agent, unspilled), f"the backlog of {agent.key!r}")
         agent.unspilled = None
         self._requeue(agent)
 
-    async def _refill(self, backlogs: Backlogs, agent: _Agent) -> bool:
+    async def _synchronize_once(self, backlogs: Backlogs, agent: AgentQueue, unspilled: list[DurableMessage]) -> bool:
+        """Returns False if there was nothing to do."""
+        if self.reader.closed or not (unspilled or self._needs_refill(agent)):
+            return False
+        agent.added = None
+        try:
+            if count := len(unspilled):  # more may be appended during the write
+                await backlogs.add(agent.key, list({job.key: job for job in unspilled}.values()))
+                del unspilled[:count]
+                self._unspilled -= count
+                self.reader.resume()
+            if self._needs_refill(agent) and not await self._refill(backlogs, agent):
+                self.reader.scan()
+                await asyncio.sleep(BURST_S if not self.reader.is_lagging else RETRY_S)
+        finally:
+            if unspilled:  # their write has failed, or is yet to come
+                self._mark_unread(agent, min(job.rank for job in unspilled))
+        return True
+
+    async def _refill(self, backlogs: Backlogs, agent: AgentQueue) -> bool:
         """Move the backlog's next jobs to the agent's queue. Returns False if some have to wait for the reader."""
         page = await backlogs.read(agent.key, agent.backlog or START)
         if not self._owner.is_home(agent.key):  # the agent has moved during the read
@@ -493,7 +432,7 @@ class DueQueue:
             agent.adopted = ()
             return True
         self.release()  # a delayed job whose timer is late may rank before those of the page
-        first_unknown = self._first_unknown(agent, page)
+        first_unknown = _first_unknown(agent, page, self.reader.complete_ms)
         ready = [job for job in (*agent.adopted, *page.messages) if job.rank < first_unknown]
         withheld = [job for job in (*agent.adopted, *page.messages) if job.rank >= first_unknown]
         agent.adopted = [job for job in agent.adopted if job.rank >= first_unknown]
@@ -511,55 +450,17 @@ class DueQueue:
         self._ramp_up()
         return all(job.due_ms <= self.reader.complete_ms for job in withheld)
 
-    def _first_unknown(self, agent: _Agent, page: Page) -> Rank:
-        """The lowest rank that a job of the agent can have if it is neither in memory nor on this page."""
-        ranks = [(self.reader.complete_ms + 1, 0)]  # in the part of the type's queue that is yet to be read
-        if agent.added is not None:  # on its way to the backlog, or written there during the read
-            ranks.append(agent.added)
-        if page.end is not None:  # on the next page, which adopted jobs may reach into
-            ranks.append((page.end[0] + 1, 0))
-        return min(ranks)
-
     # -- starting ----------------------------------------------------------------------------------------------
 
-    def _requeue(self, agent: _Agent) -> None:
-        """Put an agent and its group where their state requires. Those that are in a rotation keep their place."""
-        group = agent.group
-        if agent.waiting or group.ready or agent.backlog is not None:  # else neither is in a rotation, or joins one
-            self._rotate(agent, group)
-        is_unused = not (agent.waiting or agent.in_flight) and agent.backlog is None and agent.unspilled is None
-        if is_unused and self._agents.get(agent.key) is agent:  # a late call must not remove its successor
-            del self._agents[agent.key]
-            group.agents -= 1
-            if not group.agents:
-                del self._groups[group.name]
-
-    def _rotate(self, agent: _Agent, group: _Group) -> None:
-        can_start_more = agent.waiting and agent.weight < self._limits.max_in_flight_per_agent
-        if can_start_more and not self.reader.closed:
-            group.ready[agent] = None
-        else:
-            group.ready.pop(agent, None)
-        # A group is in at most one rotation. Only the idle one may use the reserved half of the capacity.
-        rotation = self._busy_groups if group.weight else self._idle_groups
-        other = self._idle_groups if group.weight else self._busy_groups
-        other.pop(group, None)
-        if group.ready:
-            rotation[group] = None
-        else:
-            rotation.pop(group, None)
+    def _requeue(self, agent: AgentQueue) -> None:
+        """The agent's messages have changed."""
+        self._shares.requeue(agent)
         if self._needs_refill(agent):
             self._synchronize(agent)
 
-    def _next_rotation(self) -> OrderedDict[_Group, None] | None:
-        if self._idle_groups and self._weight < self._limits.max_in_flight:
-            return self._idle_groups
-        return self._busy_groups if self._busy_groups and self._weight < self._limits.max_in_flight // 2 else None
-
     def _start_next(self) -> asyncio.Task[None] | None:
         """Start the first message of the agent whose turn it is, if there is capacity."""
-        while (rotation := self._next_rotation()) is not None:
-            agent = rotation.popitem(last=False)[0].ready.popitem(last=False)[0]
+        while (agent := self._shares.take_next()) is not None:
             _, _, key, weight = heappop(agent.waiting)
             if key in self._waiting:  # else it was changed or deleted while it waited
                 self._waiting.remove(key)
@@ -571,7 +472,7 @@ class DueQueue:
         return None
 
     def _ramp_up(self) -> None:
-        if not self._is_ramping_up and self._next_rotation() is not None:
+        if not self._is_ramping_up and self._shares.has_next:
             self._is_ramping_up = True
             self._tasks.spawn(self._start_in_bursts(), self._tasks.context)
 
@@ -587,22 +488,21 @@ class DueQueue:
             self._is_ramping_up = False
 
     def _start(
-        self, agent: _Agent, key: str, weight: int, message: DurableMessage | None, storage: MessageStore | None = None
+        self,
+        agent: AgentQueue,
+        key: str,
+        weight: int,
+        message: DurableMessage | None,
+        storage: MessageStore | None = None,
     ) -> asyncio.Task[None]:
         self._in_flight[key] = False
         agent.reading += message is None
-        self._account(agent, 1, weight)
+        self._shares.account(agent, 1, weight)
+        self._requeue(agent)
         return self._tasks.spawn(self._run(agent, key, weight, message, storage or self.storage), self._tasks.context)
 
-    def _account(self, agent: _Agent, count: int, weight: int) -> None:
-        agent.in_flight += count
-        agent.weight += weight
-        agent.group.weight += weight
-        self._weight += weight
-        self._requeue(agent)
-
     async def _run(
-        self, agent: _Agent, key: str, weight: int, message: DurableMessage | None, storage: MessageStore
+        self, agent: AgentQueue, key: str, weight: int, message: DurableMessage | None, storage: MessageStore
     ) -> None:
         try:
             if message is None:
@@ -615,8 +515,9 @@ class DueQueue:
         finally:
             del self._in_flight[key]
             agent.weight += self._excused.pop(key, 0)
-            self._account(agent, -1, -weight)
-        if self._idle_groups or self._busy_groups:
+            self._shares.account(agent, -1, -weight)
+            self._requeue(agent)
+        if self._shares.has_ready:
             self._start_next()
             self._ramp_up()
         else:
@@ -638,5 +539,12 @@ class DueQueue:
             message = message or await self.storage.get_despite_outage(key, partial(self._owner.is_home, agent))
         return message
 
-    def _weight_of(self, message: DurableMessage) -> int:
-        return min(1 + message.size_bytes // WEIGHT_BYTES, self._limits.max_in_flight_per_agent)
+
+def _first_unknown(agent: AgentQueue, page: Page, complete_ms: int) -> Rank:
+    """The lowest rank that a job of the agent can have if it is neither in memory nor on this page."""
+    ranks = [(complete_ms + 1, 0)]  # in the part of the type's queue that is yet to be read
+    if agent.added is not None:  # on its way to the backlog, or written there during the read
+        ranks.append(agent.added)
+    if page.end is not None:  # on the next page, which adopted jobs may reach into
+        ranks.append((page.end[0] + 1, 0))
+    return min(ranks)

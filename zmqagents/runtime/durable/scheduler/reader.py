@@ -30,7 +30,11 @@ from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import HostedType
 from zmqagents.runtime.cluster.view import ClusterView
-from zmqagents.runtime.durable.store.message import DurableMessage
+from zmqagents.runtime.durable.core.message import DurableMessage
+from zmqagents.runtime.durable.core.transitions import (
+    Unblocked,
+)
+from zmqagents.runtime.durable.store.retries import repeating
 from zmqagents.runtime.durable.store.schema import MARKER, MARKER_RENEWAL_MS, backlog_of, blocked_queue_of, markers_of
 from zmqagents.runtime.durable.store.storage import (
     PAGE,
@@ -212,13 +216,7 @@ class QueueReader:
 
     async def _scan(self) -> None:
         try:
-            while not self.closed:
-                try:
-                    if not await self._read_page():
-                        break
-                except StoreError as error:
-                    logger.debug("the queue of %r can't be read: %s", self._agent_type, error)
-                    await asyncio.sleep(RETRY_S)
+            await repeating(self._read_page, f"the queue of {self._agent_type!r}", pause_s=RETRY_S)
         finally:
             self._is_scanning = self.is_lagging = False
         if self._is_rescanning:
@@ -233,6 +231,8 @@ class QueueReader:
 
     async def _read_page(self) -> bool:
         """Returns whether another page has to be read now."""
+        if self.closed:
+            return False
         if self._needs_preparation:
             self._needs_preparation = False
             try:
@@ -445,10 +445,11 @@ class BlockedWork:
         )
 
     async def _release(self, messages: list[DurableMessage]) -> None:
-        changes = [(message, message.unblocked()) for message in messages]
-        changes.sort(key=lambda change: (change[1].due_ms, change[1].created_us))  # their original order
-        for start in range(0, len(changes), PAGE):
-            swaps = await asyncio.gather(*(self._store.swap(*change) for change in changes[start : start + PAGE]))
+        messages = sorted(messages, key=lambda one: (one.place_ms, one.created_us))  # their original order
+        for start in range(0, len(messages), PAGE):
+            swaps = await asyncio.gather(
+                *(self._store.apply(one, Unblocked()) for one in messages[start : start + PAGE])
+            )
             for applied, latest in swaps:
                 if applied and latest is not None:
                     await self._announce(latest)

@@ -1,7 +1,7 @@
 """Runs the durable messages of the agents whose home (SPEC.md section 8.6) is this process.
 
 The home decides when a message runs (``due_queue.py``), and asks the process that has the agent to make the attempt
-(``executor.py``). There are no leases: a message is running for as long as the process named in its record is alive.
+(``routing.py``). There are no leases: a message is running for as long as the process named in its record is alive.
 Homes change with the hosts of a type, so its queue is then read again (``reader.py``). If two processes take themselves
 for the home, the store lets one attempt finish.
 """
@@ -12,120 +12,37 @@ import asyncio
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from types import NoneType
 from typing import Protocol, TypeVar
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from zmqagents.errors import StoreError, ZmqAgentsError
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
-from zmqagents.protocol.wire.records import Record
-from zmqagents.runtime.calls.client import Failure, RpcClient
 from zmqagents.runtime.cluster.view import ClusterView
-from zmqagents.runtime.durable.execution.attempt import Dispatch
+from zmqagents.runtime.durable.core.message import DurableMessage, JobPhase, Kind
 from zmqagents.runtime.durable.execution.executor import (
     CHECK_SIGNALS,
     INTERRUPT_JOB,
-    RUN_MESSAGE,
-    Executor,
-    RunRequest,
 )
-from zmqagents.runtime.durable.execution.order import DispatchOrder
 from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
-from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
+from zmqagents.runtime.durable.scheduler.insertion import Insertion
 from zmqagents.runtime.durable.scheduler.reader import Backlogs, BlockedWork, DueBatch, SchedulerLimits
+from zmqagents.runtime.durable.scheduler.routing import AttemptRouter, SchedulerServices
 from zmqagents.runtime.durable.scheduler.watchers import UnfinishedJobs, Watchers
 from zmqagents.runtime.durable.store.journal_records import wake_parent
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind
-from zmqagents.runtime.durable.store.storage import MessageStore, Swap, versioned
+from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
 
 logger = logging.getLogger("zmqagents")
 T = TypeVar("T")
 
-
-# -- insertion -----------------------------------------------------------------------------------------------------
-# Saves a write for a job that can start at once: it is inserted as running.
-
-
-class Insertion(MessageStore):
-    """The one write that stores a new job, and the storage for an attempt at the job while it has version 0.
-
-    If the attempt gets to its first write without waiting for anything, that write inserts the job. Otherwise the
-    scheduler inserts it as queued. ``on_written`` is called when the write has ended, before the attempt continues.
-
-    If the insertion fails, the attempt ends at once, or never begins. The job may be submitted again, and would
-    otherwise start only after this attempt, behind later ones. If it is in the store, the stored job takes its place.
-    """
-
-    def __init__(self, records: MessageStore, job: DurableMessage, on_written: Callable[[Insertion], None]) -> None:
-        self.store = records.store
-        self.clock = records.clock
-        self._records = records
-        self.job = job
-        """As it is written, once that has begun."""
-        self._on_written = on_written
-        self._write_ended: asyncio.Future[Sequence[bool]] | None = None
-        self.is_applied = False
-        self.is_scheduled = False
-        """If it isn't, and the write has not failed, the stored job has to be announced."""
-        self.error: StoreError | None = None
-
-    def begin(self, job: DurableMessage | None = None, queue: str | None = None) -> asyncio.Future[Sequence[bool]]:
-        """Start the write, unless it has begun; with ``queue``, into that instead of the job's own."""
-        if self._write_ended is None:
-            self.job = versioned(job or self.job)
-            self._write_ended = self._records.insert_job(self.job, queue)
-            self._write_ended.add_done_callback(self._written)
-        return self._write_ended
-
-    def _written(self, write: asyncio.Future[Sequence[bool]]) -> None:
-        try:
-            [self.is_applied] = write.result()
-        except StoreError as error:
-            self.error = error
-        except asyncio.CancelledError:  # together with the attempt, at a stop
-            self.error = StoreError("the request was interrupted while the job was being stored")
-        self.has_rejected = not self.is_applied
-        self._on_written(self)
-
-    async def await_insertion(self) -> None:
-        """See ``MessageStore``."""
-        with suppress(StoreError):
-            await self.begin()
-
-    async def get(self, key: str) -> DurableMessage | None:
-        """See ``MessageStore``."""
-        await self.await_insertion()
-        return await self._records.get(key)
-
-    async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
-        """See ``MessageStore``."""
-        if old.version:
-            return await self._records.swap(old, new)
-        is_first = self._write_ended is None and new is not None
-        try:
-            [is_applied] = await self.begin(new)
-            if not is_applied:  # the key is taken
-                return Swap(False, await self._records.get(old.key))
-        except StoreError:  # the submitter gets the error
-            return Swap(False, None)
-        return Swap(True, self.job) if is_first else await self._records.swap(self.job, new)
-
-
-def _begin_all(insertions: list[Insertion]) -> None:
-    for insertion in insertions:
-        insertion.begin()
-
-
-# -- scheduler -----------------------------------------------------------------------------------------------------
 
 LIMITS = SchedulerLimits()
 FIRST_PAUSE_S = 0.05  # while a message makes no progress; it doubles
@@ -184,22 +101,6 @@ class DelayLog:
             logger.warning("jobs and reminders are delayed: %s", error)
 
 
-class SchedulerServices(Struct, frozen=True, kw_only=True):
-    """What a scheduler needs of its process."""
-
-    view: ClusterView
-    client: RpcClient
-    operations: Operations
-    executor: Executor
-    liveness: Liveness
-    tasks: Tasks
-    group_of: Callable[[AgentKey], Hashable]
-    store_identity: str
-    send_as_call: Dispatch
-    """Delivers a reminder to a host that can't make attempts."""
-    warn: Callable[[Exception], None]
-
-
 class Scheduler:
     """The queues of one process, for the messages in ``storage``. ``relay`` delivers its events, if it has any."""
 
@@ -208,13 +109,10 @@ class Scheduler:
         self.view = self._view = services.view
         self.liveness = self._liveness = services.liveness
         self._node = services.view.node
-        self._client = services.client
         self._operations = services.operations
         self._executor = services.executor
         self._relay = relay
-        self._send_as_call = services.send_as_call
         self.tasks = self._tasks = services.tasks
-        self._store_identity = services.store_identity
         self._warn = services.warn
         self.group_of = services.group_of
         self.is_ceded = services.view.is_ceded
@@ -223,10 +121,6 @@ class Scheduler:
         self.limits = LIMITS
         self.backlogs: Backlogs | None = Backlogs(storage, self.limits)
         self.blocked = BlockedWork(services.view, storage, self.announce)
-        self._hosts: dict[str, NodeId] = {}
-        """By key: the process that has been asked for an attempt."""
-        self._awaited: set[str] = set()
-        """The keys of the messages in flight that a handler waits for, and which may therefore overtake."""
         self._queues: dict[str, DueQueue] = {}
         """By agent type."""
         self.watchers = Watchers(self._view.own, self._home_of)
@@ -236,7 +130,7 @@ class Scheduler:
         """The new jobs whose attempts were started in this iteration of the event loop."""
         self._inserting: Counter[AgentKey] = Counter()
         """By agent: its new jobs that are being stored as queued. The queue learns of them only afterwards."""
-        self._order = DispatchOrder(self._view.own, self._view.is_keyless)
+        self.router = AttemptRouter(services, self.is_home, self.watchers.dispatched)
         self.closed = False
 
     def handlers(self) -> list[Handler]:
@@ -382,7 +276,7 @@ class Scheduler:
         self.watchers.forget(key)
         self.unfinished.note(key, message)
         self.queue(agent_type_of(message.agent)).changed(key, message, in_backlog=in_backlog)
-        if message.state == "cancelled":
+        if message.phase is JobPhase.CANCELLED:
             self._withdraw(message)
         if message.has_outcome:
             self.watchers.notify(key, message)
@@ -395,15 +289,15 @@ class Scheduler:
     async def _wake_parent(self, child: DurableMessage) -> None:
         with suppress(StoreError):  # a waiting parent also checks its children now and then
             parent = await wake_parent(self.storage, child)
-            if parent is not None and parent.state == "running":
+            if parent is not None and parent.is_running:
                 self._notify_peer(parent.runner, CHECK_SIGNALS, parent.key)
             elif parent is not None:
                 await self.announce(parent)
 
     def _withdraw(self, message: DurableMessage) -> None:
         """An attempt that still waits for its turn would find out only then that its job has ended."""
-        host = self._hosts.get(message.key)
-        if host is not None and message.kind is Kind.JOB:
+        host = self.router.host_of(message.key)
+        if host and message.kind is Kind.JOB:
             self._notify_peer(host, INTERRUPT_JOB, message.key)
 
     async def announce(self, message: DurableMessage) -> None:
@@ -424,15 +318,7 @@ class Scheduler:
     def expedite(self, job: DurableMessage) -> None:
         """A handler waits for the job, and may be what the agent's earlier jobs wait for."""
         if self.is_home(job.agent) and self.queue(agent_type_of(job.agent)).expedite(job):
-            self.let_overtake(job.key)
-
-    def let_overtake(self, key: str) -> None:
-        """As ``expedite``, for a job that is in flight."""
-        self._awaited.add(key)
-
-    def host_of(self, key: str) -> NodeId:
-        """The process that has been asked for an attempt at the message; empty if there is none."""
-        return self._hosts.get(key, b"")
+            self.router.let_overtake(job.key)
 
     def known(self, agent: AgentKey, key: str) -> DurableMessage | None:
         """The job, if this process has only just started or finished it, so that reading it would add nothing."""
@@ -457,9 +343,7 @@ class Scheduler:
         try:
             message = await self._run_while_due(storage, key, message)
         finally:
-            self._order.remove(key)
-            self._hosts.pop(key, None)
-            self._awaited.discard(key)
+            self.router.forget(key)
         if message is not None and not message.version:  # a new job whose attempt ended before its first write
             with suppress(StoreError):
                 message = await storage.get(key)
@@ -476,7 +360,7 @@ class Scheduler:
         while not self.closed:
             try:
                 before = message = message or await storage.get(key)
-                # A job that is not stored yet was due a moment ago, and ``_may_go`` checks its home.
+                # A job that is not stored yet was due a moment ago, and the router checks its home.
                 if message is not None and (not message.version or self._is_due(storage, message)):
                     message = await self._attempt(storage, message)
                 if before is None or message is None or not self._is_due(storage, message):
@@ -490,7 +374,7 @@ class Scheduler:
             except ZmqAgentsError as error:
                 self._warn(error)
                 if unavailable_in(error) is None:  # it may be the only one that fails, whereas an outage holds all
-                    self._order.remove(key)
+                    self.router.order.remove(key)
                 message = None
             if storage.has_rejected and message is not None and not message.version:
                 message = None  # a stored job takes its place at once, or later ones would overtake it
@@ -505,84 +389,16 @@ class Scheduler:
         return message.is_pending and message.due_ms <= storage.clock.now_ms() and self.is_ours(message)
 
     async def _attempt(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
-        """Have the agent's process make an attempt, or wait for the one that is under way.
-
-        A message that would overtake another is returned unchanged: waiting for that could block its agent's move.
-        """
         if message.kind is Kind.EVENT and self._relay is not None:
             return await self._relay.deliver(message)
-        if message.cleanup is not None:  # so that its callers read its state, rather than wait for this attempt
+        if message.is_cleaning_up:  # so that its callers read its state, rather than wait for this attempt
             self.queue(agent_type_of(message.agent)).changed(message.key, message)
-        agent = message.agent
-        if self._order.has_held(agent):
-            await self._order.wait(message)
-        try:
-            if message.state == "running" and self._liveness.is_reachable(message):  # a former home has started it
-                latest = await self._await_runner(storage, message)
-            elif self._node.agents.enter_active(agent, message.type_name):  # the usual case, which needs no route
-                try:
-                    may_go = self._may_go(storage, message, self._view.own)
-                    latest = await self._executor.run(storage, message) if may_go else message
-                finally:
-                    self._client.left(agent)
-            else:
-                latest = await self._follow_agent(storage, message)
-        except (ZmqAgentsError, *UNREACHABLE):
-            self._order.hold(message)
-            raise
+        latest = await self.router.attempt(storage, message)
         if latest is not None and self._is_due(storage, latest):
-            self._order.hold(latest)
+            self.router.order.hold(latest)
         return latest
 
-    async def _await_runner(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
-        self._order.hold(message)
-        if not self._may_go(storage, message, message.runner):
-            return message
-        return (await self._operations.ask(message.runner, RUN_MESSAGE, self._request(storage, message))).latest
 
-    async def _follow_agent(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
-        route = self._client.route_to(message.agent, None, message.type_name)
-        self._order.hold(message)
-        here = partial(self._run_here, storage, message)
-        return await self._client.follow(route, here, partial(self._run_there, storage, message))
-
-    async def _run_here(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
-        may_go = self._may_go(storage, message, self._view.own)
-        return await self._executor.run(storage, message) if may_go else message
-
-    async def _run_there(
-        self, storage: MessageStore, message: DurableMessage, host: Record
-    ) -> DurableMessage | Failure | None:
-        if not message.version:  # another process can run only what is stored
-            return await storage.get(message.key)
-        if not self._may_go(storage, message, host.node_id):
-            return message
-        if self._view.lacks_jobs(host.node_id):  # release 0.1.0: the attempt is made here, and its handler is a call
-            if message.kind is not Kind.REMINDER:
-                raise self._view.unsupported(host.node_id, message.agent)
-            return await self._executor.run(storage, message, self._send_as_call)
-        if message.cleanup is not None and self._view.lacks_replay(host.node_id):  # it would carry on with the job
-            reason = f"{self._node.label(host.node_id)} needs zmqagents 0.4.0 for it"
-            return (await storage.swap(message, message.dead_lettered(reason, storage.clock.now_ms()))).latest
-        request = self._request(storage, message)
-        result = await self._operations.send(
-            host, RUN_MESSAGE, request, agent=message.agent, type_name=message.type_name
-        )
-        if isinstance(result, f.Reply):
-            return RUN_MESSAGE.decode(result.payload).latest
-        self._order.hold(message)  # it is no longer at that host, and later ones must wait while it finds the next
-        return result
-
-    def _may_go(self, storage: MessageStore, message: DurableMessage, host: NodeId) -> bool:
-        """The home may have changed during a wait, and only the present one knows the order."""
-        if storage.has_rejected and not message.version:  # it holds the place of the job that was submitted again
-            return False
-        is_serial = self._executor.is_serial(message.agent) and message.key not in self._awaited
-        if not self.is_home(message.agent) or not self._order.admit(message, host, is_serial=is_serial):
-            return False
-        self._hosts[message.key] = host
-        self.watchers.dispatched(message.key)
-        return True
-
-    def _request(self, storage: MessageStore, message: DurableMessage) -> RunRequest:
-        return RunRequest(self._store_identity, storage.name, message.header())
+def _begin_all(insertions: list[Insertion]) -> None:
+    for insertion in insertions:
+        insertion.begin()

@@ -14,8 +14,8 @@ from msgspec import Struct, field
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.cluster.view import ClusterView
+from zmqagents.runtime.durable.core.message import DurableMessage, JobPhase, Kind
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.schema import blocked_queue_of, queue_of, split_key
 from zmqagents.runtime.durable.store.storage import PAGE, START, MessageStore, Position
 from zmqagents.runtime.tasks import Tasks
@@ -126,7 +126,7 @@ class Watchers:
     def notify(self, key: str, message: DurableMessage | None) -> None:
         """The message is no longer due."""
         self._recent.pop(key, None)
-        if message is not None and message.state == "succeeded":
+        if message is not None and message.phase is JobPhase.SUCCEEDED:
             retained = message if len(message.body or b"") <= MAX_RECENT_BYTES else message.header()
             self._recent[key] = retained, self._loop.time() + min(RECENT_S, message.retention_ms / 1_000)
             if len(self._recent) > MAX_RECENT:

@@ -40,8 +40,9 @@ from zmqagents.errors import (
 )
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.context import User, add_user
-from zmqagents.runtime.durable.store.journal_records import Entry, Guard, Signal, store_signal
-from zmqagents.runtime.durable.store.message import NEVER_MS, Body, DurableMessage, Kind, Payload, RetryPolicy, encode
+from zmqagents.runtime.durable.core.entries import Entry
+from zmqagents.runtime.durable.core.message import NEVER_MS, Body, DurableMessage, Kind, Payload, RetryPolicy, encode
+from zmqagents.runtime.durable.store.journal_records import Guard, Signal, store_signal
 from zmqagents.runtime.durable.store.schema import (
     COLLECTED,
     DECIDED,

@@ -12,8 +12,7 @@ the mailbox, so of a signal and a suspension that race, one fails its condition 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
-from typing import Literal, NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import msgspec
 from msgspec import Struct
@@ -22,15 +21,18 @@ from msgspec.structs import replace
 from zmqagents.errors import AlreadyDecidedError, JobError, JobFinishedError, JobNotFoundError, NotApproverError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.context import User, user_prefix
-from zmqagents.runtime.durable.store.message import (
+from zmqagents.runtime.durable.core.entries import Entry, Path, check_not_acted_on, outlasts_requeueing
+from zmqagents.runtime.durable.core.life_cycle import apply
+from zmqagents.runtime.durable.core.message import (
     MAX_LISTED_WAITS,
-    NEVER_MS,
     DurableMessage,
+    JobPhase,
     JobReference,
     Payload,
     Wait,
     encode,
 )
+from zmqagents.runtime.durable.core.transitions import Rechecked, Transition, Woken
 from zmqagents.runtime.durable.store.schema import ENTRIES, MAILBOX, OWNED, journal_of, split_key
 from zmqagents.runtime.durable.store.storage import PAGE, MessageStore, message_of, new_version, replacement
 from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
@@ -41,74 +43,6 @@ MAX_CLOSING_S = 2.0  # for a job to commit after its last look at the mailbox; t
 GO_AHEAD = "earlier turn"  # the signal that makes a job due which stands back; release 0.3.0's turns wait for it
 MAX_SIGNALS = 1_000  # of one job
 MAX_SIGNAL_BYTES = 16 << 20  # of all of them together: each signal rewrites the mailbox
-
-EntryKind: TypeAlias = Literal["step", "signal", "sleep", "job", "result", "cancel", "note"]
-Ending: TypeAlias = Literal["", "done", "timeout", "abandoned", "failed", "retrying"]
-Path: TypeAlias = tuple[tuple[str, int], ...]
-"""From the outermost step inwards: a name, and how often it was used before. A child job has its key as its name."""
-
-
-class Entry(Struct, omit_defaults=True, gc=False):
-    """A step, a wait, a child job, a look at another job's result, the job's cancellation, or an adapter's note."""
-
-    kind: EntryKind
-    path: Path
-    started_ms: int
-    ended_ms: int = 0
-    outcome: Ending = ""
-    """Empty while it is unfinished. It is abandoned if the handler has cancelled it."""
-    deadline_ms: int = NEVER_MS
-    """That of a wait; for a step that is retrying, the time of its next try."""
-    signal: int | None = None
-    """The position in the mailbox of the signal that a wait has consumed."""
-    epoch: int = 0
-    """The job's ``planned_ms`` at the time."""
-    index: int = 0
-    """Its position in the journal."""
-    seen: tuple[int, ...] = ()
-    """For each level of the path: the index of the latest outcome that its code had seen there when it began."""
-    tries: int = 0
-    """The failed tries of a step that has a retry policy."""
-    released: int = 0
-    """If its outcome no longer stands, so that it runs again: the length of the journal when that was decided."""
-    digest: bytes = b""
-    """The digest of a step's arguments; without any, of its closure if other tasks were at work."""
-    is_shared: bool = False
-    """Whether another task that was alive at the time had used its name."""
-    is_ordered: bool = True
-    """The remaining fields are explained in ``execution/replay.py``."""
-    is_sequential: bool = False
-    batch: int | None = None
-    elapsed_ms: int = 0
-    overtakes: bool = False
-    outlasts_timeout: bool = False
-
-    @property
-    def is_wait(self) -> bool:
-        """Whether it is a wait for a signal, or a sleep."""
-        return self.kind in ("signal", "sleep")
-
-    @property
-    def has_ended(self) -> bool:
-        """Whether it has an outcome that a replay must reproduce."""
-        return self.outcome not in ("", "retrying") and not self.released
-
-    @property
-    def is_failure(self) -> bool:
-        """Whether it has ended without a result, in a way that a retry of the job may undo."""
-        return self.outcome in ("failed", "abandoned") and not self.released
-
-    @property
-    def name(self) -> str:
-        """The path as text, such as ``plan/model#2``."""
-        return "/".join([f"{name}#{count + 1}" if count else name for name, count in self.path])
-
-    def follows(self, failure: Entry) -> bool:
-        """Whether it is a finished step or a child job that began after its code had seen the failure."""
-        level = len(failure.path) - 1
-        is_effect = self.kind == "job" or (self.kind == "step" and self.outcome == "done")
-        is_beside = self.path[:level] == failure.path[:level] and self.path[: level + 1] != failure.path
-        return is_effect and is_beside and level < len(self.seen) and self.seen[level] >= failure.index
 
 
 class _Envelope(Struct, gc=False):
@@ -250,58 +184,15 @@ async def read_journal(store: RecordStore, job: DurableMessage) -> tuple[list[tu
         if not entry.path:
             entry = _decode_envelope(record.header).entry or entry
         entry.index = index  # release 0.3.0 doesn't store it
-        if entry.epoch == job.planned_ms or _outlasts_requeueing(entry):
+        if entry.epoch == job.planned_ms or outlasts_requeueing(entry):
             latest.pop((entry.kind, entry.path), None)
             latest[entry.kind, entry.path] = entry, record.body or b""
     return list(latest.values()), mailbox_of(job, records[0])
 
 
-def _outlasts_requeueing(entry: Entry) -> bool:
-    """``retry()`` starts waits and the tries of steps anew, and ends a cancellation."""
-    if entry.kind in ("step", "result"):
-        return entry.outcome in ("done", "failed", "abandoned")
-    return entry.kind in ("job", "note")
-
-
-def unused_failures(entries: Iterable[Entry]) -> list[Entry]:
-    """The failures that nothing ``follows``. The job has not acted on them, so their steps may run again."""
-    failures: list[Entry] = []
-    latest: dict[tuple[Path, int], Entry] = {}
-    for entry in entries:
-        if entry.is_failure:
-            failures.append(entry)
-        elif entry.kind == "job" or (entry.kind == "step" and entry.outcome == "done"):
-            # Per enclosing step, the one that has seen most follows whatever any other follows.
-            for level, seen in enumerate(entry.seen[: len(entry.path)]):
-                place = entry.path[:level], level
-                if place not in latest or latest[place].seen[level] < seen:
-                    latest[place] = entry
-    followers = (latest.get((failure.path[:-1], len(failure.path) - 1)) for failure in failures)
-    return [one for one, after in zip(failures, followers, strict=True) if after is None or not after.follows(one)]
-
-
 async def check_resumable(store: RecordStore, job: DurableMessage) -> None:
-    """Raises JobError if steps have acted on the failure that ``resume()`` would undo."""
-    entries = [entry for entry, _ in (await read_journal(store, job))[0]]
-    replayed = {entry.path for entry in entries if entry.kind == "step" and entry.has_ended}
-    for failure in entries:
-        is_inside_replayed_step = any(failure.path[:level] in replayed for level in range(1, len(failure.path)))
-        if not failure.released or failure.outcome == "done" or is_inside_replayed_step:
-            continue
-        if later := [one for one in entries if one.index < failure.released and one.follows(failure)]:
-            names = ", ".join(map(label_of, later[:10])) + (", ..." if len(later) > 10 else "")
-            raise JobError(
-                f"{job.label} can't be resumed: {label_of(failure)} would run again, but {names} acted on its failure."
-                " Submit a new job, or use retry() if that is harmless"
-            )
-
-
-def label_of(entry: Entry) -> str:
-    """Names an entry in logs and errors."""
-    if entry.kind in ("job", "result"):
-        agent, _, job_id = split_key(entry.path[-1][0])
-        return f"job {job_id!r} of {agent}"
-    return f"{'step' if entry.kind == 'step' else 'wait'} {entry.name!r}"
+    """As ``check_not_acted_on``, for the stored journal."""
+    check_not_acted_on(job, [entry for entry, _ in (await read_journal(store, job))[0]])
 
 
 async def _read_named_children(store: RecordStore, job: DurableMessage) -> list[DurableMessage | None]:
@@ -378,13 +269,8 @@ async def store_signal(
         now_ms = records.clock.now_ms()
         body = encode((job.created_us, job.planned_ms, [*signals, replace(signal, sent_ms=now_ms)]))
         writes, after = [owned_write(mailbox_key, job, now_ms, version, body)], None
-        is_standing_back = job.status == "queued" and job.was_suspended and not job.is_blocked
-        if (
-            job.is_closing
-            or job.is_waiting_for("signal", signal.name)
-            or (is_standing_back and signal.name == GO_AHEAD)
-        ):
-            write, after = replacement(job, job.woken(now_ms))
+        if _is_woken_by(job, signal):
+            write, after = replacement(job, apply(job, Woken(), now_ms=now_ms).message)
             writes.append(write)
         if decision is not None:
             writes.append(decision)
@@ -396,9 +282,14 @@ async def store_signal(
                 raise AlreadyDecidedError("the request is no longer open")
 
 
-async def rechecked(store: RecordStore, job: DurableMessage, now_ms: int) -> DurableMessage | None:
-    """The waiting job with a later due time, if it is due only for a look at other jobs, and those are unfinished."""
-    if job.status != "waiting" or min(wait.deadline_ms for wait in job.waits) <= now_ms:
+def _is_woken_by(job: DurableMessage, signal: Signal) -> bool:
+    lets_others_go = job.was_suspended and job.phase in (JobPhase.STANDING_BACK, JobPhase.QUEUED)
+    return job.is_closing or job.is_waiting_for("signal", signal.name) or (lets_others_go and signal.name == GO_AHEAD)
+
+
+async def recheck(store: RecordStore, job: DurableMessage, now_ms: int) -> Transition | None:
+    """Postpones a waiting job, if it is due only for a look at other jobs, and those are unfinished."""
+    if job.phase is not JobPhase.WAITING or min(wait.deadline_ms for wait in job.waits) <= now_ms:
         return None
     keys = [wait.name for wait in job.waits if wait.kind == "job"]
     if len(job.waits) == MAX_LISTED_WAITS:
@@ -407,7 +298,7 @@ async def rechecked(store: RecordStore, job: DurableMessage, now_ms: int) -> Dur
     awaited = [one for one in await read_jobs(store, keys) if one is not None and not one.has_outcome]
     if not keys or len(awaited) < len(keys):
         return None
-    return job.rechecked(now_ms, is_parent=all(job.reference.matches(one.parent) for one in awaited))
+    return apply(job, Rechecked(is_parent=all(job.reference.matches(one.parent) for one in awaited)), now_ms=now_ms)
 
 
 async def wake_parent(records: MessageStore, child: DurableMessage) -> DurableMessage | None:
@@ -417,8 +308,8 @@ async def wake_parent(records: MessageStore, child: DurableMessage) -> DurableMe
         if parent is None or not child.parent.matches(parent):
             break
         if not parent.is_waiting_for("job", child.key):
-            return parent if parent.state == "running" and parent.has_steps else None
-        applied, latest = await records.swap(parent, parent.woken(records.clock.now_ms()))
+            return parent if parent.is_running and parent.has_steps else None
+        applied, latest = await records.apply(parent, Woken())
         if applied:
             return latest
     return None

@@ -18,7 +18,7 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from zmqagents.errors import StoreError
-from zmqagents.runtime.durable.store.message import DETACHED, DurableMessage
+from zmqagents.runtime.durable.core.message import DETACHED, DurableMessage
 from zmqagents.runtime.durable.store.storage import MessageStore, Swap, record_of, replacement, versioned
 from zmqagents.state.records import ABSENT, Transaction, Write
 
@@ -27,7 +27,7 @@ MAX_DEAD_OCCURRENCES = 10  # of one reminder, which may fail every few minutes f
 
 def has_open_occurrence(reminder: DurableMessage, now_ms: int) -> bool:
     """Whether an occurrence has fallen due and has not ended. One that waits for its retry has an error."""
-    return reminder.is_pending and (reminder.unblocked().due_ms <= now_ms or reminder.error is not None)
+    return reminder.is_pending and (reminder.place_ms <= now_ms or reminder.error is not None)
 
 
 def detached(reminder: DurableMessage) -> DurableMessage:

@@ -17,7 +17,18 @@ from zmqagents._platform import environment
 from zmqagents.errors import MessageTooLargeError, SerializationError, StoreError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.protocol.wire.records import Record
-from zmqagents.runtime.durable.store.message import DurableMessage, Payload, decode_header, encode, encode_header
+from zmqagents.runtime.durable.core.life_cycle import apply
+from zmqagents.runtime.durable.core.message import (
+    DurableMessage,
+    Payload,
+    decode_header,
+    encode,
+    encode_header,
+)
+from zmqagents.runtime.durable.core.transitions import (
+    JobEvent,
+)
+from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.schema import NOTICE, NOTICES, POSITIONS, position_of, queue_of
 from zmqagents.runtime.operations.flow_control import limit_bytes
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
@@ -151,15 +162,8 @@ class MessageStore:
 
     async def get_despite_outage(self, key: str, is_needed: Callable[[], bool]) -> DurableMessage | None:
         """As ``get``, for a message that holds up later ones. It is retried for as long as it ``is_needed``."""
-        pause_s = FIRST_PAUSE_S
-        while True:
-            try:
-                return await self.get(key)
-            except StoreError as error:
-                if error.is_permanent or not is_needed():
-                    raise
-            await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, MAX_PAUSE_S)
+        read = partial(self.get, key)
+        return await retrying(read, lambda _: is_needed(), pause_s=FIRST_PAUSE_S, max_pause_s=MAX_PAUSE_S)
 
     async def insert(self, message: DurableMessage) -> Swap:
         """Store a message unless its key is taken."""
@@ -196,6 +200,10 @@ class MessageStore:
     async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
         """Replace or delete ``old``, unless it has changed since it was read."""
         return await self._write(*replacement(old, new))
+
+    async def apply(self, message: DurableMessage, event: JobEvent) -> Swap:
+        """As ``swap``, with what the event makes of the message now."""
+        return await self.swap(message, apply(message, event, now_ms=self.clock.now_ms()).message)
 
     async def _write(self, write: Write, new: DurableMessage | None) -> Swap:
         [applied] = await self.store.transact([Transaction([write])])

@@ -9,6 +9,7 @@ import pytest
 from autogen_core import AgentId
 from msgspec.structs import replace
 
+from tests import phases
 from tests.integration.clusters import eventually, within
 from tests.internals import lifecycle_of
 from tests.twins.records import MemoryRecordStore
@@ -17,9 +18,10 @@ from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, Solo
 from tests.unit.runtime.durable.workers import Worker, gates
 from zmqagents import JobFailedError, step
 from zmqagents.runtime.dispatch import failures, ordering
-from zmqagents.runtime.durable.execution import attempt
-from zmqagents.runtime.durable.store import message
-from zmqagents.runtime.durable.store.message import DurableMessage, Kind, Wait, decode_header
+from zmqagents.runtime.durable.core import message
+from zmqagents.runtime.durable.core import transitions as t
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind, Wait, decode_header
+from zmqagents.runtime.durable.store import retries
 from zmqagents.state.engine import RejectedError
 
 JOB = DurableMessage(Kind.JOB, "actor/1", "1", "str", created_us=1, due_ms=1)
@@ -29,7 +31,7 @@ JOB = DurableMessage(Kind.JOB, "actor/1", "1", "str", created_us=1, due_ms=1)
 def _retry_quickly(monkeypatch):
     monkeypatch.setattr(failures, "BACKOFF_MS", 2)
     monkeypatch.setattr(ordering, "PAUSE_S", 0)
-    monkeypatch.setattr(attempt, "STORE_RETRY_S", 0.01)
+    monkeypatch.setattr(retries, "RETRY_S", 0.01)
 
 
 async def hang(_=None):
@@ -44,13 +46,13 @@ def stored(data, job):
     ("during", "survived"),
     [
         (lambda job: job, 2),
-        (DurableMessage.progressed, 49),
+        (lambda job: phases.after(job, t.JournalWritten((), is_closing=False, has_progressed=True)), 49),
         (lambda job: replace(job, waits=(Wait("job", "child", 1),)), 49),
     ],
 )
 def test_crashes_make_a_dead_letter_later_if_the_job_progresses_or_only_waits(during, survived):
     def crash(job, number):
-        return during(job.started(bytes([number]))).crashed(1, b"survivor")
+        return phases.after(during(phases.started(job, runner=bytes([number]))), t.Crashed(b"survivor"))
 
     job = reduce(crash, range(survived), JOB)
     assert (job.dead, crash(job, survived).dead) == (False, True)

@@ -25,8 +25,8 @@ from zmqagents import (
     wait_for_signal,
 )
 from zmqagents.runtime.dispatch import ordering
-from zmqagents.runtime.durable.execution import attempt
-from zmqagents.runtime.durable.store import message
+from zmqagents.runtime.durable.core import transitions as t
+from zmqagents.runtime.durable.execution import handler
 
 HELPER = AgentId("actor", "helper")
 
@@ -73,7 +73,7 @@ async def test_job_that_is_cancelled_after_its_last_step_says_so(host):
     await reach(job, "waiting")
     await job.cancel()
     await eventually(lambda: calls["ship"] == 3 and is_idle(host))
-    assert (await job.status()).last_error == message.CANCELLED_LATE
+    assert (await job.status()).last_error == t.CANCELLED_LATE
 
 
 @pytest.mark.parametrize(("place", "missed"), [("first", "'reserve'"), ("before the wait", "'go'")])
@@ -229,7 +229,7 @@ async def test_clean_up_that_goes_wrong_leaves_the_job_cancelled_with_the_reason
         finally:
             await step("release", gates["never"].wait if obstacle == "hangs" else fail)
 
-    monkeypatch.setattr(attempt, "CLEANUP_S", 0.5)
+    monkeypatch.setattr(handler, "CLEANUP_S", 0.5)
     job = await host.submit(script(stubborn), ACTOR)
     await reach(job, "waiting")
     await job.cancel()
@@ -275,7 +275,7 @@ async def test_parent_is_suspended_until_its_child_wakes_it(caller, monkeypatch)
     async def parent(agent):
         return await wait_for_job(await agent.runtime.submit(script(child), agent.id, job_id="c"))
 
-    monkeypatch.setattr(message, "MIN_RECHECK_MS", 3_600_000)
+    monkeypatch.setattr(t, "MIN_RECHECK_MS", 3_600_000)
     job = await caller.submit(script(parent), SOLOIST)
     assert [(one.kind, one.name) for one in (await reach(job, "waiting")).waiting_for] == [("job", "soloist/1 c")]
     await caller.job(SOLOIST, "c").signal("decision", 7)
@@ -287,7 +287,7 @@ async def test_job_that_waits_for_strangers_checks_them_without_running(host, mo
     async def watcher(agent):
         return await asyncio.gather(*(wait_for_job(agent.runtime.job(HELPER, str(n))) for n in range(count)))
 
-    monkeypatch.setattr(message, "MIN_RECHECK_MS", 20)
+    monkeypatch.setattr(t, "MIN_RECHECK_MS", 20)
     others = [await host.submit(script(child), HELPER, job_id=str(n)) for n in range(count)]
     job = await host.submit(script(watcher), ACTOR)
     due_times = {(await reach(job, "waiting")).due}

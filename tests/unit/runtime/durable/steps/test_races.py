@@ -14,7 +14,7 @@ from tests.effort import soak
 from tests.integration.clusters import within
 from zmqagents import JobCancelledError, JobFinishedError, StateError, concurrency, durable_sleep, step, wait_for_signal
 from zmqagents.runtime.dispatch import ordering
-from zmqagents.runtime.durable.execution import attempt, journal
+from zmqagents.runtime.durable.store import retries
 
 JOBS, ROUNDS, SPAN_S = 24, 3, 0.4
 returned = defaultdict(set)
@@ -87,8 +87,7 @@ async def test_each_job_ends_once_with_consistent_steps_and_its_signals_in_order
     for module, name in (
         (ordering, "PAUSE_S"),
         (ordering, "STAGGER_S"),
-        (attempt, "STORE_RETRY_S"),
-        (journal, "STORE_RETRY_S"),
+        (retries, "RETRY_S"),
     ):
         monkeypatch.setattr(module, name, 0.01)
     rng = random.Random(seed)

@@ -22,7 +22,7 @@ from tests.twins.clock import wall_s
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, calls, paid, reach, script
 from tests.unit.runtime.durable.workers import gates
 from zmqagents import JobError, Retry, durable_sleep, sleep_until, step, wait_for_signal
-from zmqagents.runtime.durable.execution import replay, steps
+from zmqagents.runtime.durable.execution import identities, replay, steps
 from zmqagents.runtime.serialization.tagged import compiler
 
 AGAIN = Retry(attempts=3, backoff_s=0.001)
@@ -31,7 +31,7 @@ AGAIN = Retry(attempts=3, backoff_s=0.001)
 @pytest.fixture(autouse=True)
 def _pause_briefly(monkeypatch):
     monkeypatch.setattr(replay, "PAUSE_S", 0.2)
-    monkeypatch.setattr(replay, "CLAIM_S", 0.05)
+    monkeypatch.setattr(identities, "CLAIM_S", 0.05)
 
 
 async def flaky(name, failures=1):

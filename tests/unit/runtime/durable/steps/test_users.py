@@ -18,11 +18,11 @@ from zmqagents import (
     wait_for_job,
     wait_for_signal,
 )
-from zmqagents.runtime.durable.execution.attempt import Attempt
+from zmqagents.runtime.durable.core.message import DAY_MS, RetryPolicy
+from zmqagents.runtime.durable.execution.handler import AttemptHandler
 from zmqagents.runtime.durable.jobs.server import DECIDE, LIST_APPROVALS, InboxRequest
 from zmqagents.runtime.durable.retention import purge
 from zmqagents.runtime.durable.store.approvals import Answer
-from zmqagents.runtime.durable.store.message import DAY_MS, RetryPolicy
 from zmqagents.runtime.durable.store.schema import OWNED
 
 ANN, BOB, CAROL = (User(name, {"managers"}) for name in ("ann", "bob", "carol"))
@@ -278,7 +278,7 @@ async def test_inbox_pages_through_all_groups_of_its_user_and_reads_no_other(hos
 
 
 async def test_wait_for_approvers_is_refused_beside_a_host_of_an_earlier_release(host, monkeypatch):
-    monkeypatch.setattr(Attempt, "all_hosts_replay", lambda _: False)
+    monkeypatch.setattr(AttemptHandler, "all_hosts_replay", lambda _: False)
     job = await host.submit(claim, ACTOR, user=ANN)
     with pytest.raises(UnsupportedError, match="upgrade"):
         await within(job.result())

@@ -1,0 +1,132 @@
+"""A permanent error of the store ends the retries, and no effect is repeated for it."""
+
+from __future__ import annotations
+
+import logging
+
+import pytest
+
+from tests.integration.clusters import eventually, within
+from tests.twins.records import MemoryRecordStore
+from tests.unit.runtime.durable.books import NOTES, Book, Note
+from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, Soloist, calls, paid, script
+from zmqagents import JobFailedError, step, wait_for_signal
+from zmqagents.errors import StoreError
+from zmqagents.runtime.dispatch import failures
+from zmqagents.runtime.durable.scheduler import reader
+from zmqagents.runtime.durable.store import retries
+from zmqagents.state.engine import RejectedError
+
+
+@pytest.fixture(autouse=True)
+def _retry_quickly(monkeypatch):
+    calls.clear()
+    monkeypatch.setattr(retries, "RETRY_S", 0.01)
+    monkeypatch.setattr(retries, "REPAIR_S", 0.05)
+
+
+@pytest.fixture
+def rejected(monkeypatch):
+    """The store rejects each request whose text has one of these parts."""
+    parts = set()
+
+    def rejecting(method):
+        async def request(self, *arguments):
+            if any(part in repr(arguments) for part in parts):
+                raise RejectedError("the row is damaged")
+            return await method(self, *arguments)
+
+        return request
+
+    for name in ("transact", "get_records", "queued_records", "claim"):
+        monkeypatch.setattr(MemoryRecordStore, name, rejecting(getattr(MemoryRecordStore, name)))
+    return parts
+
+
+async def test_outage_is_retried_but_a_permanent_error_is_not():
+    errors = [StoreError("down"), StoreError("down"), StoreError("damaged", is_permanent=True), StoreError("unused")]
+
+    async def request():
+        raise errors.pop(0)
+
+    with pytest.raises(StoreError, match="damaged"):
+        await retries.retrying(request)
+
+
+async def test_job_whose_step_is_rejected_is_a_dead_letter_and_frees_its_agent(start_host, rejected):
+    async def paying(agent):
+        agent.notes.append("paid")
+        await step("pay", paid, "pay", "poison")
+        await step("ship", paid, "ship")
+
+    async def reading(agent):
+        return agent.notes
+
+    host = await start_host(Soloist)
+    rejected.add("poison")
+    job, later = await host.submit(script(paying), SOLOIST), await host.submit(script(reading), SOLOIST)
+    with pytest.raises(JobFailedError, match=r"rejects a request of its attempt.*the row is damaged"):
+        await within(job.result())
+    assert (await within(later.result()), calls["pay"], calls["ship"]) == ("[]", 1, 0)
+
+
+async def test_job_whose_mailbox_is_rejected_keeps_its_steps_for_resume(start_host, rejected):
+    async def waiting(_):
+        await step("pay", paid, "pay")
+        if calls["waiting"] == 1:
+            rejected.add("/mailbox'],)")
+        return await wait_for_signal("go")
+
+    host = await start_host(Actor)
+    job = await host.submit(script(waiting), ACTOR)
+    with pytest.raises(JobFailedError, match="the row is damaged"):
+        await within(job.result())
+    rejected.clear()
+    await job.resume()
+    await job.signal("go", "now")
+    assert (await within(job.result()), calls["pay"], calls["waiting"]) == ("'now'", 1, 2)
+
+
+async def test_job_whose_result_is_rejected_does_not_run_for_ever(start_host, rejected):
+    async def returning(_):
+        return "poison"
+
+    host = await start_host(Actor)
+    rejected.add("poison")
+    job = await host.submit(script(returning), ACTOR)
+    with pytest.raises(JobFailedError, match="the row is damaged"):
+        await within(job.result())
+    assert calls["returning"] <= failures.MAX_LOST_COMMITS
+
+
+@pytest.mark.parametrize("is_remote", [False, True])
+async def test_waiting_for_a_job_whose_record_is_rejected_raises(wired, start_host, rejected, is_remote):
+    host = await start_host(Actor)
+    caller = await wired.host() if is_remote else host
+    job = await caller.submit("never", ACTOR, job_id="poison", in_s=3_600)
+    rejected.add("poison")
+    with pytest.raises(StoreError, match="the row is damaged"):
+        await within(job.result())
+
+
+async def test_queue_that_is_rejected_is_logged_and_read_after_its_repair(start_host, rejected, caplog, monkeypatch):
+    async def greeting(_):
+        return "hello"
+
+    monkeypatch.setattr(reader, "RETRY_S", 3_600)
+    rejected.add("('pending/actor'")
+    host = await start_host(Actor)
+    job = await host.submit(script(greeting), ACTOR)
+    await eventually(
+        lambda: any(one.levelno == logging.ERROR and "queue of 'actor'" in one.message for one in caplog.records)
+    )
+    rejected.clear()
+    assert await within(job.result()) == "'hello'"
+
+
+async def test_event_for_an_agent_whose_row_is_rejected_is_a_dead_letter(start_host, rejected, caplog, monkeypatch):
+    monkeypatch.setattr(failures, "INBOX_ACTIVATION_PAUSES_MS", (1,))
+    host = await start_host(Book)
+    rejected.add("(['book/1'],)")
+    await host.publish_message(Note(1), NOTES)
+    await eventually(lambda: "did not reach book/1" in caplog.text and "the row is damaged" in caplog.text)

@@ -1,0 +1,230 @@
+"""The entries of a job's journal, and the rules for its failures.
+
+A failure stands, so that a replay takes the same branch, until an attempt fails and *releases* it. Its step then runs
+again. A failure that the job has acted on is released only if it has itself ended the attempt.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Literal, TypeAlias
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from zmqagents.errors import JobError
+from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage
+from zmqagents.runtime.durable.core.transitions import Releasing
+from zmqagents.runtime.durable.store.schema import split_key
+
+EntryKind: TypeAlias = Literal["step", "signal", "sleep", "job", "result", "cancel", "note"]
+Ending: TypeAlias = Literal["", "done", "timeout", "abandoned", "failed", "retrying"]
+Path: TypeAlias = tuple[tuple[str, int], ...]
+"""From the outermost step inwards: a name, and how often it was used before. A child job has its key as its name."""
+
+
+class Entry(Struct, omit_defaults=True, gc=False):
+    """A step, a wait, a child job, a look at another job's result, the job's cancellation, or an adapter's note."""
+
+    kind: EntryKind
+    path: Path
+    started_ms: int
+    ended_ms: int = 0
+    outcome: Ending = ""
+    """Empty while it is unfinished. It is abandoned if the handler has cancelled it."""
+    deadline_ms: int = NEVER_MS
+    """That of a wait; for a step that is retrying, the time of its next try."""
+    signal: int | None = None
+    """The position in the mailbox of the signal that a wait has consumed."""
+    epoch: int = 0
+    """The job's ``planned_ms`` at the time."""
+    index: int = 0
+    """Its position in the journal."""
+    seen: tuple[int, ...] = ()
+    """For each level of the path: the index of the latest outcome that its code had seen there when it began."""
+    tries: int = 0
+    """The failed tries of a step that has a retry policy."""
+    released: int = 0
+    """If its outcome no longer stands, so that it runs again: the length of the journal when that was decided."""
+    digest: bytes = b""
+    """The digest of a step's arguments; without any, of its closure if other tasks were at work."""
+    is_shared: bool = False
+    """Whether another task that was alive at the time had used its name."""
+    is_ordered: bool = True
+    """The remaining fields are explained in ``execution/replay.py``."""
+    is_sequential: bool = False
+    batch: int | None = None
+    elapsed_ms: int = 0
+    overtakes: bool = False
+    outlasts_timeout: bool = False
+
+    @property
+    def is_wait(self) -> bool:
+        """Whether it is a wait for a signal, or a sleep."""
+        return self.kind in ("signal", "sleep")
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether it has an outcome that a replay must reproduce."""
+        return self.outcome not in ("", "retrying") and not self.released
+
+    @property
+    def is_failure(self) -> bool:
+        """Whether it has ended without a result, in a way that a retry of the job may undo."""
+        return self.outcome in ("failed", "abandoned") and not self.released
+
+    @property
+    def name(self) -> str:
+        """The path as text, such as ``plan/model#2``."""
+        return "/".join([f"{name}#{count + 1}" if count else name for name, count in self.path])
+
+    def follows(self, failure: Entry) -> bool:
+        """Whether it is a finished step or a child job that began after its code had seen the failure."""
+        level = len(failure.path) - 1
+        is_effect = self.kind == "job" or (self.kind == "step" and self.outcome == "done")
+        is_beside = self.path[:level] == failure.path[:level] and self.path[: level + 1] != failure.path
+        return is_effect and is_beside and level < len(self.seen) and self.seen[level] >= failure.index
+
+
+Names: TypeAlias = dict[tuple[EntryKind, str], dict[int, Entry]]
+"""The entries directly inside one step, or outside all steps: by kind and name, and then by count."""
+
+
+class EntryIndex:
+    """The entries that are in force. A later one replaces an earlier one with the same kind and path."""
+
+    def __init__(self) -> None:
+        self._names: dict[Path, Names] = {}
+        self.count = 0
+        self.size_bytes = 0
+        self.consumed: set[int] = set()
+        """The positions in the mailbox of the signals that waits have taken."""
+
+    def add(self, entry: Entry, size_bytes: int) -> None:
+        """``size_bytes`` is that of its body."""
+        name, count = entry.path[-1]
+        entries = self._names.setdefault(entry.path[:-1], {}).setdefault((entry.kind, name), {})
+        replaced = entries.get(count)
+        entries[count] = entry
+        self.count += replaced is None
+        self.size_bytes += size_bytes
+        if replaced is not None and replaced.signal is not None:  # the wait was cancelled before it got its signal
+            self.consumed.discard(replaced.signal)
+        if entry.signal is not None:
+            self.consumed.add(entry.signal)
+
+    def names_in(self, scope: Path) -> Names:
+        """The entries directly inside the step with this path."""
+        return self._names.get(scope, {})
+
+    def within(self, scope: Path) -> Iterator[Entry]:
+        """The entries inside the step with this path, at any depth."""
+        if scope and scope not in self._names:  # as for most steps, which have no inner ones
+            return
+        for path, names in self._names.items():
+            if path[: len(scope)] == scope:
+                for entries in names.values():
+                    yield from entries.values()
+
+    def find(self, kind: EntryKind, path: Path) -> Entry | None:
+        """The latest entry of this kind and path."""
+        name, count = path[-1]
+        return self.names_in(path[:-1]).get((kind, name), {}).get(count)
+
+    def final_timeouts(self) -> list[Entry]:
+        """The waits for signals that have timed out, and that no step or wait has followed."""
+        entries = [entry for entry in self.within(()) if entry.kind != "note"]
+        # Entries of release 0.3.0 don't say what they have seen.
+        seen = max((entry.seen[0] if entry.seen else entry.index - 1 for entry in entries), default=-1)
+        return [one for one in entries if one.kind == "signal" and one.outcome == "timeout" and one.index > seen]
+
+
+def label_of(entry: Entry) -> str:
+    """Names an entry in logs and errors."""
+    if entry.kind in ("job", "result"):
+        agent, _, job_id = split_key(entry.path[-1][0])
+        return f"job {job_id!r} of {agent}"
+    return f"{'step' if entry.kind == 'step' else 'wait'} {entry.name!r}"
+
+
+# -- the job's header ----------------------------------------------------------------------------------------------
+
+
+def with_entries(
+    job: DurableMessage, appended: Sequence[Entry], *, has_cleaned_up: bool, has_approvals: bool
+) -> DurableMessage:
+    """The job with what its header says of its journal. Any event of an attempt may share a write with new entries."""
+    # ``retry()`` cuts the journal at ``first_outcome``. After a clean-up, no step's effect can be relied on.
+    first_outcome = 0 if has_cleaned_up else job.first_outcome
+    has_steps = job.has_steps
+    for entry in appended:
+        if entry.kind == "step":
+            has_steps = True
+            continue
+        if first_outcome is None and entry.is_wait and entry.outcome in ("done", "timeout"):
+            first_outcome = entry.index
+        # Children, and results that don't suspend, leave a job that release 0.2.0 can continue.
+        is_suspending = entry.is_wait or (entry.kind == "result" and not entry.outcome)
+        has_steps = has_steps or is_suspending
+    return replace(
+        job,
+        entries=job.entries + len(appended),
+        first_outcome=first_outcome,
+        has_steps=has_steps,
+        has_approvals=job.has_approvals or has_approvals,
+    )
+
+
+def is_progress(entry: Entry) -> bool:
+    """Whether a new entry is that of a step, a child or a wait that has ended well."""
+    return entry.outcome in ("done", "timeout") and entry.kind != "cancel"
+
+
+def outlasts_requeueing(entry: Entry) -> bool:
+    """``retry()`` starts waits and the tries of steps anew, and ends a cancellation."""
+    if entry.kind in ("step", "result"):
+        return entry.outcome in ("done", "failed", "abandoned")
+    return entry.kind in ("job", "note")
+
+
+# -- releasing failures --------------------------------------------------------------------------------------------
+
+
+def released_by(releasing: Releasing, raised: Sequence[Entry], entries: Sequence[Entry]) -> list[Entry]:
+    """Those of a handler's or a step's ``entries`` that run again. It has ended with the failures of ``raised``."""
+    # A task group cancels the siblings of a step that fails. Nothing would cancel them once it succeeds.
+    first = min((entry.index for entry in raised if entry.outcome == "failed"), default=NEVER_MS)
+    siblings = [one for one in entries if one.outcome == "abandoned" and one.seen and one.seen[-1] < first < one.index]
+    return [*raised, *siblings, *(unused_failures(entries) if releasing is Releasing.UNUSED else ())]
+
+
+def unused_failures(entries: Iterable[Entry]) -> list[Entry]:
+    """The failures that nothing ``follows``. The job has not acted on them, so their steps may run again."""
+    failures: list[Entry] = []
+    latest: dict[tuple[Path, int], Entry] = {}
+    for entry in entries:
+        if entry.is_failure:
+            failures.append(entry)
+        elif entry.kind == "job" or (entry.kind == "step" and entry.outcome == "done"):
+            # Per enclosing step, the one that has seen most follows whatever any other follows.
+            for level, seen in enumerate(entry.seen[: len(entry.path)]):
+                place = entry.path[:level], level
+                if place not in latest or latest[place].seen[level] < seen:
+                    latest[place] = entry
+    followers = (latest.get((failure.path[:-1], len(failure.path) - 1)) for failure in failures)
+    return [one for one, after in zip(failures, followers, strict=True) if after is None or not after.follows(one)]
+
+
+def check_not_acted_on(job: DurableMessage, entries: Sequence[Entry]) -> None:
+    """Raises JobError if steps have acted on the failure that ``resume()`` would undo."""
+    replayed = {entry.path for entry in entries if entry.kind == "step" and entry.has_ended}
+    for failure in entries:
+        is_inside_replayed_step = any(failure.path[:level] in replayed for level in range(1, len(failure.path)))
+        if not failure.released or failure.outcome == "done" or is_inside_replayed_step:
+            continue
+        if later := [one for one in entries if one.index < failure.released and one.follows(failure)]:
+            names = ", ".join(map(label_of, later[:10])) + (", ..." if len(later) > 10 else "")
+            raise JobError(
+                f"{job.label} can't be resumed: {label_of(failure)} would run again, but {names} acted on its failure."
+                " Submit a new job, or use retry() if that is harmless"
+            )

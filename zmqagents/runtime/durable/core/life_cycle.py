@@ -1,0 +1,96 @@
+"""A job's life: the one table of which event may happen in which phase. Reminders use its rows too.
+
+Every writer of a job's record calls ``apply``, and stores the result with a compare-and-set on the version that it has
+read. So the phase that the table has checked is the one that is replaced, and two processes can't both finish a job.
+No scheduler has to be elected, and a mistaken one only wastes work.
+
+Two effects follow from the stored phase, in whichever process sees it: a dead letter is reported, and an outcome wakes
+the job's parent. One transaction for child and parent would have to cover every way in which a job can end, in every
+release. A notice that a crash loses is made up for by ``Rechecked``.
+"""
+
+from __future__ import annotations
+
+from zmqagents.errors import JobError
+from zmqagents.runtime.durable.core import transitions as t
+from zmqagents.runtime.durable.core.message import DurableMessage, JobPhase
+
+QUEUED = frozenset([JobPhase.QUEUED])
+WAITING = frozenset([JobPhase.WAITING])
+STANDING_BACK = frozenset([JobPhase.STANDING_BACK])
+BLOCKED = frozenset([JobPhase.BLOCKED])
+RUNNING = frozenset([JobPhase.RUNNING])
+CLOSING = frozenset([JobPhase.CLOSING])
+CLEANUP_QUEUED = frozenset([JobPhase.CLEANUP_QUEUED])
+CLEANUP_BLOCKED = frozenset([JobPhase.CLEANUP_BLOCKED])
+CLEANUP_RUNNING = frozenset([JobPhase.CLEANUP_RUNNING])
+SUCCEEDED = frozenset([JobPhase.SUCCEEDED])
+FAILED = frozenset([JobPhase.FAILED])
+DEAD = frozenset([JobPhase.DEAD])
+CANCELLED = frozenset([JobPhase.CANCELLED])
+
+IDLE = QUEUED | WAITING | STANDING_BACK | BLOCKED
+ACTIVE = RUNNING | CLOSING
+CLEANUP_IDLE = CLEANUP_QUEUED | CLEANUP_BLOCKED
+CLEANUP = CLEANUP_IDLE | CLEANUP_RUNNING
+STAYS: frozenset[JobPhase] = frozenset()
+
+# A test holds the rules to the last column, and the diagram in ARCHITECTURE.md to the whole.
+# fmt: off
+TABLE: tuple[tuple[type[t.JobEvent], frozenset[JobPhase], frozenset[JobPhase]], ...] = (
+    # event              in                                       leads to
+    (t.AttemptStarted,   IDLE,                                    ACTIVE),
+    (t.JournalWritten,   ACTIVE,                                  ACTIVE),
+    (t.Succeeded,        ACTIVE,                                  SUCCEEDED),
+    (t.SignalMissed,     ACTIVE,                                  QUEUED),
+    (t.Interrupted,      ACTIVE,                                  QUEUED),
+    (t.Crashed,          ACTIVE,                                  QUEUED | DEAD),
+    (t.Failed,           IDLE | ACTIVE,                           QUEUED | FAILED | DEAD),
+    (t.GivenUp,          IDLE | ACTIVE,                           DEAD),
+    (t.Suspended,        ACTIVE,                                  WAITING),
+    (t.StoodBack,        ACTIVE,                                  STANDING_BACK),
+    (t.Rechecked,        WAITING,                                 STAYS),
+    (t.Woken,            QUEUED | WAITING | STANDING_BACK,        QUEUED),
+    (t.Woken,            CLOSING,                                 RUNNING),
+    (t.NoCapableHost,    IDLE | ACTIVE,                           BLOCKED | DEAD),
+    (t.CalleeAbsent,     QUEUED,                                  QUEUED | BLOCKED),
+    (t.Unblocked,        BLOCKED,                                 QUEUED),
+
+    (t.CancelRequested,  IDLE | ACTIVE,                           CANCELLED | CLEANUP_QUEUED),
+    (t.CancellationSeen, ACTIVE | CLEANUP_RUNNING,                CLEANUP_RUNNING),
+    (t.CleanupMissed,    CANCELLED,                               CLEANUP_QUEUED),
+    (t.CancelRequested,  CLEANUP,                                 STAYS),
+    (t.AttemptStarted,   CLEANUP_IDLE,                            CLEANUP_RUNNING),
+    (t.JournalWritten,   CLEANUP_RUNNING,                         STAYS),
+    (t.CleanedUp,        CLEANUP_RUNNING,                         CANCELLED),
+    (t.Interrupted,      CLEANUP_RUNNING,                         CLEANUP_QUEUED),
+    (t.StoodBack,        CLEANUP_RUNNING,                         CLEANUP_QUEUED),
+    (t.Crashed,          CLEANUP_RUNNING,                         CLEANUP_QUEUED | CANCELLED),
+    (t.Failed,           CLEANUP,                                 CLEANUP_QUEUED | CANCELLED),
+    (t.GivenUp,          CLEANUP,                                 CANCELLED),
+    (t.NoCapableHost,    CLEANUP,                                 CLEANUP_BLOCKED | CANCELLED),
+    (t.CalleeAbsent,     CLEANUP_QUEUED,                          CLEANUP_IDLE),
+    (t.Unblocked,        CLEANUP_BLOCKED,                         CLEANUP_QUEUED),
+
+    (t.Resumed,          FAILED | DEAD,                           QUEUED),
+    (t.Retried,          FAILED | DEAD | CANCELLED,               QUEUED),
+    (t.Retained,         SUCCEEDED | FAILED | DEAD | CANCELLED,   STAYS),
+)
+# fmt: on
+_CELLS = {(phase, event) for event, phases, _ in TABLE for phase in phases}
+
+
+class IllegalTransitionError(JobError):
+    """The table has no such cell. That is a mistake of the runtime, and nothing is written."""
+
+
+def allows(message: DurableMessage, event: type[t.JobEvent]) -> bool:
+    """Whether such an event may happen to the message now."""
+    return (message.phase, event) in _CELLS
+
+
+def apply(message: DurableMessage, event: t.JobEvent, *, now_ms: int, jitter: float = 0.0) -> t.Transition:
+    """Look the event up. ``jitter``, from 0 to 1, lengthens a pause. Raises IllegalTransitionError."""
+    if not allows(message, type(event)):
+        raise IllegalTransitionError(f"{type(event).__name__} can't happen to {message.label} in {message.phase.name}")
+    return event.happen(message, now_ms, jitter)

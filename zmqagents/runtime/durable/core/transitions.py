@@ -1,0 +1,522 @@
+"""What can happen to a durable message, and what each event makes of it. Callers use ``life_cycle.apply``.
+
+A message counts its failures here, and ``dispatch/failures.py`` decides what follows. *Progress* is a step, a wait or a
+child job that finishes for the first time. ``Retried`` and ``Resumed`` reset every counter except ``starts`` and
+``attempts``.
+
+====================== ================================================== ========================== =============
+Counter                Counts                                             Limit                      Also reset by
+====================== ================================================== ========================== =============
+``starts``             attempts that began
+``attempts``           the same, except those that a wait, an outage, a                              a new period
+                       block or a graceful stop ended
+``failures``           attempts that raised, timed out or were refused    ``retry.attempts``
+``outages``            attempts that lacked the store or a host           none; sets the backoff     progress
+``raised_outages``     those outages that the handler saw as exceptions   none; see ``attempt_id``
+``failed_activations`` exceptions of the factory or of ``load_state``     ``MAX_FAILED_ACTIVATIONS`` progress
+``lost_commits``       states of a job's agent that a working store       ``MAX_LOST_COMMITS``
+                       could not load or commit
+``crashes``            lost processes that it is blamed for, which        ``MAX_CRASHES``            progress
+                       ``lost_runners`` lists
+``losses``             all processes lost during its attempts, including  ``MAX_LOSSES``
+                       those that its handler had called
+====================== ================================================== ========================== =============
+
+A stored event's ``failures`` counts the holders that it has lost. Its handler's failures are counted in its token.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from collections.abc import Set as AbstractSet
+from enum import Enum, auto
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from zmqagents._text import abridged
+from zmqagents.errors import StateVersionError
+from zmqagents.protocol.wire.ids import NodeId
+from zmqagents.runtime.dispatch.failures import Action, Cause, History, Policy, decide
+from zmqagents.runtime.durable.core.message import (
+    DAY_MS,
+    MAX_ERROR_CHARS,
+    MAX_LISTED_WAITS,
+    SUSPENDED,
+    Blocked,
+    DurableMessage,
+    EndedAttempt,
+    Kind,
+    Wait,
+)
+
+MAX_HISTORY = 10  # ended attempts in the header
+MAX_OUTCOME_CHARS = 120
+MIN_RECHECK_MS = 2_000  # of the jobs that a suspended job waits for; that doesn't run its handler
+MAX_RECHECK_MS = 15_000
+MAX_PARENT_RECHECK_MS = 3_600_000
+DEAD_LETTER_RETENTION_MS = 30 * DAY_MS
+CLEANUP_FAILED = "its clean-up failed: "  # the start of such a job's error
+CANCELLED_LATE = "it was cancelled after its last step had finished, so nothing was cleaned up"
+_LOST = "its process was lost"
+_OUTAGES = (Cause.OUTAGE, Cause.LOST_PEER)
+
+
+class Releasing(Enum):
+    """Which failures of its steps an attempt undoes, so that they run again; see ``entries.released_by``."""
+
+    NOTHING = auto()
+    RAISED = auto()
+    """The one that has ended the attempt through no fault of the job."""
+    UNUSED = auto()
+    """That one, and all that the job has not acted on."""
+
+
+class LogLine(Struct, frozen=True, gc=False):
+    """A warning or an error, for the caller's logger."""
+
+    template: str
+    arguments: tuple[object, ...]
+    is_error: bool = False
+
+
+class Transition(Struct, frozen=True, gc=False):
+    """What a message becomes. The other fields are effects, which only the events of an attempt have."""
+
+    message: DurableMessage
+    is_retained: bool = True
+    """If False, its record is deleted."""
+    keeps_changes: bool = False
+    """Whether the handler's changes to its agent are committed. Otherwise they are rolled back."""
+    releasing: Releasing = Releasing.NOTHING
+    dead_occurrence: DurableMessage | None = None
+    """The occurrence that a repeating reminder has given up, as a dead letter; see ``store/occurrences.py``."""
+    log: LogLine | None = None
+
+
+class JobEvent(Struct, frozen=True, gc=False):
+    """Something that happens to a job or a reminder, and sometimes to a stored event."""
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        """The rule. It relies on the table to have checked the message's phase."""
+        raise NotImplementedError
+
+
+# ruff: noqa: D102 - an event's docstring explains its rule
+
+# -- during an attempt ---------------------------------------------------------------------------------------------
+
+
+class AttemptStarted(JobEvent, frozen=True):
+    """It is written before the handler runs, so a message that is running in a lost process has seen a crash."""
+
+    runner: NodeId
+    host: str = ""
+    group_size: int = 0
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        started = replace(
+            message,
+            state="running",
+            runner=self.runner,
+            starts=message.starts + 1,
+            attempts=message.attempts + 1,
+            group_size=self.group_size,
+            host=self.host,
+            started_ms=now_ms,
+            changed_ms=now_ms,
+            waits=(),
+            blocked=None,
+        )
+        return Transition(started)
+
+
+class JournalWritten(JobEvent, frozen=True):
+    """The attempt stores entries, and what its handler is doing."""
+
+    waits: tuple[Wait, ...]
+    is_closing: bool
+    has_progressed: bool = False
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        if self.waits != message.waits or self.is_closing != message.is_closing:
+            message = replace(message, waits=self.waits, is_closing=self.is_closing)
+        return Transition(_progressed(message) if self.has_progressed else message)
+
+
+class CancellationSeen(JobEvent, frozen=True):
+    """The job was cancelled while it ran, and its handler cleans up in place."""
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        return Transition(replace(message, cleanup="running"))
+
+
+# -- the end of an attempt -----------------------------------------------------------------------------------------
+
+
+class Succeeded(JobEvent, frozen=True):
+    """The handler has returned. ``body`` has a job's result."""
+
+    body: bytes | None = None
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        if message.repeats:
+            return Transition(_next_period(message, now_ms), keeps_changes=True)
+        succeeded = replace(
+            message,
+            state="succeeded",
+            due_ms=now_ms + message.retention_ms,
+            changed_ms=now_ms,
+            waits=(),
+            is_closing=False,
+            body=self.body or message.body,
+        )
+        return Transition(succeeded, is_retained=message.retention_ms > 0, keeps_changes=True)
+
+
+class SignalMissed(JobEvent, frozen=True):
+    """The handler has returned because it found no signal, but one has come since, which nobody would read."""
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        # The mailbox stays closed, or a busy sender could make the job run again for ever.
+        return Transition(replace(_excused(message, "late signal", now_ms), is_closing=True))
+
+
+class Interrupted(JobEvent, frozen=True):
+    """The attempt has ended through no fault of the message, which keeps its place in the queue."""
+
+    has_raised: bool = False
+    """Whether the handler saw the cause as an exception, which a step may have stored."""
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        releasing = Releasing.RAISED if self.has_raised else Releasing.NOTHING
+        return Transition(_excused(message, "interrupted", now_ms), releasing=releasing)
+
+
+class Crashed(JobEvent, frozen=True):
+    """The process was lost during the attempt, as ``survivor`` sees it.
+
+    The sides of a network partition take each other for lost again and again. So each process counts once, and the
+    survivor not at all. A job that was only waiting is not blamed, nor one that ran in a group of suspects.
+    """
+
+    survivor: NodeId
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        blamed = () if message.waits or message.group_size > 1 else (message.runner,)
+        lost = tuple(sorted({*message.lost_runners, *blamed} - {self.survivor}))
+        after = replace(
+            _ended(message, _LOST, now_ms),
+            crashes=message.crashes + len(lost) - len(message.lost_runners),
+            lost_runners=lost,
+            losses=message.losses + (message.runner not in (*message.lost_runners, self.survivor)),
+            error=_LOST,
+        )
+        decision = decide(message.work, Cause.CRASH, History(crashes=after.crashes, losses=after.losses))
+        is_given_up = decision.action is Action.DEAD_LETTER
+        return Transition(_dead_lettered(after, decision.reason, now_ms) if is_given_up else after)
+
+
+class Failed(JobEvent, frozen=True):
+    """The attempt has failed, perhaps before it was started."""
+
+    cause: Cause
+    summary: str
+    classes: AbstractSet[str] = frozenset()
+    """Names the exception's class and its bases, for the retry policy."""
+    body: bytes | None = None
+    """With the exception. It is retained if the message's own failure ends it."""
+    has_raised: bool = False
+    """Whether the handler has raised an outage."""
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        after = self._decided(message, now_ms, jitter)
+        if message.is_own_failure(self.cause):
+            return self._after_own_failure(message, after, now_ms)
+        if self.cause is Cause.NOT_ACTIVATED:
+            dead = LogLine("%s is a dead letter: its agent can't be activated", (message.label,), is_error=True)
+            return Transition(after, log=dead if after.dead else _retry_line(after, now_ms))
+        is_new_outage = self.cause in _OUTAGES and not message.outages
+        log = LogLine("%s waits for an outage to end: %r", (message.label, after.error)) if is_new_outage else None
+        return Transition(after, releasing=Releasing.RAISED, log=log)
+
+    def _after_own_failure(self, message: DurableMessage, after: DurableMessage, now_ms: int) -> Transition:
+        if after.is_pending and after.failures:  # a new period has none
+            return Transition(after, releasing=Releasing.UNUSED, log=_retry_line(after, now_ms))
+        when = f"in attempt {message.attempts}" if message.is_running else "before its handler started"
+        log = LogLine("%s failed %s, and is not retried", (message.label, when), is_error=True)
+        body = self.body or message.body
+        if after.is_pending:  # the reminder goes on
+            occurrence = replace(_dead_lettered(message, self.summary, now_ms), body=body)
+            return Transition(after, dead_occurrence=occurrence, log=log)
+        return Transition(replace(after, body=body), releasing=Releasing.UNUSED, log=log)
+
+    def _decided(self, message: DurableMessage, now_ms: int, jitter: float) -> DurableMessage:
+        earlier, after = self._counted(message, now_ms)
+        after = replace(after, error=abridged(self.summary, MAX_ERROR_CHARS))
+        retry = message.retry
+        is_covered = not self.classes.isdisjoint(retry.on)
+        policy = Policy(retry.attempts, retry.backoff_ms, retry.max_backoff_ms) if is_covered else Policy()
+        decision = decide(message.work, self.cause, History(earlier, losses=after.losses, policy=policy))
+        if decision.action in (Action.RETRY, Action.WAIT):
+            if decision.pause_ms is None:
+                return after
+            return replace(after, due_ms=now_ms + round(decision.pause_ms * (1 + jitter / 4)))
+        if message.repeats and message.is_own_failure(self.cause):  # only this occurrence has failed
+            return _next_period(message, now_ms)
+        if message.is_cleaning_up:
+            return _dead_lettered(after, self.summary, now_ms)
+        if decision.action is Action.FAIL:
+            return replace(after, state="failed", due_ms=now_ms + message.retention_ms)
+        return _dead_lettered(after, f"{decision.reason}: {self.summary}" if decision.reason else self.summary, now_ms)
+
+    def _counted(self, message: DurableMessage, now_ms: int) -> tuple[int, DurableMessage]:
+        """The value that the cause's counter had so far, and the message with this failure counted."""
+        if self.cause in _OUTAGES:
+            return message.outages, replace(
+                _excused(message, self.summary, now_ms),
+                outages=message.outages + 1,
+                raised_outages=message.raised_outages + self.has_raised,
+                losses=message.losses + (self.cause is Cause.LOST_PEER),
+            )
+        if self.cause is Cause.NOT_ACTIVATED:
+            earlier = message.failed_activations
+            return earlier, replace(_excused(message, self.summary, now_ms), failed_activations=earlier + 1)
+        ended = _ended(message, self.summary, now_ms)
+        if message.is_own_failure(self.cause):
+            return message.failures, replace(ended, failures=message.failures + 1)
+        if self.cause is Cause.LOST_COMMIT:
+            return message.lost_commits, replace(ended, lost_commits=message.lost_commits + 1)
+        return 0, ended
+
+
+class GivenUp(JobEvent, frozen=True):
+    """No attempt can succeed."""
+
+    reason: str
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        return Transition(_dead_lettered(message, self.reason, now_ms))
+
+
+# -- waiting -------------------------------------------------------------------------------------------------------
+
+
+class Suspended(JobEvent, frozen=True):
+    """The job waits without running, until the first deadline or until it is ``Woken``."""
+
+    waits: Sequence[Wait]
+    has_progressed: bool = False
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        listed = tuple(sorted(self.waits, key=lambda wait: wait.deadline_ms)[:MAX_LISTED_WAITS])
+        due_ms = listed[0].deadline_ms
+        if any(wait.kind == "job" for wait in self.waits):
+            due_ms = min(due_ms, now_ms + MIN_RECHECK_MS)
+        waiting = replace(_excused(message, SUSPENDED, now_ms), waits=listed, due_ms=due_ms)
+        return Transition(_progressed(waiting) if self.has_progressed else waiting)
+
+
+class StoodBack(JobEvent, frozen=True):
+    """The job lets others go first, for a time or until it is ``Woken``. Applications see it as queued."""
+
+    delay_ms: int
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        return Transition(replace(_excused(message, SUSPENDED, now_ms), due_ms=now_ms + self.delay_ms))
+
+
+class Rechecked(JobEvent, frozen=True):
+    """The jobs that it waits for are unfinished. Children wake their parent, unless a crash loses that notice."""
+
+    is_parent: bool
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        waited_ms = now_ms - message.changed_ms
+        max_pause_ms = MAX_PARENT_RECHECK_MS if self.is_parent else MAX_RECHECK_MS
+        pause_ms = min(max(waited_ms // 4, MIN_RECHECK_MS), max_pause_ms)
+        return Transition(replace(message, due_ms=min(message.waits[0].deadline_ms, now_ms + pause_ms)))
+
+
+class Woken(JobEvent, frozen=True):
+    """A signal has arrived, or a job that it waits for has finished. For a closing job, that fails its commit."""
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        due_ms = min(message.due_ms, now_ms)
+        return Transition(replace(message, waits=(), is_closing=False, due_ms=due_ms, changed_ms=now_ms))
+
+
+# -- blocking ------------------------------------------------------------------------------------------------------
+
+
+class NoCapableHost(JobEvent, frozen=True):
+    """No live host can load the agent's state or, without ``error``, has a handler for the message."""
+
+    error: StateVersionError | None
+    until_ms: int
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        error = self.error
+        reason = f"no host that can take the agent handles {message.type_name!r}" if error is None else str(error)
+        decision = decide(message.work, Cause.NO_CAPABLE_HOST, History(is_overdue=self.until_ms <= now_ms))
+        if decision.action is Action.DEAD_LETTER:
+            return Transition(_dead_lettered(message, f"it was blocked for event_retention_s: {reason}", now_ms))
+        blocked = Blocked(self.until_ms, message.place_ms, 0 if error is None else error.stored_version)
+        return Transition(_blocked(_excused(message, "blocked", now_ms), blocked, reason))
+
+
+class CalleeAbsent(JobEvent, frozen=True):
+    """Follows an outage. The handler needs an agent type that has no host, so running it again would be pointless."""
+
+    agent_type: str
+    until_ms: int
+    """When that type is no longer known."""
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        if self.until_ms <= max(message.due_ms, now_ms):
+            return Transition(message)
+        blocked = Blocked(self.until_ms, message.due_ms, needs=self.agent_type)
+        reason = f"until agent type {self.agent_type!r} has a host: {message.error}"
+        return Transition(_blocked(message, blocked, reason))
+
+
+class Unblocked(JobEvent, frozen=True):
+    """It returns to its place in its type's queue."""
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        return Transition(replace(message, due_ms=message.place_ms, error=None))
+
+
+# -- cancellation --------------------------------------------------------------------------------------------------
+
+
+class CancelRequested(JobEvent, frozen=True):
+    """It is cancelled outside its handler. If it has steps, it is replayed so that it can clean up."""
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        if message.is_cleaning_up:
+            return Transition(message)
+        return Transition(_awaiting_cleanup(message, now_ms) if message.has_steps else _cancelled(message, now_ms))
+
+
+class CleanupMissed(JobEvent, frozen=True):
+    """It was cancelled in the store during its first step, of which the store knew nothing yet."""
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        return Transition(_awaiting_cleanup(replace(message, has_steps=True), now_ms))
+
+
+class CleanedUp(JobEvent, frozen=True):
+    """The handler of a cancelled job has ended."""
+
+    is_late: bool = False
+    """Whether it has returned before it learned of the cancellation."""
+    missed: str = ""
+    """Names a step or a wait that its replay has not reached. It runs no new step, so one that was added ends it."""
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        cancelled = _cancelled(message, now_ms)
+        if self.is_late:
+            error = CANCELLED_LATE
+        elif self.missed:
+            error = (
+                f"{CLEANUP_FAILED}the replay was cancelled before it had reached {self.missed}, as an earlier"
+                " attempt had. The handler has changed since, so check what remains to be undone"
+            )
+        else:
+            return Transition(cancelled)
+        log = LogLine("%s: %s", (message.label, error), is_error=not self.is_late)
+        return Transition(replace(cancelled, error=error), log=log)
+
+
+# -- after its outcome ---------------------------------------------------------------------------------------------
+
+
+class Resumed(JobEvent, frozen=True):
+    """It is queued again, with all of its retries, its journal and its signals."""
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        return Transition(_resumed(message, now_ms))
+
+
+class Retried(JobEvent, frozen=True):
+    """As ``Resumed``, but a job loses its signals, and its journal from the first wait on."""
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        return Transition(_requeued(message, now_ms))
+
+
+class Retained(JobEvent, frozen=True):
+    """Its outcome is purged later."""
+
+    until_ms: int
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        return Transition(replace(message, due_ms=self.until_ms))
+
+
+# -- what the rules share ------------------------------------------------------------------------------------------
+
+
+def _ended(message: DurableMessage, outcome: str, now_ms: int) -> DurableMessage:
+    """Queued, with the running attempt of a job in its history."""
+    history = message.history
+    if message.is_running and message.kind is Kind.JOB:
+        attempt = EndedAttempt(message.started_ms, now_ms, message.host, abridged(outcome, MAX_OUTCOME_CHARS))
+        history = (*history, attempt)[-MAX_HISTORY:]
+    return replace(message, state="queued", waits=(), changed_ms=now_ms, history=history, is_closing=False)
+
+
+def _excused(message: DurableMessage, outcome: str, now_ms: int) -> DurableMessage:
+    """As ``_ended``, for an attempt that doesn't count."""
+    return replace(_ended(message, outcome, now_ms), attempts=message.attempts - message.is_running)
+
+
+def _progressed(message: DurableMessage) -> DurableMessage:
+    """Earlier crashes were not its fault."""
+    return replace(message, crashes=0, lost_runners=(), outages=0, failed_activations=0)
+
+
+def _blocked(message: DurableMessage, blocked: Blocked, reason: str) -> DurableMessage:
+    error = abridged(f"blocked: {reason}", MAX_ERROR_CHARS)
+    return replace(message, blocked=blocked, due_ms=blocked.until_ms, error=error)
+
+
+def _cancelled(message: DurableMessage, now_ms: int) -> DurableMessage:
+    error = None if message.is_blocked else message.error
+    due_ms = now_ms + message.retention_ms
+    return replace(_ended(message, "cancelled", now_ms), state="cancelled", cleanup=None, error=error, due_ms=due_ms)
+
+
+def _awaiting_cleanup(job: DurableMessage, now_ms: int) -> DurableMessage:
+    return replace(_progressed(_cancelled(job, now_ms)), state="queued", cleanup="queued", due_ms=now_ms, blocked=None)
+
+
+def _dead_lettered(message: DurableMessage, error: str, now_ms: int) -> DurableMessage:
+    after = _ended(message, error, now_ms)
+    if message.is_cleaning_up:  # callers have seen it cancelled
+        return replace(_cancelled(after, now_ms), error=abridged(CLEANUP_FAILED + error, MAX_ERROR_CHARS))
+    due_ms = now_ms + max(DEAD_LETTER_RETENTION_MS, message.retention_ms)
+    return replace(after, state="failed", dead=True, error=abridged(error, MAX_ERROR_CHARS), due_ms=due_ms)
+
+
+def _resumed(message: DurableMessage, due_ms: int) -> DurableMessage:
+    fresh = replace(_progressed(message), failures=0, lost_commits=0, losses=0, raised_outages=0)
+    return replace(fresh, state="queued", dead=False, blocked=None, due_ms=due_ms, changed_ms=due_ms)
+
+
+def _requeued(message: DurableMessage, due_ms: int) -> DurableMessage:
+    entries = message.entries if message.first_outcome is None else message.first_outcome
+    return replace(_resumed(message, due_ms), entries=entries, first_outcome=None, planned_ms=due_ms)
+
+
+def _next_period(reminder: DurableMessage, now_ms: int) -> DurableMessage:
+    try:
+        return replace(_requeued(reminder, reminder.next_occurrence_ms(now_ms)), attempts=0, error=None)
+    except ValueError as error:  # this host lacks the time zone
+        return _dead_lettered(reminder, f"its next occurrence can't be computed: {error}", now_ms)
+
+
+def _retry_line(queued: DurableMessage, now_ms: int) -> LogLine:
+    wait_s = max(queued.due_ms - now_ms, 0) / 1_000
+    return LogLine("%s failed, and is retried in %.1f s: %r", (queued.label, wait_s, queued.error))

@@ -1,0 +1,320 @@
+"""The handler of one attempt: what its code can ask of the attempt, and how it is interrupted."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
+from functools import lru_cache
+
+from zmqagents.protocol.causality.ancestry import DETACHED
+from zmqagents.protocol.wire.ids import agent_type_of
+from zmqagents.runtime.activations.state_manager import Activation
+from zmqagents.runtime.context import RunningHandler, running_handler
+from zmqagents.runtime.dispatch.delivery import Delivery, LazyToken
+from zmqagents.runtime.dispatch.inbox import is_stored
+from zmqagents.runtime.durable.core.endings import Interruption
+from zmqagents.runtime.durable.core.entries import label_of
+from zmqagents.runtime.durable.core.life_cycle import apply
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind
+from zmqagents.runtime.durable.core.transitions import CancellationSeen
+from zmqagents.runtime.durable.execution.control import HandlerPhase
+from zmqagents.runtime.durable.execution.journal import Journal
+from zmqagents.runtime.durable.execution.parts import PartBuffer
+from zmqagents.runtime.durable.execution.record import AttemptRecord, AttemptServices
+from zmqagents.runtime.durable.execution.steps import StepRunner
+from zmqagents.runtime.durable.store.approvals import JobRun
+from zmqagents.runtime.telemetry.tracing import SUSPENDED
+
+logger = logging.getLogger("zmqagents")
+
+current_attempt: ContextVar[AttemptHandler | None] = ContextVar("zmqagents_attempt", default=None)
+CLEANUP_S = 300.0  # for one attempt at the clean-up of a cancelled job
+
+
+class AttemptHandler:
+    """It can be interrupted while it waits or runs, but not while its attempt writes to the store."""
+
+    def __init__(self, services: AttemptServices, record: AttemptRecord) -> None:
+        self._services = services
+        self._record = record
+        self.key, self.agent = record.message.key, record.message.agent
+        self.running = RunningHandler(services.view.node.agents.chains, self.agent, None, cause=DETACHED)
+        self.token = LazyToken()
+        self.delivery: Delivery | None = None
+        self.published_tokens: list[str] = []
+        self.parts: PartBuffer | None = None
+        self.steps: StepRunner | None = None
+        """Created when a job first needs it."""
+        self.interruptible = False
+        self.interruption: Interruption | None = None
+        self._timer: asyncio.TimerHandle | None = None
+        self._has_ended = self._has_raised = False
+        self.standing_back_ms: int | None = None
+        self.missed_entry = ""
+        """Names a step or a wait that the handler of a cancelled job has not replayed."""
+        self.cleans_up = True
+        """If False, a cancellation ends the handler at once, also while it replays its journal."""
+        self.shows_message = True
+        """Whether approvers see the job's message, if a wait shows them nothing else."""
+        self.leave_quarantine: Callable[[], object] = bool
+
+    @property
+    def stored(self) -> DurableMessage:
+        """The record, as this attempt last saw it."""
+        return self._record.message if self.steps is None else self.steps.journal.job
+
+    @property
+    def activation(self) -> Activation | None:
+        """That of a job's agent, if it is persisted."""
+        return None if self.delivery is None else self.delivery.activation
+
+    # -- from its start to its end -----------------------------------------------------------------------------
+
+    async def prepare(self) -> None:
+        """The start is recorded, and the handler is about to run."""
+        message = self._record.message
+        self.interruptible = True
+        if message.attempt_timeout_ms:
+            self._time_out_in(message.attempt_timeout_ms / 1_000)
+        if message.kind is Kind.JOB:
+            self.running.parts = self.parts = self._services.parts.open(self.key, message.starts)
+        if message.entries or message.is_cleaning_up:
+            # Read now, since waiting for it later would change the order in which the handler's tasks run.
+            journal = self._record.new_journal(self.published_tokens)
+            await journal.load()
+            steps = self._create_steps(journal)
+            if steps is not None and message.is_cleaning_up:
+                self._begin_cleanup(steps, is_replay=True)
+
+    def _create_steps(self, journal: Journal | None = None) -> StepRunner | None:
+        """Without a ``journal`` that was loaded, the job has no entries."""
+        if self.steps is None and self.parts is not None:
+            journal = self._record.journal = journal or self._record.new_journal(self.published_tokens)
+            self.steps = StepRunner(self, journal, self._services.codec, self.parts, self.running.task)
+            self.running.parts = self.steps
+            if self._has_ended:
+                self.steps.control.close()
+        return self.steps
+
+    async def end(self, *, has_raised: bool) -> None:
+        """The handler has returned or raised. Afterwards its other tasks can't change the job's record any more."""
+        self._has_raised = has_raised
+        steps = self.steps
+        is_cancelled = steps is not None and steps.control.phase is not HandlerPhase.RUNNING
+        if steps is not None and (has_raised or is_cancelled) and not self.is_interrupted():
+            await steps.control.drain()
+        elif steps is not None and not self.is_interrupted():
+            self._warn_if_diverged(steps)
+        self._has_ended = True
+        if self._timer is not None:
+            self._timer.cancel()
+        if self.published_tokens and has_raised:  # a retry will publish these events again
+            steps = self._create_steps()
+        if steps is None:
+            return
+        if is_cancelled and self.cleans_up and (missed := steps.control.missed_entry()) is not None:
+            self.missed_entry = label_of(missed)
+        steps.control.close()
+        await steps.journal.settle()
+        job = steps.journal.job
+        if is_cancelled:
+            job = apply(job, CancellationSeen(), now_ms=steps.journal.now_ms()).message
+        self._record.message = job
+        self._record.may_need_cleanup = self.cleans_up and steps.has_begun_step
+
+    def close(self) -> None:
+        """Break reference cycles, or a burst of suspensions would hold its memory until a full collection."""
+        self.delivery = None
+        if self.steps is not None:
+            self.steps.control.close()
+            self.steps.journal.abort()
+            self.steps = self.running.parts = self._record.journal = None
+        if self.interruption is Interruption.SUSPEND and self.running.error is not None:
+            self.running.error.__traceback__ = None
+
+    # -- interruptions; most of these are ``Suspendable`` ------------------------------------------------------
+
+    def is_interrupted(self) -> bool:
+        """Whether it has been asked to end."""
+        return self.interruption is not None
+
+    def interrupt(self, reason: Interruption) -> None:
+        """Cancel the handler's task and token, or prevent it from running."""
+        if self.interruption is reason:  # the handler may be in its ``finally`` blocks
+            return
+        if reason is Interruption.CANCEL and self._record.message.is_cleaning_up:  # a late notice of the same
+            return
+        may_clean_up = self.cleans_up and self.interruptible and not self.interruption
+        if reason is Interruption.CANCEL and self.steps is not None and may_clean_up:
+            self._begin_cleanup(self.steps, is_replay=False)
+            return
+        self.interruption = self.interruption or reason
+        if self.interruptible:
+            self.cancel_handler()
+        elif self.steps is not None:
+            self.steps.control.abort_drain()
+
+    def _begin_cleanup(self, steps: StepRunner, *, is_replay: bool) -> None:
+        if steps.control.phase is HandlerPhase.RUNNING:
+            steps.control.cancel(is_replay=is_replay)
+            self._time_out_in(CLEANUP_S)
+
+    def _time_out_in(self, timeout_s: float) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_later(timeout_s, self.interrupt, Interruption.TIMEOUT)
+
+    def timeout_error(self) -> TimeoutError:
+        """The failure of a handler that was interrupted for its duration."""
+        message = self._record.message
+        if message.is_cleaning_up:
+            return TimeoutError(f"the clean-up was cancelled after {CLEANUP_S:g} s")
+        return TimeoutError(f"the attempt was cancelled after attempt_timeout_s={message.attempt_timeout_ms / 1_000:g}")
+
+    def cancel_handler(self) -> None:
+        """See ``Suspendable``."""
+        if self.interruptible and self.running.task is not None:
+            self.running.task.cancel(SUSPENDED if self.interruption is Interruption.SUSPEND else None)
+            self.token.cancel()
+
+    def suspend(self) -> bool:
+        """See ``Suspendable``."""
+        if can_suspend := self._can_roll_back_alone():
+            self.interrupt(Interruption.SUSPEND)
+        return can_suspend
+
+    def stand_back(self, delay_ms: int) -> None:
+        """See ``stand_back``."""
+        self.standing_back_ms = delay_ms
+        self._create_steps()
+        self.interrupt(Interruption.SUSPEND)
+
+    def should_hand_over(self) -> bool:
+        """See ``Suspendable``."""
+        view = self._services.view
+        if view.is_active:
+            return False
+        return view.can_take_over(self.agent, self._record.message.type_name) and self._can_roll_back_alone()
+
+    def hand_over(self) -> None:
+        """See ``Suspendable``."""
+        self.interrupt(Interruption.HAND_OVER)
+
+    def _can_roll_back_alone(self) -> bool:
+        """Whether the job's changes can be undone without those that other callers know to have happened."""
+        others = None if self.activation is None else self.activation.other_changes
+        if others is not None and others.is_mixed and not others.has_warned:
+            others.has_warned = True
+            logger.warning(
+                "%s is not suspended or handed over, and holds its agent's turn while it waits: it has changed the same"
+                " state as a handler that ran meanwhile. Change the state after the job's last wait",
+                self._record.message.label,
+            )
+        return others is None or not (others.is_mixed or others.running)
+
+    def abandon(self) -> None:
+        """See ``Suspendable``."""
+        if self.interruption is None:
+            self.interrupt(Interruption.STOP)
+
+    def report_idle(self) -> None:
+        """See ``Suspendable``."""
+        self._services.notify_home(self._record.message)
+
+    def span(self, step: str) -> AbstractContextManager[object]:
+        """See ``Suspendable``."""
+        return self._services.telemetry.step(step)
+
+    # -- for the handler's code --------------------------------------------------------------------------------
+
+    @property
+    def run_of_job(self) -> JobRun:
+        """What a decision is bound to."""
+        return JobRun.of(self._record.message)
+
+    def runs_this_code(self) -> bool:
+        """Whether the caller is a job's handler, or one of its tasks. Those of a failed attempt stay its own."""
+        is_over = self._has_ended and self.interruption is None and not self._has_raised
+        return self._record.message.kind is Kind.JOB and running_handler() is self.running and not is_over
+
+    def runs_this_reminder(self) -> bool:
+        """Whether the caller is a reminder's handler, or one of its tasks."""
+        return self._record.message.kind is Kind.REMINDER and running_handler() is self.running
+
+    def will_continue(self) -> bool:
+        """Whether the caller is being cancelled only so that a later attempt continues its job."""
+        is_pausing = self.interruption in (Interruption.SUSPEND, Interruption.HAND_OVER, Interruption.STOP)
+        return is_pausing and self.runs_this_code()
+
+    def step_runner(self) -> StepRunner | None:
+        """That of this attempt, if the caller belongs to it."""
+        return self._create_steps() if self.runs_this_code() else None
+
+    def all_hosts_run_steps(self) -> bool:
+        """Whether no host of the agent's type is of release 0.2.0 or earlier."""
+        view = self._services.view
+        return not any(map(view.lacks_steps, view.hosts(agent_type_of(self.agent))))
+
+    def all_hosts_replay(self) -> bool:
+        """Whether none is of release 0.3.0 or earlier."""
+        view = self._services.view
+        return not any(map(view.lacks_replay, view.hosts(agent_type_of(self.agent))))
+
+    # -- warnings ----------------------------------------------------------------------------------------------
+
+    def warn_if_repeated(self, what: str) -> None:
+        """The handler does this outside a step. Log that, once per handler, if an earlier attempt has done it too."""
+        steps = self.steps
+        if steps is not None and steps.is_replay and self.runs_this_code() and steps.is_repeating:
+            self.warn_once(what, f"makes {what} outside a step, so each replay repeats it: put it into a step")
+
+    def warn_once(self, subject: str, text: str) -> None:
+        """See ``Suspendable``."""
+        agent_type, type_name = agent_type_of(self.agent), self._record.message.type_name
+        if (agent_type, type_name, subject) not in self._services.warned:
+            self._services.warned.add((agent_type, type_name, subject))
+            logger.warning("the handler of %r for %.100r %s", agent_type, type_name, text)
+
+    def _warn_if_diverged(self, steps: StepRunner) -> None:
+        """The handler has returned. A conversation's turn, which has no clean-up, skips steps by design."""
+        job = self._record.message
+        was_retried = job.error is not None or job.planned_ms > 0
+        if self.cleans_up and not was_retried and (skipped := steps.control.order.undelivered_steps()):
+            self.warn_once(
+                "branch",
+                f"has finished job {job.id!r} without step {skipped[0].name!r}, which an earlier attempt had run."
+                " Unless a deploy has removed it, code outside steps has decided differently: read the agent's state,"
+                " the time and whatever else can vary in a step",
+            )
+
+
+def current_steps() -> StepRunner | None:
+    """The steps of the job whose handler makes this call; None elsewhere, also in the handler of a nested call."""
+    attempt = current_attempt.get()
+    return None if attempt is None else attempt.step_runner()
+
+
+def warn_if_step_is_repeated() -> None:
+    """The caller runs a step outside a job. Log that, once per handler, if the runtime may run that handler again."""
+    handler = running_handler()
+    if handler is None or handler.context is None:
+        return
+    attempt = current_attempt.get()
+    if attempt is not None and attempt.runs_this_reminder():
+        _warn_of_unstored_steps(agent_type_of(handler.key), type(handler.message).__name__, "a reminder")
+    elif handler.context.topic_id is not None and is_stored(handler.token):
+        _warn_of_unstored_steps(agent_type_of(handler.key), type(handler.message).__name__, "a durable event")
+
+
+@lru_cache(maxsize=1_024)
+def _warn_of_unstored_steps(agent_type: str, type_name: str, delivery: str) -> None:
+    logger.warning(
+        "the handler of %r for %.100r calls step() while it handles %s. Only a job stores its steps, so each retry"
+        " repeats them: submit the work as a job, with runtime.submit(work, self.id, job_id=ctx.message_id)",
+        agent_type,
+        type_name,
+        delivery,
+    )

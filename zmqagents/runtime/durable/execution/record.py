@@ -1,0 +1,169 @@
+"""One attempt's writes of its message's record: the start, and the outcome with or without the agent's state."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+import msgspec
+from msgspec import Struct, field
+
+from zmqagents.errors import StoreError
+from zmqagents.runtime.activations.state_manager import Activation, StateManager
+from zmqagents.runtime.cluster.presence import has_withdrawn
+from zmqagents.runtime.cluster.view import ClusterView
+from zmqagents.runtime.dispatch.dispatcher import Dispatcher
+from zmqagents.runtime.dispatch.ordering import Quarantine
+from zmqagents.runtime.durable.core.life_cycle import allows, apply
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind, decode_body
+from zmqagents.runtime.durable.core.transitions import AttemptStarted, CleanupMissed, GivenUp, Transition
+from zmqagents.runtime.durable.execution.journal import Journal
+from zmqagents.runtime.durable.execution.parts import PartBuffers
+from zmqagents.runtime.durable.hosts.absent_types import Announcements
+from zmqagents.runtime.durable.store.occurrences import dead_letter_of, end_detached, give_up
+from zmqagents.runtime.durable.store.retries import retrying
+from zmqagents.runtime.durable.store.storage import Codec, MessageStore, Swap, replacement
+from zmqagents.runtime.events.dead_letters import DeadLetters
+from zmqagents.runtime.tasks import Tasks
+from zmqagents.runtime.telemetry.tracing import Telemetry
+
+logger = logging.getLogger("zmqagents")
+
+
+class AttemptServices(Struct, frozen=True):
+    """What the attempts of one process share."""
+
+    view: ClusterView
+    dispatcher: Dispatcher
+    states: StateManager
+    codec: Codec
+    parts: PartBuffers
+    quarantine: Quarantine
+    dead_letters: DeadLetters
+    runtime_tasks: Tasks
+    announcements: Announcements
+    telemetry: Telemetry
+    notify_home: Callable[[DurableMessage], None]
+    """Makes the message's home read its record again."""
+    warned: set[tuple[str, str, str]] = field(default_factory=set)
+    """The agent types and message types of the handlers that were warned of, with the subject."""
+
+
+class AttemptRecord:
+    """Each write is conditional on the version of ``message``, so an attempt that was superseded changes nothing."""
+
+    def __init__(self, services: AttemptServices, storage: MessageStore, message: DurableMessage) -> None:
+        self._services = services
+        self.storage = storage
+        self.message = message
+        """As the store holds it, apart from what the journal writes while the handler runs."""
+        self.journal: Journal | None = None
+        """Once there is one, its changes share each write."""
+        self.may_need_cleanup = False
+        """Whether the handler has begun a step, and cleans up if it is cancelled."""
+
+    @property
+    def is_withdrawn(self) -> bool:
+        """Whether this process has lost the store, so that another host queues the message again."""
+        return has_withdrawn(self._services.view.node.record, self.message.agent)
+
+    def new_journal(self, tokens: list[str]) -> Journal:
+        """One that has not been loaded. For ``tokens``, see ``Journal``."""
+        return Journal(
+            self.storage,
+            self.message,
+            is_abandoned=lambda: self.is_withdrawn,
+            tokens=tokens,
+            commit_events=partial(self._services.states.commit_attached, self.message.agent),
+        )
+
+    async def write_start(
+        self, queued: DurableMessage, group_size: int, *, is_exclusive: bool, is_interrupted: Callable[[], bool]
+    ) -> Swap:
+        """An attempt that holds its agent's lock waits out an outage, so that the next can't overtake it."""
+        has_failed = False
+
+        async def try_start() -> Swap:
+            own = self._services.view.node.record
+            start = AttemptStarted(own.node_id, own.instance_id, group_size)
+            started = apply(queued, start, now_ms=self.storage.clock.now_ms()).message
+            applied, latest = await self.storage.swap(self.message, started)
+            # The write that seemed to fail may have been applied, and then refuses its repetition.
+            is_running_here = latest is not None and latest.is_running and latest.runner == own.node_id
+            return Swap(applied or (has_failed and is_running_here), latest)
+
+        def should_retry(_error: Exception) -> bool:
+            nonlocal has_failed
+            has_failed = True
+            return is_exclusive
+
+        return await retrying(try_start, should_retry, is_still_needed=lambda: not is_interrupted())
+
+    async def commit(self, transition: Transition, activation: Activation) -> DurableMessage | None:
+        """Write the outcome in one transaction with the agent's state. Raises StateError."""
+        after = transition.message if transition.is_retained else None
+        if self.journal is not None and after is not None:
+            writes, after = self.journal.writes_for(after)
+        else:
+            write, after = replacement(self.message, after)
+            writes = [write]
+        await self._services.states.commit(activation, at_once=True, writes=writes)
+        self._report(after)
+        return after
+
+    async def write(self, transition: Transition) -> DurableMessage | None:
+        """Write the outcome alone, and return what the store holds then.
+
+        This waits out an outage, which is cheaper than running the handler again.
+        """
+        if self.is_withdrawn:
+            raise StoreError(f"this process has lost the store, and leaves {self.message.label} to another host")
+        return await retrying(partial(self._try_write, transition), is_still_needed=lambda: not self.is_withdrawn)
+
+    async def give_up(self, rejection: StoreError) -> DurableMessage | None:
+        """The store has rejected a request of a started attempt. Running it again would repeat its effects for ever."""
+        if self.journal is not None and self.journal.job.version != self.message.version:  # as after a suspension
+            self.message = self.journal.job
+        logger.error("%s is given up: the store rejects a request of its attempt: %s", self.message.label, rejection)
+        reason = f"the store rejects a request of its attempt, whose last steps may not be stored: {rejection}"
+        transition = apply(self.message, GivenUp(reason), now_ms=self.storage.clock.now_ms())
+        try:
+            return await self.write(transition)
+        except StoreError as error:
+            if not error.is_permanent or self.journal is None:
+                raise
+        self.journal = None  # its changes are what the store rejects
+        return await self.write(transition)
+
+    async def _try_write(self, transition: Transition) -> DurableMessage | None:
+        after = transition.message if transition.is_retained else None
+        given_up = None if self.storage.is_legacy else transition.dead_occurrence  # rows retain no dead letters
+        dead_letter = None if given_up is None else dead_letter_of(given_up)
+        if self.journal is not None and after is not None:
+            applied, latest = await self.journal.write(after)
+        elif dead_letter is not None and after is not None:
+            applied, latest = await give_up(self.storage, self.message, after, dead_letter)
+        else:
+            applied, latest = await self.storage.swap(self.message, after)
+        if applied:
+            self._report(dead_letter or after)
+        elif self.message.kind is Kind.REMINDER:  # it may have been set again
+            self._report(await end_detached(self.storage, self.message, given_up or after))
+        elif latest is not None and self._has_missed_cleanup(latest):
+            _, latest = await self.storage.apply(latest, CleanupMissed())
+        return latest
+
+    def _has_missed_cleanup(self, stored: DurableMessage) -> bool:
+        has_unstored_step = self.may_need_cleanup and not stored.has_steps
+        return has_unstored_step and allows(stored, CleanupMissed) and stored.reference == self.message.reference
+
+    def _report(self, after: DurableMessage | None) -> None:
+        if after is not None and after.dead:
+            payload: tuple[str, bytes | None] = "", None
+            with suppress(msgspec.DecodeError):
+                payload = decode_body(after.body or b"").message[1:]
+            self._services.dead_letters.add_stored(
+                after.agent, after.kind.value, after.id, after.type_name, after.error, payload
+            )

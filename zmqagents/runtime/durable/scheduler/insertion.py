@@ -1,0 +1,76 @@
+"""Saves a write for a new job that can start at once: it is inserted as running."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+
+from zmqagents.errors import StoreError
+from zmqagents.runtime.durable.core.message import DurableMessage
+from zmqagents.runtime.durable.store.storage import MessageStore, Swap, versioned
+
+
+class Insertion(MessageStore):
+    """The one write that stores a new job, and the storage for an attempt at the job while it has version 0.
+
+    If the attempt gets to its first write without waiting for anything, that write inserts the job. Otherwise the
+    scheduler inserts it as queued. ``on_written`` is called when the write has ended, before the attempt continues.
+
+    If the insertion fails, the attempt ends at once, or never begins. The job may be submitted again, and would
+    otherwise start only after this attempt, behind later ones. If it is in the store, the stored job takes its place.
+    """
+
+    def __init__(self, records: MessageStore, job: DurableMessage, on_written: Callable[[Insertion], None]) -> None:
+        self.store = records.store
+        self.clock = records.clock
+        self._records = records
+        self.job = job
+        """As it is written, once that has begun."""
+        self._on_written = on_written
+        self._write_ended: asyncio.Future[Sequence[bool]] | None = None
+        self.is_applied = False
+        self.is_scheduled = False
+        """If it isn't, and the write has not failed, the stored job has to be announced."""
+        self.error: StoreError | None = None
+
+    def begin(self, job: DurableMessage | None = None, queue: str | None = None) -> asyncio.Future[Sequence[bool]]:
+        """Start the write, unless it has begun; with ``queue``, into that instead of the job's own."""
+        if self._write_ended is None:
+            self.job = versioned(job or self.job)
+            self._write_ended = self._records.insert_job(self.job, queue)
+            self._write_ended.add_done_callback(self._written)
+        return self._write_ended
+
+    def _written(self, write: asyncio.Future[Sequence[bool]]) -> None:
+        try:
+            [self.is_applied] = write.result()
+        except StoreError as error:
+            self.error = error
+        except asyncio.CancelledError:  # together with the attempt, at a stop
+            self.error = StoreError("the request was interrupted while the job was being stored")
+        self.has_rejected = not self.is_applied
+        self._on_written(self)
+
+    async def await_insertion(self) -> None:
+        """See ``MessageStore``."""
+        with suppress(StoreError):
+            await self.begin()
+
+    async def get(self, key: str) -> DurableMessage | None:
+        """See ``MessageStore``."""
+        await self.await_insertion()
+        return await self._records.get(key)
+
+    async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
+        """See ``MessageStore``."""
+        if old.version:
+            return await self._records.swap(old, new)
+        is_first = self._write_ended is None and new is not None
+        try:
+            [is_applied] = await self.begin(new)
+            if not is_applied:  # the key is taken
+                return Swap(False, await self._records.get(old.key))
+        except StoreError:  # the submitter gets the error
+            return Swap(False, None)
+        return Swap(True, self.job) if is_first else await self._records.swap(self.job, new)

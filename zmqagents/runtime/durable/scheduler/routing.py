@@ -1,0 +1,159 @@
+"""Brings a due message from its home to the process that has its agent, without overtaking an earlier one."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from functools import partial
+
+from msgspec import Struct
+
+from zmqagents.errors import ZmqAgentsError
+from zmqagents.protocol.wire import frames as f
+from zmqagents.protocol.wire.ids import AgentKey, NodeId
+from zmqagents.protocol.wire.records import Record
+from zmqagents.runtime.calls.client import Failure, RpcClient
+from zmqagents.runtime.cluster.view import ClusterView
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind
+from zmqagents.runtime.durable.core.transitions import (
+    GivenUp,
+)
+from zmqagents.runtime.durable.execution.attempt import Dispatch
+from zmqagents.runtime.durable.execution.executor import (
+    RUN_MESSAGE,
+    Executor,
+    RunRequest,
+)
+from zmqagents.runtime.durable.execution.order import DispatchOrder
+from zmqagents.runtime.durable.hosts.heartbeats import Liveness
+from zmqagents.runtime.durable.store.storage import MessageStore
+from zmqagents.runtime.operations.requests import UNREACHABLE, Operations
+from zmqagents.runtime.tasks import Tasks
+
+
+class SchedulerServices(Struct, frozen=True, kw_only=True):
+    """What a scheduler needs of its process."""
+
+    view: ClusterView
+    client: RpcClient
+    operations: Operations
+    executor: Executor
+    liveness: Liveness
+    tasks: Tasks
+    group_of: Callable[[AgentKey], Hashable]
+    store_identity: str
+    send_as_call: Dispatch
+    """Delivers a reminder to a host that can't make attempts."""
+    warn: Callable[[Exception], None]
+
+
+class AttemptRouter:
+    """Asks for the attempts of one scheduler. ``on_dispatched`` gets the key of each message that goes to a host."""
+
+    def __init__(
+        self, services: SchedulerServices, is_home: Callable[[AgentKey], bool], on_dispatched: Callable[[str], None]
+    ) -> None:
+        self._view = services.view
+        self._client = services.client
+        self._operations = services.operations
+        self._executor = services.executor
+        self._liveness = services.liveness
+        self._send_as_call = services.send_as_call
+        self._store_identity = services.store_identity
+        self._is_home = is_home
+        self._on_dispatched = on_dispatched
+        self.order = DispatchOrder(self._view.own, self._view.is_keyless)
+        self._hosts: dict[str, NodeId] = {}
+        """By key: the process that has been asked for an attempt."""
+        self._awaited: set[str] = set()
+        """The keys of the messages in flight that a handler waits for, and which may therefore overtake."""
+
+    def let_overtake(self, key: str) -> None:
+        """A handler waits for this job, which is in flight, and may be what the agent's earlier jobs wait for."""
+        self._awaited.add(key)
+
+    def host_of(self, key: str) -> NodeId:
+        """The process that has been asked for an attempt at the message; empty if there is none."""
+        return self._hosts.get(key, b"")
+
+    def forget(self, key: str) -> None:
+        """The message is no longer in flight."""
+        self.order.remove(key)
+        self._hosts.pop(key, None)
+        self._awaited.discard(key)
+
+    async def attempt(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
+        """Have the agent's process make an attempt, or wait for the one that is under way.
+
+        A message that would overtake another is returned unchanged: waiting for that could block its agent's move.
+        """
+        agent = message.agent
+        if self.order.has_held(agent):
+            await self.order.wait(message)
+        try:
+            if message.is_running and self._liveness.is_reachable(message):  # a former home has started it
+                latest = await self._await_runner(storage, message)
+            elif self._view.node.agents.enter_active(agent, message.type_name):  # the usual case, which needs no route
+                try:
+                    may_go = self._may_go(storage, message, self._view.own)
+                    latest = await self._executor.run(storage, message) if may_go else message
+                finally:
+                    self._client.left(agent)
+            else:
+                latest = await self._follow_agent(storage, message)
+        except (ZmqAgentsError, *UNREACHABLE):
+            self.order.hold(message)
+            raise
+        return latest
+
+    async def _await_runner(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
+        self.order.hold(message)
+        if not self._may_go(storage, message, message.runner):
+            return message
+        return (await self._operations.ask(message.runner, RUN_MESSAGE, self._request(storage, message))).latest
+
+    async def _follow_agent(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
+        route = self._client.route_to(message.agent, None, message.type_name)
+        self.order.hold(message)
+        here = partial(self._run_here, storage, message)
+        return await self._client.follow(route, here, partial(self._run_there, storage, message))
+
+    async def _run_here(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
+        may_go = self._may_go(storage, message, self._view.own)
+        return await self._executor.run(storage, message) if may_go else message
+
+    async def _run_there(
+        self, storage: MessageStore, message: DurableMessage, host: Record
+    ) -> DurableMessage | Failure | None:
+        if not message.version:  # another process can run only what is stored
+            return await storage.get(message.key)
+        if not self._may_go(storage, message, host.node_id):
+            return message
+        if self._view.lacks_jobs(host.node_id):  # release 0.1.0: the attempt is made here, and its handler is a call
+            if message.kind is not Kind.REMINDER:
+                raise self._view.unsupported(host.node_id, message.agent)
+            return await self._executor.run(storage, message, self._send_as_call)
+        if message.is_cleaning_up and self._view.lacks_replay(host.node_id):  # it would carry on with the job
+            reason = f"{self._view.node.label(host.node_id)} needs zmqagents 0.4.0 for it"
+            return (await storage.apply(message, GivenUp(reason))).latest
+        request = self._request(storage, message)
+        result = await self._operations.send(
+            host, RUN_MESSAGE, request, agent=message.agent, type_name=message.type_name
+        )
+        if isinstance(result, f.Reply):
+            return RUN_MESSAGE.decode(result.payload).latest
+        self.order.hold(message)  # it is no longer at that host, and later ones must wait while it finds the next
+        return result
+
+    def _may_go(self, storage: MessageStore, message: DurableMessage, host: NodeId) -> bool:
+        """The home may have changed during a wait, and only the present one knows the order."""
+        if storage.has_rejected and not message.version:  # it holds the place of the job that was submitted again
+            return False
+        is_serial = self._executor.is_serial(message.agent) and message.key not in self._awaited
+        if not self._is_home(message.agent) or not self.order.admit(message, host, is_serial=is_serial):
+            return False
+        self._hosts[message.key] = host
+        self._on_dispatched(message.key)
+        return True
+
+    def _request(self, storage: MessageStore, message: DurableMessage) -> RunRequest:
+        return RunRequest(self._store_identity, storage.name, message.header())
