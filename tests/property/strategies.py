@@ -32,7 +32,7 @@ _versions = st.lists(st.tuples(node_ids, uints, st.booleans()), max_size=4)
 _deaths = st.lists(st.tuples(node_ids, uints), max_size=4)
 _nodes = st.lists(node_ids, max_size=4)
 _stamps = st.builds(f.Stamp, node_ids, st.binary(max_size=4), uints, payloads)
-_causes = st.none() | st.builds(f.Cause, payloads, st.lists(_stamps, max_size=2).map(tuple))
+_causes = st.none() | st.builds(f.CausalPast, payloads, st.lists(_stamps, max_size=2).map(tuple))
 _pushed = st.lists(payloads, max_size=3).map(codec.pack_records)
 
 control_kinds: dict[type[Any], st.SearchStrategy[Any]] = {

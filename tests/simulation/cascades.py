@@ -50,7 +50,7 @@ class CascadingProcess(Process):
         self.overdue = []
 
     def start_cascade(self):
-        self.awaited = self._publish(None, f.Cause(origin_of(self.node_id), ()), [])
+        self.awaited = self._publish(None, f.CausalPast(origin_of(self.node_id), ()), [])
         # As in the runtime, the wait begins only after the events for its own agents have been delivered.
         self.do(lambda: self.after(0.0, partial(self._await_idle, self.node.idle_wait())))
 

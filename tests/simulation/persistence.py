@@ -41,7 +41,7 @@ from zmqagents.runtime.dispatch.inbox import Inbox, Receipts
 from zmqagents.runtime.dispatch.interventions import Interventions
 from zmqagents.runtime.dispatch.ordering import Causality
 from zmqagents.runtime.identities import is_generated_id
-from zmqagents.runtime.limits.turns import Turns
+from zmqagents.runtime.limits.limiter import Limiter
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.tasks import Tasks
@@ -141,7 +141,7 @@ class PersistentProcess(Process):
             self._dispatcher = Dispatcher(
                 self._agents,
                 Causality(driver),
-                Turns(self.node, {}),
+                Limiter(self.node, {}),
                 releases=ReleaseMonitor(driver),
                 deduplicator=Deduplicator(states, payloads, ExceptionRegistry()),
                 inbox=Inbox(

@@ -34,7 +34,7 @@ class Subject(Enum):
         return message.dead if self is Subject.DEAD_LETTERS else message.kind is Kind.JOB
 
 
-class Change(NamedTuple):
+class OperatorAction(NamedTuple):
     """What an action does to a message."""
 
     done: str
@@ -47,16 +47,16 @@ class Change(NamedTuple):
         return message.status in self.states and subject.covers(message)
 
 
-CANCEL = Change("cancelled", ("queued", "running", "waiting"), durable.cancelled)
+CANCEL = OperatorAction("cancelled", ("queued", "running", "waiting"), durable.cancelled)
 CHANGES = {
     "cancel": CANCEL,
-    "retry": Change("retried", ("failed", "cancelled"), durable.retried),
-    "resume": Change("resumed", ("failed",), durable.resumed),
-    "delete": Change("deleted", ("failed",), durable.deleted),
+    "retry": OperatorAction("retried", ("failed", "cancelled"), durable.retried),
+    "resume": OperatorAction("resumed", ("failed",), durable.resumed),
+    "delete": OperatorAction("deleted", ("failed",), durable.deleted),
 }
 
 
-def change_for(name: str, subject: Subject) -> Change:
+def change_for(name: str, subject: Subject) -> OperatorAction:
     """The change with this name. A cancelled reminder leaves no outcome, as after ``cancel_reminder``."""
     change = CHANGES[name]
     return change._replace(rewrite=durable.deleted) if change is CANCEL and subject is Subject.REMINDERS else change
@@ -86,7 +86,9 @@ class Operator:
                 return message
         raise JobNotFoundError(f"{self._store_name} has no {subject.value} {message_id!r} of {agent}")
 
-    async def change(self, change: Change, subject: Subject, message: DurableMessage, *, children: bool) -> Changed:
+    async def change(
+        self, change: OperatorAction, subject: Subject, message: DurableMessage, *, children: bool
+    ) -> Changed:
         """Raises JobError if it is refused. With ``children``, a job that has finished is no error."""
         records = self._records
 

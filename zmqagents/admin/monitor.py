@@ -14,7 +14,7 @@ from zmqagents.admin.hosts import ReleaseLag, release_lags, served_types, status
 from zmqagents.errors import CallTimeoutError, DeliveryError
 from zmqagents.runtime.cluster.membership import PeerInfo
 from zmqagents.runtime.runtime import ZmqAgentRuntime
-from zmqagents.runtime.telemetry.stats import CANCELLED, Row, Run, Stats, merged, percentile_s
+from zmqagents.runtime.telemetry.stats import CANCELLED, Run, Stats, StatsRow, merged, percentile_s
 
 POLL_TIMEOUT_S = 1.0  # ample for a process whose event loop is not blocked
 RETAINED_S = 60.0
@@ -331,7 +331,7 @@ def _caller_failures(samples: Iterable[Stats], name: str) -> tuple[int, int]:
     return failed.total(), min(failed["CallTimeoutError"], handled[CANCELLED])
 
 
-def _to(rows: Iterable[Row], name: str | None) -> list[Row]:
+def _to(rows: Iterable[StatsRow], name: str | None) -> list[StatsRow]:
     return [row for row in rows if name in (None, row.to)]
 
 
@@ -357,9 +357,9 @@ def _traffic(processes: Iterable[_Samples], name: str | None) -> TrafficSummary:
     return traffic
 
 
-def _count(rows: Iterable[Row]) -> int:
+def _count(rows: Iterable[StatsRow]) -> int:
     return sum(row.count for row in rows)
 
 
-def _failures(rows: Iterable[Row]) -> int:
+def _failures(rows: Iterable[StatsRow]) -> int:
     return _count(row for row in rows if _is_failure(row.error))

@@ -15,7 +15,7 @@ import typer
 
 from zmqagents._text import abridged, counted, printable
 from zmqagents.admin import durable
-from zmqagents.admin.actions import CANCEL, Change, Operator, Subject
+from zmqagents.admin.actions import CANCEL, Operator, OperatorAction, Subject
 from zmqagents.admin.durable import MessageFilter
 from zmqagents.admin.raw import parse_agent
 from zmqagents.cli.messages import read_id
@@ -88,7 +88,7 @@ class Actions:
             status, error = "blocked", (one.error or "").removeprefix("blocked: ")
         return submitted, one.agent, one.id, one.type_name, status, str(one.attempts), error
 
-    async def change_all(self, change: Change, selection: MessageFilter, *, children: bool = False) -> None:
+    async def change_all(self, change: OperatorAction, selection: MessageFilter, *, children: bool = False) -> None:
         """Change the selected messages to which that applies. Raises typer.Exit at the end if it is refused for any."""
         async with self._target.opened() as (store, name):
 
@@ -121,7 +121,7 @@ class Actions:
     async def _change_each(
         self,
         records: MessageStore,
-        change: Change,
+        change: OperatorAction,
         messages: Sequence[DurableMessage],
         is_eligible: Callable[[DurableMessage], bool],
     ) -> tuple[Sequence[DurableMessage], Sequence[dict[str, str]]]:
@@ -185,7 +185,7 @@ class Actions:
         if job.status == "waiting" and not job.is_waiting_for("signal", signal.name):
             print_note(f"the signal is stored, but the job still waits for {summary_of(job).waits_for}")
 
-    async def change_one(self, change: Change, agent: str, message_id: str, *, children: bool = False) -> None:
+    async def change_one(self, change: OperatorAction, agent: str, message_id: str, *, children: bool = False) -> None:
         """Cancel, retry, resume or delete a message. With ``children``, a job that has finished is no error."""
         async with self._found(agent, message_id) as (_, operator, found):
             try:

@@ -30,7 +30,7 @@ from zmqagents.errors import CallTimeoutError
 from zmqagents.protocol.agents.call_chains import Chains
 from zmqagents.protocol.causality.ancestry import Ancestry
 from zmqagents.protocol.causality.idle import Activity
-from zmqagents.protocol.wire.frames import Cause, Context, Stamp
+from zmqagents.protocol.wire.frames import CausalPast, Context, Stamp
 from zmqagents.protocol.wire.ids import AgentKey, ChainId
 from zmqagents.runtime import validation
 from zmqagents.runtime.telemetry.counters import Counts, RunRecorder, Tally
@@ -39,7 +39,7 @@ DEADLINE_SKEW_S = 0.1  # a remote caller's deadline is earlier than ours by the 
 
 
 Lineage: TypeAlias = tuple[int, ...]
-"""The ids of the turns that wait for a call; see ``limits/pool.py``."""
+"""The ids of the contenders that wait for a call; see ``limits/pool.py``."""
 
 
 class PartSender(Protocol):
@@ -49,7 +49,7 @@ class PartSender(Protocol):
         """Send a part; waits while the reader is slow."""
 
 
-class HeldTurn(Protocol):
+class LimitedHandler(Protocol):
     """A handler's place under concurrency limits; see ``limits/pool.py``."""
 
     id: int
@@ -88,10 +88,10 @@ class RunningHandler(Struct, eq=False):
     """The recorder of individual runs, for viewers."""
     began_s: float = 0.0
     lineage: Lineage = ()
-    """The turns that wait for this handler, and its own; see ``limits/pool.py``."""
-    turn: HeldTurn | None = None
-    """Its turn, until it ends, if its agent type has concurrency limits."""
-    cause: Cause | None = None
+    """The contenders that wait for this handler, and its own; see ``limits/pool.py``."""
+    contender: LimitedHandler | None = None
+    """Its place in its type's queue, until it ends, if its agent type has concurrency limits."""
+    cause: CausalPast | None = None
     stamp: Stamp | None = None
     """The cause and the stamp of its message; see ``dispatch/ordering.py``."""
     ancestry: Ancestry | None = None
@@ -132,15 +132,15 @@ class RunningHandler(Struct, eq=False):
             self.own_chain = self.chains.begin()
         if not self.joined:
             self.joined = True
-            if self.turn is not None:
-                self.turn.chain = self.own_chain
+            if self.contender is not None:
+                self.contender.chain = self.own_chain
             self.chains.join(self.key, self.own_chain)
         return self.own_chain
 
     @property
     def is_exclusive(self) -> bool:
         """Whether it has its agent to itself (``per_agent=1``)."""
-        return self.turn is not None and self.turn.exclusive
+        return self.contender is not None and self.contender.exclusive
 
     @property
     def chain(self) -> ChainId | None:
@@ -158,9 +158,9 @@ class RunningHandler(Struct, eq=False):
             self.activity.end(self, None)
         if self.lineage:
             self.lineage = ()
-        if self.turn is not None:
-            self.turn.end()
-            self.turn = None
+        if self.contender is not None:
+            self.contender.end()
+            self.contender = None
         tally = self.tally
         if tally is not None:
             error = self.error

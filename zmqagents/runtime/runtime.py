@@ -62,7 +62,7 @@ from zmqagents.runtime.limits.concurrency import TypeLimits
 from zmqagents.runtime.sender import Sender
 from zmqagents.runtime.serialization.exceptions import AgentNotFound
 from zmqagents.runtime.serialization.registry import PayloadRegistry, fallback_serializers
-from zmqagents.runtime.telemetry.stats import Asked, Stats
+from zmqagents.runtime.telemetry.stats import Stats, StatsRequest
 from zmqagents.runtime.wiring import Registry, Teams
 from zmqagents.state import default_url
 from zmqagents.state.records import Write
@@ -691,7 +691,7 @@ class ZmqAgentRuntime(AgentRuntime):
         """
         running = self._lifecycle.require_running()
         node_id = running.node.node_id if of is None else bytes.fromhex(of.node_id)
-        return await running.operations.ask(node_id, STATS, Asked(runs_behind, agent), timeout_s=timeout_s)
+        return await running.operations.ask(node_id, STATS, StatsRequest(runs_behind, agent), timeout_s=timeout_s)
 
     figures = stats
     """An alias of ``stats``."""

@@ -26,7 +26,7 @@ from zmqagents.runtime.dispatch.interventions import DROPPED
 from zmqagents.runtime.durable.jobs.steps import warn_if_repeated
 from zmqagents.runtime.identities import MessageIds, agent_key, check_topic
 from zmqagents.runtime.lifecycle import Lifecycle
-from zmqagents.runtime.limits.turns import await_call
+from zmqagents.runtime.limits.limiter import await_call
 from zmqagents.runtime.wiring import Registry, Services
 
 logger = get_logger("autogen_core")
@@ -79,13 +79,13 @@ class Sender:
         if logged:
             log.message(message, sender, recipient, MessageKind.DIRECT, DeliveryStage.SEND)
         work = _start_call(running, call) if running is not None else self._call_queued(call)
-        # A handler makes this call. Its lineage and turn go along, so that concurrency limits can't deadlock the two.
+        # A handler makes this call. Its lineage goes along, so that concurrency limits can't deadlock the two.
         if chain is not None and (handler := running_handler()) is not None:
             call.lineage = handler.lineage
             if handler.token is not None:
                 warn_if_repeated("a call")
-            if handler.turn is not None:
-                work = await_call(handler.turn, work)
+            if handler.contender is not None:
+                work = await_call(handler.contender, work)
         self._in_flight += 1
         try:
             if telemetry.enabled:
@@ -178,7 +178,7 @@ class Sender:
             self._lifecycle.changed()
 
     async def _call_queued(self, call: Call) -> Any:
-        """Send a call when its turn comes; returns the response, or raises what the call ended with."""
+        """Send a call once earlier ones have left; returns the response, or raises what the call ended with."""
         self._lifecycle.check_startable(is_call=True)
         response: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
         is_sent = False
@@ -248,7 +248,7 @@ class Sender:
         named: bool,  # noqa: FBT001
         durable: bool,  # noqa: FBT001
     ) -> None:
-        """Publish an event when its turn comes; its errors are logged, and passed to ``Lifecycle.unhandled``.
+        """Publish an event once earlier ones have left; its errors are logged, and passed to ``Lifecycle.unhandled``.
 
         A durable event is awaited, and its errors are raised. So that it is in the outbox at the commit, the event of a
         persisted agent is awaited too.

@@ -49,7 +49,7 @@ from zmqagents.runtime.inspection.stored import StateSummaries
 from zmqagents.runtime.legacy.reminders import RowReminders, send_as_call
 from zmqagents.runtime.limits.cluster_limits import RateLimiter, SlotLeases
 from zmqagents.runtime.limits.concurrency import TypeLimits
-from zmqagents.runtime.limits.turns import DeadlockDetector, Turns
+from zmqagents.runtime.limits.limiter import DeadlockDetector, Limiter
 from zmqagents.runtime.operations.flow_control import StartupQueue
 from zmqagents.runtime.operations.long_polls import LongPolls, PollServer
 from zmqagents.runtime.operations.requests import CallResult, Operations
@@ -181,7 +181,7 @@ class Services:
             registry.counts,
             self.client.queues,
             startup_queue,
-            self.turns,
+            self.limiter,
             backlogs=self.durable.backlogs,
             record=self.record,
             liveness=self.durable.liveness,
@@ -204,12 +204,12 @@ class Services:
         registry = self._registry
         catalog = registry.catalog
         self.causality = Causality(self.driver)
-        self.turns = Turns(self.node, registry.limits)
+        self.limiter = Limiter(self.node, registry.limits)
         self._releases = ReleaseMonitor(self.driver)
         self.dispatcher = Dispatcher(
             catalog,
             self.causality,
-            self.turns,
+            self.limiter,
             releases=self._releases,
             deduplicator=Deduplicator(catalog.states, registry.payloads, registry.exceptions),
             inbox=Inbox(
@@ -269,9 +269,9 @@ class Services:
         )
 
     def _wire_limits(self) -> None:
-        self._deadlocks = DeadlockDetector(self.node, self.turns, self.operations)
-        self._leases = SlotLeases(self.node, self.turns, self.operations)
-        self._rates = RateLimiter(self.node, self.turns, self.operations, self._registry.record_store)
+        self._deadlocks = DeadlockDetector(self.node, self.limiter, self.operations)
+        self._leases = SlotLeases(self.node, self.limiter, self.operations)
+        self._rates = RateLimiter(self.node, self.limiter, self.operations, self._registry.record_store)
         self.tasks.sentinel.add_done_callback(lambda _: self._deadlocks.close())
         self.tasks.sentinel.add_done_callback(lambda _: self._leases.close())
         self.tasks.sentinel.add_done_callback(lambda _: self._rates.close())
@@ -289,7 +289,7 @@ class Services:
             long_polls=self._long_polls,
             dispatcher=self.dispatcher,
             quarantine=self._quarantine,
-            turns=self.turns,
+            limiter=self.limiter,
             catalog=registry.catalog,
             drop=self.handoff.drop,
             delete_instance=self.agent_operations.delete,
@@ -347,7 +347,7 @@ class Services:
     def _serve_operations(self) -> None:
         """Register every operation that this process serves."""
         registry = self._registry
-        inspector = Inspector(registry.catalog, registry.counts.runs, self.turns, registry.store)
+        inspector = Inspector(registry.catalog, registry.counts.runs, self.limiter, registry.store)
         handlers = [
             *PollServer(self.operations, self.background, self._registry.exceptions).handlers(),
             *self.agent_operations.handlers(),
@@ -372,7 +372,7 @@ class Services:
             logger.exception("the latest registrations can't be published to peers")
         self._conflicts.poll()
         self.subscriptions.poll()
-        self.turns.hosts_changed()
+        self.limiter.hosts_changed()
         self._rates.hosts_changed()
         self.durable.hosts_changed()
 

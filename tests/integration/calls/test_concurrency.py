@@ -107,14 +107,14 @@ class Scene:
     async def reaches(self, *, started, queued):
         def depth():
             running = [lifecycle_of(host).running for host in self.hosts if lifecycle_of(host).running]
-            return sum(len(pool.queued) for one in running for pool in one.turns.pools.values())
+            return sum(len(pool.queued) for one in running for pool in one.limiter.pools.values())
 
         await eventually(lambda: (len(self.started), depth()) == (started, queued))
 
 
 @pytest.fixture(params=["local", "remote"])
 async def scene(cluster, request, monkeypatch):
-    monkeypatch.setattr("zmqagents.runtime.limits.turns.ROUND_S", 0.02)
+    monkeypatch.setattr("zmqagents.runtime.limits.limiter.ROUND_S", 0.02)
     scene = Scene(cluster)
     if request.param == "remote":
         scene.caller = await cluster.host()
@@ -276,7 +276,7 @@ async def test_one_of_two_chains_that_wait_for_each_other_fails_naming_the_holde
     calls = [scene.call("a/1", "x", "b/1"), scene.call("b/1", "y", "a/1")]
     await scene.reaches(started=2, queued=0)
     [error] = [result for result in await scene.finish(*calls) if not isinstance(result, str)]
-    with pytest.raises(DeadlockError, match=r"the turn of [ab]/1 on node-\d .* its handler of Work"):
+    with pytest.raises(DeadlockError, match=r"the lock of [ab]/1 on node-\d .* its handler of Work"):
         raise error
 
 
@@ -320,7 +320,7 @@ async def test_host_with_a_queue_leases_idle_slots_and_returns_them(scene):
     await scene.reaches(started=5, queued=2)
     calls += [scene.call(agents[False], "z") for _ in range(3)]
     await scene.reaches(started=6, queued=4)
-    await eventually(lambda: lifecycle_of(busy).running.turns.pools["a"].stats().limit == 3)
+    await eventually(lambda: lifecycle_of(busy).running.limiter.pools["a"].stats().limit == 3)
     assert len(scene.started) == 6
     scene.open("x")
     await scene.reaches(started=8, queued=2)

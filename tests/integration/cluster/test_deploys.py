@@ -307,7 +307,7 @@ class TestDrain:
         first = await within(gates.get())
         await start(cluster, type("Both", (self.chat(gates), New), {}))
         calls += [asyncio.create_task(caller.send_message(message, ANN)) for message in (Refund("tea"), "later")]
-        await eventually(lambda: len(lifecycle_of(old).running.turns.pools["cart"].queued) == 1)
+        await eventually(lambda: len(lifecycle_of(old).running.limiter.pools["cart"].queued) == 1)
         first.set()
 
         assert [response[0] for response in (await within(asyncio.gather(*calls)))[1:]] == ["Both", "Both"]

@@ -21,7 +21,7 @@ from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.journal_records import FAILURE, JobHistory, Signal
 from zmqagents.runtime.inspection.reports import Cursor, Inspection, JobDetails, Listing, StoreSummary
 from zmqagents.runtime.inspection.stored import summary_of, timeline_of
-from zmqagents.runtime.telemetry.stats import Backlog, Lag, Queue, Row, Run, Runs, Stats, Waiting
+from zmqagents.runtime.telemetry.stats import Backlog, Lag, Queue, Run, Runs, Stats, StatsRow, Waiting
 
 pytestmark = [pytest.mark.integration]
 
@@ -67,7 +67,7 @@ async def show() -> AsyncIterator[Show]:
     assert errors == []
 
 
-def stats(second: int, handled: Iterable[Row], process: str = "field", **more: Any) -> Stats:
+def stats(second: int, handled: Iterable[StatsRow], process: str = "field", **more: Any) -> Stats:
     return Stats(
         process, process, now_ms=BEGAN_MS + 1_000 * second, handled=[*handled], **{"agents": {"browser": 1}} | more
     )
@@ -81,9 +81,9 @@ def sample(second: int, *reported: Stats | ProcessSample) -> ClusterSample:
     return ClusterSample("shop", BEGAN_MS + 1_000 * second, seen)
 
 
-def calls(count: int, error: str = "", place: int = 5, to: str = "browser") -> Row:
+def calls(count: int, error: str = "", place: int = 5, to: str = "browser") -> StatsRow:
     """So many calls, each of a time in that bucket."""
-    return Row(to, "Fetch", "call", "planner", error, count=count, buckets=[0] * place + [count])
+    return StatsRow(to, "Fetch", "call", "planner", error, count=count, buckets=[0] * place + [count])
 
 
 async def test_failed_calls_count_once_whichever_process_reports_them(show: Show) -> None:
@@ -153,7 +153,7 @@ async def test_long_names_and_many_findings_do_not_break_the_layout(show: Show) 
 
 async def test_chat_load_shows_every_handler_true_percentiles_queues_and_distinct_names(show):
     names = [f"chat-backend-worker-{number}.eu-west-1.compute.internal" for number in (1, 2)]
-    answered = Row("browser", "Fetch", "call", count=50, histogram_us={21_000_000: 49, 29_000_000: 1})
+    answered = StatsRow("browser", "Fetch", "call", count=50, histogram_us={21_000_000: 49, 29_000_000: 1})
     load = {
         "runs": Runs(0, [], [Run(f"browser/{key}", "Fetch", "call", BEGAN_MS - 20_000, 25.0) for key in range(100)], 0),
         "queues": [Queue("browser", 20, 100, 100, 45.0, histogram_us={3_000_000: 9, 12_000_000: 1})],
@@ -174,7 +174,7 @@ async def test_chat_load_shows_every_handler_true_percentiles_queues_and_distinc
 
 
 async def test_hung_handler_needs_attention_unless_its_kind_usually_takes_that_long(show):
-    usual = Row("crawler", "Fetch", "call", count=50, histogram_us={80_000_000: 50})
+    usual = StatsRow("crawler", "Fetch", "call", count=50, histogram_us={80_000_000: 50})
     running = [Run(agent, "Fetch", "call", BEGAN_MS - 86_000, 86.0) for agent in ("browser/a", "crawler/a")]
     page = await show([sample(0, stats(0, [calls(9), usual], runs=Runs(0, [], running, 0)))])
     await expect(page.get_by_role("status").get_by_role("link")).to_have_text(["browser/a may be stuck:"])

@@ -19,7 +19,7 @@ from tests.integration.messages import Text
 from tests.internals import lifecycle_of, registry_of
 from tests.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime
-from zmqagents.runtime.telemetry.stats import Row, Stats
+from zmqagents.runtime.telemetry.stats import Stats, StatsRow
 
 pytestmark = pytest.mark.integration
 
@@ -105,8 +105,8 @@ async def test_events_are_reported_by_publisher_and_subscriber(cluster: Cluster)
     figures = await publisher.figures()
     assert {row.to: row.count for row in figures.published} == {"news": 2, "rumours": 1}
     assert figures.dead_letters == {"rumours": 1}
-    assert [Row(row.to, row.message, row.kind, count=row.count) for row in (await seen(publisher)).handled] == [
-        Row("echo", "Text", "event", count=2)
+    assert [StatsRow(row.to, row.message, row.kind, count=row.count) for row in (await seen(publisher)).handled] == [
+        StatsRow("echo", "Text", "event", count=2)
     ]
 
 

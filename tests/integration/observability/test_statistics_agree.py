@@ -16,7 +16,7 @@ from tests.integration.commands import run
 from tests.integration.messages import Number, Text
 from tests.integration.processes import Launch
 from tests.timeouts import DEADLINE_S
-from zmqagents.runtime.telemetry.stats import Row
+from zmqagents.runtime.telemetry.stats import StatsRow
 
 pytestmark = pytest.mark.integration
 
@@ -38,7 +38,7 @@ async def scraped(url: str) -> dict[str, int]:
     return found
 
 
-def told(rows: Iterable[Row]) -> dict[str, int]:
+def told(rows: Iterable[StatsRow]) -> dict[str, int]:
     """What the process itself tells over the cluster."""
     found: Counter[str] = Counter()
     for row in rows:

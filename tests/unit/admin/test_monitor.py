@@ -12,14 +12,14 @@ from tests.unit.cli.builders import a_peer
 from zmqagents import ZmqAgentRuntime
 from zmqagents.admin.monitor import ClusterMonitor, ClusterSummary
 from zmqagents.errors import CallTimeoutError
-from zmqagents.runtime.telemetry.stats import Backlog, Queue, Row, Run, Runs, Stats, Waiting
+from zmqagents.runtime.telemetry.stats import Backlog, Queue, Run, Runs, Stats, StatsRow, Waiting
 
 
 def stats_of(now_s: float, answered: int, failed: int = 0, *, process: str = "field-1", **more: Any) -> Stats:
     """A process that has handled so many calls of type browser, each within 2 to 5 ms."""
     rows = [
-        Row("browser", "Fetch", "call", "planner", count=answered, buckets=[0, 0, 0, 0, 0, answered]),
-        Row("browser", "Fetch", "call", "planner", "TimeoutError", count=failed, buckets=[0, 0, 0, 0, 0, failed]),
+        StatsRow("browser", "Fetch", "call", "planner", count=answered, buckets=[0, 0, 0, 0, 0, answered]),
+        StatsRow("browser", "Fetch", "call", "planner", "TimeoutError", count=failed, buckets=[0, 0, 0, 0, 0, failed]),
     ]
     return Stats(process, process, now_ms=int(now_s * 1_000), handled=rows, agents={"browser": 2}, **more)
 
@@ -92,8 +92,8 @@ async def test_failed_calls_are_not_hidden_behind_slow_ones() -> None:
     assert "browser/x" in [call.run.agent for call in summary.calls[:2]]
 
 
-def called(error: str, count: int, to: str = "browser") -> Row:
-    return Row(to, "Fetch", "call", "planner", error, count=count)
+def called(error: str, count: int, to: str = "browser") -> StatsRow:
+    return StatsRow(to, "Fetch", "call", "planner", error, count=count)
 
 
 async def test_undeliverable_calls_are_failures_of_their_type() -> None:

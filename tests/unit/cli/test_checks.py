@@ -16,7 +16,7 @@ from tests.timeouts import DEADLINE_S
 from tests.unit.cli.builders import a_peer
 from zmqagents.cli.checks import cluster as cluster_checks
 from zmqagents.cli.checks import host, key, multicast, network
-from zmqagents.cli.checks.cluster import ClusterView
+from zmqagents.cli.checks.cluster import ClusterSurvey
 from zmqagents.cli.checks.findings import Finding, Severity
 from zmqagents.cli.target import Target
 from zmqagents.config import RuntimeConfig
@@ -40,8 +40,8 @@ def no_keys_around(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.delenv(variable, raising=False)
 
 
-def view(*peers: PeerInfo, log: tuple[str, ...] = ()) -> ClusterView:
-    return ClusterView(peers, log)
+def view(*peers: PeerInfo, log: tuple[str, ...] = ()) -> ClusterSurvey:
+    return ClusterSurvey(peers, log)
 
 
 def is_status(finding: Finding, status: Severity, *seen: str) -> None:
@@ -284,20 +284,20 @@ class TestCluster:
 
 
 def test_lost_store_and_split_cluster_fail():
-    healthy = ClusterView((a_peer(),), (), (Stats("worker-1", "1"),))
+    healthy = ClusterSurvey((a_peer(),), (), (Stats("worker-1", "1"),))
     is_status(cluster_checks.check_store_access(healthy), Severity.OK)
     is_status(cluster_checks.check_split(healthy), Severity.OK)
     stats = Stats("worker-2", "2", store_reachable=False), Stats("worker-3", "3", split_from=["worker-4"])
-    broken = ClusterView((a_peer(withdrawn=("cart",)),), (), stats)
+    broken = ClusterSurvey((a_peer(withdrawn=("cart",)),), (), stats)
     lost = "worker-1 has lost it and withdrawn from cart; worker-2 has lost it"
     is_status(cluster_checks.check_store_access(broken), Severity.FAIL, lost)
     is_status(cluster_checks.check_split(broken), Severity.FAIL, "worker-3 can't reach worker-4")
 
 
 def test_pair_that_cannot_connect_is_named_once():
-    is_status(cluster_checks.check_pairs(ClusterView((), (), (Stats("laptop", "1"),))), Severity.OK)
+    is_status(cluster_checks.check_pairs(ClusterSurvey((), (), (Stats("laptop", "1"),))), Severity.OK)
     stats = Stats("laptop", "1", unreachable=["desktop"]), Stats("desktop", "2", unreachable=["laptop"])
-    finding = cluster_checks.check_pairs(ClusterView((), (), stats))
+    finding = cluster_checks.check_pairs(ClusterSurvey((), (), stats))
     is_status(finding, Severity.FAIL)
     assert finding.seen == "no connection between desktop and laptop"
     assert "forwarder" in finding.advice

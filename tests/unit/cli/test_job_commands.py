@@ -21,7 +21,7 @@ from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.scheduler.reader import Backlogs, SchedulerLimits
 from zmqagents.runtime.durable.store import storage
 from zmqagents.runtime.durable.store.schema import key_of
-from zmqagents.runtime.telemetry.stats import Asked
+from zmqagents.runtime.telemetry.stats import StatsRequest
 from zmqagents.state import open_store
 
 
@@ -173,7 +173,7 @@ async def test_blocked_work_is_listed_and_counted(tmp_path):
     assert "new" in await asyncio.to_thread(states, "--status queued")
     async with new_cluster() as cluster:
         host = await cluster.host(Worker, state=f"sqlite://{tmp_path}/shop.db")
-        await eventually(lambda: [one.blocked for one in lifecycle_of(host).stats.take(Asked()).backlogs] == [2])
+        await eventually(lambda: [one.blocked for one in lifecycle_of(host).stats.take(StatsRequest()).backlogs] == [2])
 
 
 def test_jobs_are_cancelled_and_retried_by_filter():

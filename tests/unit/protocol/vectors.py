@@ -227,7 +227,7 @@ def _plain(value: Any) -> Any:
     if isinstance(value, (Phase, SubscriptionKind)):
         return value.name
     if isinstance(
-        value, (Record, HostedType, Release, CensusReport, SubscriptionEntry, f.Cause, f.Stamp, f.Requirement)
+        value, (Record, HostedType, Release, CensusReport, SubscriptionEntry, f.CausalPast, f.Stamp, f.Requirement)
     ):
         fields = [(name, item) for name, item in asdict(value).items() if item or name not in RECORD_FEATURE_FIELDS]
         return {name: _plain(item) for name, item in fields if item is not None or name not in FEATURE_FIELDS}
@@ -246,7 +246,7 @@ def _bytes_in(value: Any) -> Any:
     """The value with its ``{"hex": text}`` made bytes."""
     if isinstance(value, dict) and value.get("kind") in _KINDS:
         return _to_frame(value)
-    for kind in (f.Cause, f.Stamp, f.Requirement):
+    for kind in (f.CausalPast, f.Stamp, f.Requirement):
         if isinstance(value, dict) and tuple(value) == kind.__struct_fields__:
             return kind(*map(_bytes_in, value.values()))
     if isinstance(value, dict):

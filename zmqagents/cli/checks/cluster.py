@@ -34,7 +34,7 @@ MAX_NAMES = 10
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterView:
+class ClusterSurvey:
     """What a process sees that has just joined the cluster."""
 
     peers: tuple[PeerInfo, ...]
@@ -63,7 +63,7 @@ class _LogCollector(logging.Handler):
             self.lines.append(record.getMessage())
 
 
-async def join_and_observe(target: Target, wait_s: float) -> ClusterView:
+async def join_and_observe(target: Target, wait_s: float) -> ClusterSurvey:
     """Join the cluster for ``wait_s``. Raises what ``start`` raises."""
     logger = logging.getLogger("zmqagents")
     collector = _LogCollector()
@@ -75,7 +75,7 @@ async def join_and_observe(target: Target, wait_s: float) -> ClusterView:
             peers = tuple(runtime.peers())
             neighbours = tuple(runtime.neighbours())
             stats = await asyncio.gather(*(_stats_of(runtime, peer) for peer in peers if not peer.guest))
-        return ClusterView(peers, tuple(collector.lines), tuple(filter(None, stats)), neighbours)
+        return ClusterSurvey(peers, tuple(collector.lines), tuple(filter(None, stats)), neighbours)
     finally:
         logger.removeHandler(collector)
         logger.propagate = propagated
@@ -87,7 +87,7 @@ async def _stats_of(runtime: ZmqAgentRuntime, peer: PeerInfo) -> Stats | None:
     return None
 
 
-def check_cluster(config: RuntimeConfig, view: ClusterView) -> Finding:
+def check_cluster(config: RuntimeConfig, view: ClusterSurvey) -> Finding:
     """Which processes are there."""
     other = [line for line in view.log if not line.startswith(REJECTED_PREFIX) and INCOMPATIBLE not in line]
     logged = f". The log says: {'; '.join(other[:MAX_NAMES])}" if other else ""
@@ -109,7 +109,7 @@ def check_cluster(config: RuntimeConfig, view: ClusterView) -> Finding:
     return warn(CLUSTER, seen, "see the log") if other else ok(CLUSTER, seen)
 
 
-def check_pairs(view: ClusterView) -> Finding:
+def check_pairs(view: ClusterSurvey) -> Finding:
     """Whether any two members can't connect, although both reach others."""
     pairs = {" and ".join(sorted((stats.process, other))) for stats in view.stats for other in stats.unreachable}
     if not pairs:
@@ -121,7 +121,7 @@ def check_pairs(view: ClusterView) -> Finding:
     )
 
 
-def check_neighbours(config: RuntimeConfig, view: ClusterView) -> Finding:
+def check_neighbours(config: RuntimeConfig, view: ClusterSurvey) -> Finding:
     """Whether processes nearby have another cluster name, which is often a variable that was set in one shell only."""
     refused = [line for line in view.log if INCOMPATIBLE in line and OTHER_NAME in line]
     seen = "; ".join([*refused, *view.neighbours][:MAX_NAMES])
@@ -134,7 +134,7 @@ def check_neighbours(config: RuntimeConfig, view: ClusterView) -> Finding:
     return fail(NEIGHBOURS, seen, advice) if refused else warn(NEIGHBOURS, seen, advice)
 
 
-def check_rejected_peers(view: ClusterView) -> Finding:
+def check_rejected_peers(view: ClusterSurvey) -> Finding:
     """Connections that were refused, by us or by the others."""
     lines = [line for line in view.log if line.startswith(REJECTED_PREFIX)]
     if not lines:
@@ -147,7 +147,7 @@ def check_rejected_peers(view: ClusterView) -> Finding:
     )
 
 
-def check_versions(view: ClusterView) -> Finding:
+def check_versions(view: ClusterSurvey) -> Finding:
     """Whether all processes speak the same protocol versions."""
     refused = [line for line in view.log if INCOMPATIBLE in line and OTHER_NAME not in line]
     here = f"{VERSIONS[0]} to {VERSIONS[1]}"
@@ -167,7 +167,7 @@ def check_versions(view: ClusterView) -> Finding:
     return warn(VERSION, seen, "expected during a rolling upgrade; otherwise upgrade the rest")
 
 
-def check_sizes(config: RuntimeConfig, view: ClusterView) -> Finding:
+def check_sizes(config: RuntimeConfig, view: ClusterSurvey) -> Finding:
     """Whether all processes accept messages of the same size."""
     sizes = {_label(peer): peer.max_message_bytes for peer in view.peers if peer.max_message_bytes}
     differing = [f"{name} {size:,}" for name, size in sizes.items() if size != config.max_message_bytes]
@@ -179,7 +179,7 @@ def check_sizes(config: RuntimeConfig, view: ClusterView) -> Finding:
     return warn(SIZES, f"{here}, and elsewhere: {_names(differing)}", "set the same max_message_bytes on all processes")
 
 
-def check_others_clocks(view: ClusterView, now_ms: int | None = None) -> Finding:
+def check_others_clocks(view: ClusterSurvey, now_ms: int | None = None) -> Finding:
     """Whether a process claims to have been started in the future. That is all that peers reveal of their clocks."""
     now_ms = int(time.time() * 1_000) if now_ms is None else now_ms
     ahead = [
@@ -192,18 +192,18 @@ def check_others_clocks(view: ClusterView, now_ms: int | None = None) -> Finding
     return warn(CLOCKS, f"ahead of this host's: {_names(ahead)}", "synchronise the clocks of both hosts")
 
 
-def check_policies(view: ClusterView) -> Finding:
+def check_policies(view: ClusterSurvey) -> Finding:
     """Whether all hosts of a type have the same placement policy for it."""
     return _check_agreement(view, POLICIES, lambda one: one.policy, "give the type the same policy in all processes")
 
 
-def check_stores(view: ClusterView) -> Finding:
+def check_stores(view: ClusterSurvey) -> Finding:
     """Whether all hosts of a type persist its agents in the same store, or all in memory."""
     advice = "give all processes that host the type the same setting `state` (ZMQAGENTS_STATE)"
     return _check_agreement(view, STORES, lambda one: one.store, advice)
 
 
-def check_store_access(view: ClusterView) -> Finding:
+def check_store_access(view: ClusterSurvey) -> Finding:
     """Whether all hosts can reach their store."""
     withdrawn = {_label(peer): peer.withdrawn for peer in view.peers if peer.withdrawn}
     lost = sorted({*withdrawn, *(stats.process for stats in view.stats if not stats.store_reachable)})
@@ -217,7 +217,7 @@ def check_store_access(view: ClusterView) -> Finding:
     return fail(STORE_ACCESS, "; ".join(seen[:MAX_NAMES]), advice)
 
 
-def check_split(view: ClusterView) -> Finding:
+def check_split(view: ClusterSurvey) -> Finding:
     """Whether processes of this cluster share a store, but can't reach each other."""
     splits = [f"{stats.process} can't reach {_names(stats.split_from)}" for stats in view.stats if stats.split_from]
     if not splits:
@@ -226,7 +226,7 @@ def check_split(view: ClusterView) -> Finding:
     return fail(SPLIT, f"{'; '.join(splits[:MAX_NAMES])}, although they share a store", advice)
 
 
-def check_shared_store(view: ClusterView) -> Finding:
+def check_shared_store(view: ClusterSurvey) -> Finding:
     """Whether this cluster leaves stored work to another that uses the same store."""
     ceded = sorted({item for stats in view.stats for item in stats.yields_to.items()})
     if not ceded:
@@ -239,7 +239,7 @@ def check_shared_store(view: ClusterView) -> Finding:
     )
 
 
-def _check_agreement(view: ClusterView, check: str, value_of: Callable[[HostedAgents], str], advice: str) -> Finding:
+def _check_agreement(view: ClusterSurvey, check: str, value_of: Callable[[HostedAgents], str], advice: str) -> Finding:
     """Whether all hosts of a type announce the same value; those that announce none agree with all."""
     announced: dict[str, dict[str, str]] = {}
     for peer in view.peers:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from msgspec import Struct
 
 from zmqagents.errors import LocalProtocolError
-from zmqagents.protocol.wire.frames import Agent, Cause, Event, Request
+from zmqagents.protocol.wire.frames import Agent, CausalPast, Event, Request
 from zmqagents.protocol.wire.ids import AgentKey, CallId, NodeId, agent_type_of
 
 SCAN_BATCH = 1_000  # agents examined per loop iteration: a few milliseconds
@@ -165,7 +165,7 @@ class ActivationDirectory:
         """Whether an event for the agent is held that came from the peer."""
         return any(held.peer == peer and isinstance(held.frame, Event) for held in self.held.get(key, ()))
 
-    def holds_cause(self, key: AgentKey, cause: Cause | None) -> bool:
+    def holds_cause(self, key: AgentKey, cause: CausalPast | None) -> bool:
         """Whether an event for the agent is held that a message with this cause must not overtake."""
         if cause is None or not cause.after:
             return False

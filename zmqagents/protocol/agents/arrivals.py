@@ -54,7 +54,7 @@ class RoutedCall(Hashable, Protocol):
 
     type_name: str
     chain: ChainId | None
-    cause: f.Cause | None
+    cause: f.CausalPast | None
     is_ordered: bool
 
 
@@ -107,7 +107,7 @@ class Arrivals:
         return self._state.node_id if admits else HOLD
 
     def _place_event(
-        self, key: AgentKey, type_name: str, peer: NodeId, cause: f.Cause | None, now_s: float
+        self, key: AgentKey, type_name: str, peer: NodeId, cause: f.CausalPast | None, now_s: float
     ) -> NodeId | Hold | None:
         """As ``_place_call``, for an event that came from the peer."""
         activation = self._find(key, type_name, now_s)
@@ -166,7 +166,7 @@ class Arrivals:
             self._locations.learn(key, place)
         return place
 
-    def enter_event(self, key: AgentKey, now_s: float, type_name: str = "", cause: f.Cause | None = None) -> bool:
+    def enter_event(self, key: AgentKey, now_s: float, type_name: str = "", cause: f.CausalPast | None = None) -> bool:
         """Admit a local event, unless it would overtake one in transit, or the agent is elsewhere or has to migrate.
 
         Returns whether it was admitted; ``left`` must follow then.

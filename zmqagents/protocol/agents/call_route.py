@@ -17,7 +17,7 @@ from zmqagents.protocol.agents.census import BUSY_S
 from zmqagents.protocol.agents.router import AgentRouter
 from zmqagents.protocol.effects import CallFailure
 from zmqagents.protocol.members.directory import PolicyConflict
-from zmqagents.protocol.wire.frames import Cause, Error, ErrorCode, Reply
+from zmqagents.protocol.wire.frames import CausalPast, Error, ErrorCode, Reply
 from zmqagents.protocol.wire.ids import AgentKey, ChainId, NodeId, agent_type_of, is_node_id
 
 MAX_HOPS = 4  # redirections without a pause (SPEC.md section 8.2)
@@ -75,7 +75,7 @@ class CallRoute:
         *,
         began_s: float = 0.0,
         type_name: str = "",
-        cause: Cause | None = None,
+        cause: CausalPast | None = None,
         is_ordered: bool = False,
     ) -> None:
         """``type_name`` is the class of the message, by which the call is routed; empty for an operation.

@@ -282,7 +282,7 @@ class MigrationManager:
         activation: ActivationEntry,
         type_name: str,
         chain: ChainId | None,
-        cause: f.Cause | None,
+        cause: f.CausalPast | None,
         *,
         is_ordered: bool,
     ) -> bool:
@@ -308,7 +308,9 @@ class MigrationManager:
         migration.has_deferred |= not is_busy
         return is_busy
 
-    def admits_event(self, activation: ActivationEntry, type_name: str, peer: NodeId, cause: f.Cause | None) -> bool:
+    def admits_event(
+        self, activation: ActivationEntry, type_name: str, peer: NodeId, cause: f.CausalPast | None
+    ) -> bool:
         """As ``admits_call``, for an event whose previous hop is ``peer``."""
         is_blocked = self._is_blocked(activation, type_name)
         migration, held = self._draining(activation), self._activations
@@ -330,7 +332,7 @@ class MigrationManager:
         migration = self._migrations.get(key)
         if migration is None or migration.requires is None or not self._keeps_order(migration):
             return False
-        return self._activations.holds_cause(key, f.Cause(b"", after))
+        return self._activations.holds_cause(key, f.CausalPast(b"", after))
 
     def _draining(self, activation: ActivationEntry) -> _Migration | None:
         """The migration of an agent that still runs handlers, and could start more."""

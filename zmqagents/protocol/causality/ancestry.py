@@ -7,23 +7,23 @@ from functools import lru_cache
 from zlib import crc32
 
 from zmqagents.protocol.wire.bounds import MAX_AUDIENCE, MAX_ORIGINS, MAX_PRECEDING, ORIGIN_BYTES
-from zmqagents.protocol.wire.frames import Cause, Stamp
+from zmqagents.protocol.wire.frames import CausalPast, Stamp
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 
 MAX_PUBLISHED = 4  # stamps of a handler's own events; limited separately, so that they never displace inherited ones
 MAX_INHERITED = MAX_PRECEDING - MAX_PUBLISHED
 
-DETACHED = Cause(b"", ())
+DETACHED = CausalPast(b"", ())
 """The cause of work that no process waits for, such as a reminder. Its descendants are detached too."""
 
 
 def origin_of(node_id: NodeId) -> bytes:
-    """How a node appears in ``Cause.origins``."""
+    """How a node appears in ``CausalPast.origins``."""
     return node_id[-ORIGIN_BYTES:]
 
 
 def split_origins(origins: bytes) -> list[bytes]:
-    """The entries of ``Cause.origins``."""
+    """The entries of ``CausalPast.origins``."""
     return [origins[start : start + ORIGIN_BYTES] for start in range(0, len(origins), ORIGIN_BYTES)]
 
 
@@ -43,7 +43,7 @@ class Ancestry:
 
     __slots__ = ("_cause", "_inherited", "_latest")
 
-    def __init__(self, origin: bytes, key: AgentKey, cause: Cause | None, stamp: Stamp | None) -> None:
+    def __init__(self, origin: bytes, key: AgentKey, cause: CausalPast | None, stamp: Stamp | None) -> None:
         """The agent ``key``, on the node ``origin``, handles a message with this ``cause`` and ``stamp``."""
         origins, after = (origin, ()) if cause is None else (cause.origins, cause.after)
         if origins and origin not in origins:
@@ -56,21 +56,21 @@ class Ancestry:
             own = fingerprint(key)  # events for this agent alone have arrived, so nothing can overtake them
             after = tuple([one for one in after if one.audience != own][-MAX_INHERITED:])
         self._inherited = after
-        self._cause = Cause(origins, after)
+        self._cause = CausalPast(origins, after)
         self._latest: Stamp | None = None
         """Of its last event. It is not in ``_cause``, which a series of events to the same agents can thus share."""
 
-    def cause(self) -> Cause:
+    def cause(self) -> CausalPast:
         """The cause of a call."""
         cause = self._cause
-        return cause if self._latest is None else Cause(cause.origins, (*cause.after, self._latest))
+        return cause if self._latest is None else CausalPast(cause.origins, (*cause.after, self._latest))
 
-    def publish(self, stamp: Stamp) -> Cause:
+    def publish(self, stamp: Stamp) -> CausalPast:
         """The cause of an event, which the handler's later messages must not overtake."""
         latest = self._latest
         if latest is not None and (latest.audience != stamp.audience or latest.sender != stamp.sender):
             published = _not_implied(self.cause().after[len(self._inherited) :], stamp)
-            self._cause = Cause(self._cause.origins, (*self._inherited, *published[1 - MAX_PUBLISHED :]))
+            self._cause = CausalPast(self._cause.origins, (*self._inherited, *published[1 - MAX_PUBLISHED :]))
         self._latest = stamp
         return self._cause
 

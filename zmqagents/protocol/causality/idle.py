@@ -66,13 +66,13 @@ class Activity:
         self.end = self._running.pop
         """The work that ``begin`` was given has ended."""
 
-    def begin(self, work: object, key: AgentKey, cause: f.Cause) -> None:
+    def begin(self, work: object, key: AgentKey, cause: f.CausalPast) -> None:
         """Work for the agent starts here; ``work`` is any object that identifies it."""
         self._running[work] = key, cause.origins
         if self._periods:
             self._end_periods(cause.origins)
 
-    def sent(self, node_id: NodeId, cause: f.Cause | None) -> None:
+    def sent(self, node_id: NodeId, cause: f.CausalPast | None) -> None:
         """A call or an event is sent to that node."""
         if cause is None:
             return

@@ -112,7 +112,7 @@ class CausalOrder:
 
     # -- starting handlers -------------------------------------------------------------------------------------
 
-    def admit(self, key: AgentKey, cause: f.Cause, stamp: f.Stamp | None) -> bool:
+    def admit(self, key: AgentKey, cause: f.CausalPast, stamp: f.Stamp | None) -> bool:
         """Whether the handler may start now. If so, an event counts as started."""
         after = cause.after
         if after and self._missing(key, after):

@@ -167,7 +167,7 @@ class Stamp(Struct, frozen=True, array_like=True, gc=False):
     """The fingerprints of its recipients on all nodes."""
 
 
-class Cause(Struct, frozen=True, array_like=True, gc=False):
+class CausalPast(Struct, frozen=True, array_like=True, gc=False):
     """What led to a call or an event (SPEC.md section 8.9)."""
 
     origins: Annotated[bytes, Meta(max_length=ORIGIN_BYTES * MAX_ORIGINS)]
@@ -305,7 +305,7 @@ class Request(DataFrame, frozen=True, tag=16):
     """The call chain of the handler that makes the call; None if it isn't made by one. Such calls are *nested*."""
     losses: Uint = 0
     """For a retried call, the number of nodes that were lost while they may have been handling it."""
-    cause: Cause | None = None
+    cause: CausalPast | None = None
 
 
 class Reply(DataFrame, frozen=True, tag=17):
@@ -340,7 +340,7 @@ class Event(DataFrame, frozen=True, tag=20):
     payload: MessagePayload
     losses: Uint = 0
     """Number of links that were reset while the event was unfinished there."""
-    cause: Cause | None = None
+    cause: CausalPast | None = None
     stamp: Stamp | None = None
     token: Annotated[str, Meta(max_length=64)] | None = None
     """Shared by all copies of an event that may be published again, by a retried handler or from a store."""

@@ -28,7 +28,7 @@ from zmqagents.errors import StateVersionError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.activations.interleaving import OtherHandler
-from zmqagents.runtime.activations.persistence import Usage, expire_s_of, present_state, snapshot_interval_s
+from zmqagents.runtime.activations.persistence import LastUses, expire_s_of, present_state, snapshot_interval_s
 from zmqagents.runtime.activations.state_manager import Activation, StateManager
 from zmqagents.runtime.autogen_compat import warn_of_unhandled_calls
 from zmqagents.runtime.context import until
@@ -179,7 +179,7 @@ class Catalog:
     def __init__(self, factories: Factories, store: GroupCommit | None = None, max_state_bytes: int = 1 << 27) -> None:
         self.factories = factories
         self.states = StateManager(store, max_state_bytes, self._activation_ended)
-        self.usage = Usage(store)
+        self.usage = LastUses(store)
         self.pinned: dict[AgentKey, AgentId] = {}
         """The registered instances, which stay in this process."""
         self.instances: dict[AgentKey, Agent] = {}
@@ -456,7 +456,7 @@ class Catalog:
         if activation is None:
             await agent.load_state(state)
             return
-        await activation.run_beside_turn(OtherHandler(), agent.load_state(state))
+        await activation.run_without_lock(OtherHandler(), agent.load_state(state))
         await self.states.commit(activation)
 
     async def _delete(self, key: AgentKey) -> None:

@@ -1,9 +1,9 @@
-"""Separates the changes of the handler that has an agent's turn, the *holder*, from those of the others meanwhile.
+"""Separates the changes of the handler that has an agent's lock, the *holder*, from those of the others meanwhile.
 
-An interleaved or re-entrant handler responds before the turn commits. If the holder is then rolled back, because a
+An interleaved or re-entrant handler responds before the holder commits. If the holder is then rolled back, because a
 replay or a retry makes its changes again, the other handler's must stay. Nothing else runs during a *step* of that
 handler, from one suspension to the next. So the state is compared before and after each step, and the differences are
-applied to the state from before the turn.
+applied to the state from before the holder began.
 
 That fails if both have changed the same value. It also fails if the state changes between the steps of both, because
 either may have started the task that did it. A job then waits without being suspended, which loses and repeats nothing;
@@ -29,7 +29,7 @@ T = TypeVar("T")
 EndStep: TypeAlias = Callable[[], object] | None
 """What to call after a step; None if it is not observed."""
 
-MAX_STEPS = 32  # of one handler in one turn, since each costs two snapshots; further ones count as a suspension
+MAX_STEPS = 32  # of one handler beside one holder, since each costs two snapshots; further ones count as a suspension
 _MISSING: Any = object()
 
 
@@ -39,14 +39,14 @@ class _ConflictError(Exception):
 
 @dataclass(slots=True, eq=False)
 class OtherHandler:
-    """A handler that runs without its agent's turn. It may begin before a turn, and outlast it."""
+    """A handler that runs without its agent's lock. It may begin before a holder, and outlast it."""
 
     lineage: Collection[int] = ()
-    """The turns that wait for it."""
+    """The holders that wait for it."""
     has_begun: bool = False
     is_cut_off: bool = False
     has_left_no_changes: bool = False
-    """Whether it is known to have changed nothing during a call's or a reminder's turn, in which it ended."""
+    """Whether it is known to have changed nothing beside a call or a reminder, during which it ended."""
 
 
 class _Change(NamedTuple):
@@ -58,7 +58,7 @@ class _Change(NamedTuple):
 
 @dataclass(slots=True)
 class _Observed:
-    """What one turn has seen of another handler."""
+    """What one holder has seen of another handler."""
 
     steps: int = 0
     has_changes: bool = False
@@ -67,13 +67,13 @@ class _Observed:
 
 
 class OtherChanges:
-    """The changes that other handlers make during one turn.
+    """The changes that other handlers make while one holder has the lock.
 
     Args:
         running: The agent's other handlers, which the caller keeps up to date.
-        read_base: Returns the agent's state from before the turn, or None if that is unknown.
+        read_base: Returns the agent's state from before the holder began, or None if that is unknown.
         position: Returns a value that changes whenever the holder's own code runs, or None if that can't be told.
-        turn_id: The turn of a call or a reminder, whose nested calls count as part of it if they are cut off.
+        contender_id: That of a call or a reminder, whose nested calls count as part of it if they are cut off.
     """
 
     def __init__(
@@ -82,15 +82,15 @@ class OtherChanges:
         running: Collection[OtherHandler],
         read_base: Callable[[], Awaitable[bytes | None]],
         position: Callable[[], int | None],
-        turn_id: int | None,
+        contender_id: int | None,
     ) -> None:
         self._agent = agent
         self.running = running
         self._read_base = read_base
         self._position = position
-        self._turn_id = turn_id
+        self._contender_id = contender_id
         self.base: bytes | None = None
-        """The state from before the turn, once it is known."""
+        """The state from before the holder began, once it is known."""
         self.state: bytes | None = None
         """That state with the changes of the handlers that have ended; None while they have made none."""
         self.is_mixed = False
@@ -183,9 +183,9 @@ class OtherChanges:
         """The handler has left ``running``, and responds now."""
         observed = self._observed.pop(handler, _Observed())
         if not (self._stays_mixed or observed.has_changes or observed.is_in_doubt):
-            handler.has_left_no_changes = self._turn_id is not None  # a failed job also discards its earlier ones
+            handler.has_left_no_changes = self._contender_id is not None  # a failed job also discards its earlier ones
             return
-        is_part_of_holder = handler.is_cut_off and self._turn_id in handler.lineage
+        is_part_of_holder = handler.is_cut_off and self._contender_id in handler.lineage
         if is_part_of_holder:
             self._changes = deque(change for change in self._changes if change.author is not handler)
         elif observed.is_in_doubt:
@@ -260,14 +260,14 @@ class Stepwise(Generic[T]):
 
 
 def _snapshot(agent: Agent) -> bytes | None:
-    """The agent's state, unless ``save_state`` fails or waits, as it may in the middle of a turn."""
+    """The agent's state, unless ``save_state`` fails or waits, as it may in the middle of a handler."""
     saving = state_of(agent)
     try:
         saving.send(None)
     except StopIteration as finished:
         state: bytes = finished.value
         return state
-    except Exception:  # noqa: BLE001 - the turn's own commit reports it, if it lasts
+    except Exception:  # noqa: BLE001 - the holder's own commit reports it, if it lasts
         return None
     saving.close()
     return None

@@ -29,7 +29,7 @@ logger = logging.getLogger("zmqagents")
 PACKERS = 64  # agents that save their state at the same time; each may have to wait for something
 MAX_IN_TRANSIT_BYTES = 32 << 20  # of states; beyond it, no further agent saves its state
 TURN_S = 0.005
-PAUSE_S = 0.01  # between the turns of background tasks
+PAUSE_S = 0.01  # between the rounds of background tasks
 
 
 class Handoff:

@@ -187,7 +187,7 @@ def usage_record(key: AgentKey, used_ms: int) -> StoredRecord:
     return StoredRecord(USAGE.of(key), used_ms, LAST_USES.name + agent_type_of(key), used_ms, b"")
 
 
-class Usage:
+class LastUses:
     """The last uses of the instances in one process."""
 
     def __init__(self, store: GroupCommit | None) -> None:

@@ -1,7 +1,7 @@
 """Rolls back a call that was cut off, or a reminder's failed attempt, since its retry makes the changes again.
 
 Only a handler that has its agent to itself (``per_agent=1``) can be rolled back. The agent is reloaded from the state
-that it had before the turn, plus the changes of the handlers that have responded meanwhile (``interleaving.py``). If
+that it had before the handler, plus the changes of the handlers that have responded meanwhile (``interleaving.py``). If
 the handler has changed nothing, the instance stays, and with it the attributes outside ``save_state``.
 
 If the changes can't be separated, all of them are committed, with a warning each time: the caller that got a response
@@ -47,7 +47,7 @@ class Rollbacks:
         ``what`` has happened to the handler, as in "was cut off". A further cancellation is ignored: half a rollback
         would lose the changes of others.
         """
-        with self._states.turn_extended(activation):
+        with self._states.lock_extended(activation):
             undoing = create_task(self._undo(activation, others, message_class, what))
             while not undoing.done():
                 with suppress(asyncio.CancelledError):

@@ -43,7 +43,7 @@ from zmqagents.state.store import Change, Row
 logger = logging.getLogger("zmqagents")
 T = TypeVar("T")
 
-SAVES = 256  # snapshots in one turn of the event loop: some milliseconds
+SAVES = 256  # snapshots in one iteration of the event loop: some milliseconds
 _GROUP_BYTES = 64 << 10  # a larger state ends its group, which keeps SAVES states within one batch of the store
 FRESH_S = 0.5  # a frozen process is replaced after 0.75 s at the earliest (setting zmtp_heartbeat_s)
 MAX_DEFERRED = 4_096  # outcomes and receipts of an agent with ``every_s``; then it is written early
@@ -98,14 +98,14 @@ class Activation:
     """Set if another snapshot is needed."""
     saving: _Request | None = None
     """Set while a snapshot is being taken or committed."""
-    in_turn: bool = False
+    is_locked: bool = False
     """Whether a handler runs that has the agent to itself (``per_agent=1``). Snapshots wait for its end."""
-    is_turn_due: bool = False
+    is_lock_due: bool = False
     """Whether such a handler waits only for the snapshot that others requested before it."""
     other_changes: OtherChanges | None = None
     """Set while that handler may be rolled back alone."""
     other_handlers: list[OtherHandler] = field(default_factory=list)
-    """The handlers that run without the turn."""
+    """The handlers that run without the lock."""
     was_saved: bool = False
     """Whether ``digest`` is that of a snapshot of this instance. A state may change as it is loaded, or be new."""
     ended: str = ""
@@ -123,8 +123,8 @@ class Activation:
 
     @property
     def defers_snapshots(self) -> bool:
-        """Whether a snapshot that is requested now may have to wait for the end of a turn."""
-        return self.in_turn or self.is_turn_due
+        """Whether a snapshot that is requested now may have to wait for the lock's holder."""
+        return self.is_locked or self.is_lock_due
 
     def uncommitted_outcome(self, message_id: str) -> bytes | None:
         """The outcome of a call, if it is still on its way to the store."""
@@ -149,8 +149,8 @@ class Activation:
         has_unsaved_changes = self.timer is not None or self.other_handlers or any(self._uncommitted())
         return self.was_saved and not self.is_pinned and not has_unsaved_changes
 
-    async def run_beside_turn(self, handler: OtherHandler, work: Coroutine[Any, Any, T]) -> T:
-        """Run a handler that doesn't have the turn, so that its changes outlive a rollback of the one that does."""
+    async def run_without_lock(self, handler: OtherHandler, work: Coroutine[Any, Any, T]) -> T:
+        """Run a handler that doesn't have the lock, so that its changes outlive a rollback of the one that does."""
         self.other_handlers.append(handler)
         try:
             result = await Stepwise(work, partial(self._begin_step, handler))
@@ -158,9 +158,9 @@ class Activation:
             raise
         except BaseException as error:
             handler.is_cut_off = isinstance(error, asyncio.CancelledError)
-            await self._end_beside_turn(handler)
+            await self._end_without_lock(handler)
             raise
-        await self._end_beside_turn(handler)
+        await self._end_without_lock(handler)
         return result
 
     def _begin_step(self, handler: OtherHandler) -> EndStep:
@@ -168,7 +168,7 @@ class Activation:
         handler.has_begun = True
         return end_step
 
-    async def _end_beside_turn(self, handler: OtherHandler) -> None:
+    async def _end_without_lock(self, handler: OtherHandler) -> None:
         try:
             if self.other_changes is not None:
                 await self.other_changes.prepare_end(handler)
@@ -421,7 +421,7 @@ class StateManager:
             if len(request.outcomes) + len(request.writes) >= MAX_DEFERRED:
                 self._request(activation)
             return
-        if activation.defers_snapshots:  # an interleaved or re-entrant handler, which that turn may be waiting for
+        if activation.defers_snapshots:  # an interleaved or re-entrant handler, which the holder may be waiting for
             return
         await request.committed()
 
@@ -446,9 +446,9 @@ class StateManager:
         return True
 
     def include(self, key: AgentKey, writes: Sequence[Write]) -> None:
-        """Make these writes with the commit of the agent's present turn, and not at all if that is rolled back."""
+        """Make these writes with the commit of the lock's holder, and not at all if that is rolled back."""
         activation = self._activations.get(key)
-        if activation is not None and not activation.ended:  # else nothing of the turn is committed
+        if activation is not None and not activation.ended:  # else nothing of the holder is committed
             for write in writes:
                 self._request(activation).add(write)
 
@@ -475,15 +475,15 @@ class StateManager:
                 self.detach(key, record_key)
 
     async def watch_others(
-        self, activation: Activation, position: Callable[[], int | None], turn_id: int | None = None
+        self, activation: Activation, position: Callable[[], int | None], contender_id: int | None = None
     ) -> OtherChanges:
-        """A handler that may be rolled back alone takes the agent's turn; see ``OtherChanges``.
+        """A handler that may be rolled back alone takes the agent's lock; see ``OtherChanges``.
 
         This takes a snapshot only if the store may lack the state that the handler starts from.
         """
         is_stored = activation.is_stored
         read_base = partial(self._read_base, activation.key, is_stored=is_stored)
-        others = OtherChanges(activation.agent, activation.other_handlers, read_base, position, turn_id)
+        others = OtherChanges(activation.agent, activation.other_handlers, read_base, position, contender_id)
         activation.other_changes = others
         if not is_stored:
             with suppress(Exception):  # the handler's commit reports it
@@ -519,8 +519,8 @@ class StateManager:
             self._release(key)
             restored.set()
 
-    async def discard_turn(self, activation: Activation, reason: str) -> None:
-        """As ``discard``, but first commit what other handlers have changed during a job's turn. Raises StoreError."""
+    async def discard_holder(self, activation: Activation, reason: str) -> None:
+        """As ``discard``, but first commit what other handlers have changed beside the job. Raises StoreError."""
         others, committed = activation.other_changes, None
         while others is not None and not others.is_mixed and others.state != committed:
             committed = others.state
@@ -543,45 +543,45 @@ class StateManager:
             self._request(activation)
 
     async def settle(self, key: AgentKey) -> None:
-        """Wait for a snapshot of the agent that is under way, so that it includes nothing of the next turn."""
+        """Wait for a snapshot of the agent that is under way, so that it includes nothing of the next holder."""
         if key in self._restoring:
             await self._restoring[key].wait()
         activation = self._activations.get(key)
         if activation is not None and (activation.request is not None or activation.saving is not None):
-            with suppress(StateError):  # the activation has ended, and the turn loads the agent again
+            with suppress(StateError):  # the activation has ended, and the holder loads the agent again
                 await self.commit(activation, at_once=True)
 
-    async def begin_turn(self, activation: Activation) -> None:
-        """Take no snapshot until ``end_turn``."""
+    async def begin_lock(self, activation: Activation) -> None:
+        """Take no snapshot until ``end_lock``."""
         request = activation.request
-        # Interleaved handlers have ended since ``settle``, and await a snapshot. They must not await the turn too.
+        # Interleaved handlers have ended since ``settle``, and await a snapshot. They must not await the holder too.
         if request is not None and request.waiters and not activation.ended:
-            activation.is_turn_due = True
+            activation.is_lock_due = True
             try:
-                with suppress(StateError):  # the activation has ended, so the turn's commit fails too
+                with suppress(StateError):  # the activation has ended, so the holder's commit fails too
                     await request.committed()
             finally:
-                activation.is_turn_due = False
-        activation.in_turn = True
+                activation.is_lock_due = False
+        activation.is_locked = True
 
     @contextmanager
-    def turn_extended(self, activation: Activation | None) -> Iterator[None]:
+    def lock_extended(self, activation: Activation | None) -> Iterator[None]:
         """Take no snapshot in the block: a handler has ended, but its outcome is open. An exception rolls it back."""
         if activation is None:
             yield
             return
-        activation.in_turn = True
+        activation.is_locked = True
         try:
             yield
         except BaseException:
             self.discard(activation, "a handler was interrupted, and its changes were rolled back")
             raise
         finally:
-            self.end_turn(activation)
+            self.end_lock(activation)
 
-    def end_turn(self, activation: Activation) -> None:
-        """Take the snapshot that was requested while ``in_turn`` was set."""
-        activation.in_turn = False
+    def end_lock(self, activation: Activation) -> None:
+        """Take the snapshot that was requested while ``is_locked`` was set."""
+        activation.is_locked = False
         if activation.request is not None:
             self._changed.append(activation)
             self._start_worker()
@@ -632,7 +632,7 @@ class StateManager:
 
     async def _save(self, activation: Activation) -> None:
         """Take a snapshot, if one is requested."""
-        if activation.in_turn or activation.saving is not None:  # it is queued again afterwards
+        if activation.is_locked or activation.saving is not None:  # it is queued again afterwards
             return
         if activation.request is None or activation.ended:
             return

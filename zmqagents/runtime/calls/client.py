@@ -38,8 +38,8 @@ from zmqagents.runtime.context import Lineage, RunningHandler, User, add_user, c
 from zmqagents.runtime.dispatch.delivery import Delivery, LazyToken, after_lost_attempt, denies_execution
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.identities import agent_key
+from zmqagents.runtime.limits.limiter import add_lineage
 from zmqagents.runtime.limits.pool import RedirectedError
-from zmqagents.runtime.limits.turns import add_lineage
 from zmqagents.runtime.operations.flow_control import QueueKind, SendQueues, check_size, min_payload_bytes
 from zmqagents.runtime.operations.requests import CallResult, OperationCall
 from zmqagents.runtime.serialization.exceptions import (
@@ -98,7 +98,7 @@ class Route:
         chain: ChainId | None,
         token: CancellationToken | None = None,
         type_name: str = "",
-        cause: f.Cause | None = None,
+        cause: f.CausalPast | None = None,
         is_ordered: bool = False,
     ) -> None:
         """``seeking`` counts, by agent type, the searches that wait. ``CallRoute`` explains the last three arguments.
@@ -237,8 +237,8 @@ class Call(Struct, eq=False):
     lost: BaseException | None = None
     """The error of the last attempt that may have run, if the call was sent again."""
     lineage: Lineage = ()
-    """The turns that wait for it."""
-    cause: f.Cause = DETACHED
+    """The contenders that wait for it."""
+    cause: f.CausalPast = DETACHED
     """``Sender`` sets it. The runtime's own calls, such as reminders, stay out of idle detection."""
     is_here: bool = False
     """Whether an agent of this process handles it."""

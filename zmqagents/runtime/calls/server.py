@@ -21,8 +21,8 @@ from zmqagents.runtime.context import RunningHandler, user_in
 from zmqagents.runtime.dispatch.delivery import Delivery, LazyToken, Outcome, Status
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.identities import agent_id
+from zmqagents.runtime.limits.limiter import take_lineage
 from zmqagents.runtime.limits.pool import RedirectedError
-from zmqagents.runtime.limits.turns import take_lineage
 from zmqagents.runtime.operations.flow_control import check_size, limit_bytes
 from zmqagents.runtime.operations.requests import Operations, RawHandler
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry, wire_text

@@ -181,7 +181,7 @@ class LocalPartSender:
 
     def __init__(self, queue: PartQueue) -> None:
         self._queue = queue
-        self._turn = asyncio.Lock()
+        self._sending = asyncio.Lock()
         self._has_capacity = asyncio.Event()
         self._left = False
         queue.taken = lambda _: self._has_capacity.set()
@@ -198,8 +198,8 @@ class LocalPartSender:
         if self._left:
             await asyncio.sleep(0)  # so that a handler that does nothing else can be cancelled
             return
-        if self._turn.locked() or len(self._queue.waiting) >= MAX_BUFFERED_PARTS:
-            async with self._turn:
+        if self._sending.locked() or len(self._queue.waiting) >= MAX_BUFFERED_PARTS:
+            async with self._sending:
                 while len(self._queue.waiting) >= MAX_BUFFERED_PARTS and not self._left:
                     self._has_capacity.clear()
                     await self._has_capacity.wait()
@@ -215,7 +215,7 @@ class PartTransmitter:
         self.driver = driver
         self.node = driver.node
         self.queues = queues
-        self.kind = QueueKind(driver.node.parts.has_capacity, self._take_turn)
+        self.kind = QueueKind(driver.node.parts.has_capacity, self._send_next)
         self._payloads = payloads
         self._max_message_bytes = max_message_bytes
 
@@ -231,7 +231,7 @@ class PartTransmitter:
         self.node.parts.send(peer, frame)
         self.driver.message_queued(urgent=False)
 
-    def _take_turn(self, peer: NodeId, frame: f.AnswerPart, sender: Sender) -> None:
+    def _send_next(self, peer: NodeId, frame: f.AnswerPart, sender: Sender) -> None:
         self.put(peer, frame)
         sender.set_result(None)
 
@@ -243,7 +243,7 @@ class RemotePartSender:
         self._out = out
         self._peer = peer
         self._call_id = call_id
-        self._turn = asyncio.Lock()
+        self._sending = asyncio.Lock()
         self.changed = asyncio.Event()
         """Set when there is new credit, or the reader has left."""
         self._has_left = False
@@ -266,10 +266,14 @@ class RemotePartSender:
         frame = out.frame(peer, self._call_id, part)
         parts = out.node.parts
         queues = out.queues
-        if not self._turn.locked() and parts.has_credit(peer, self._call_id) and not queues.must_wait(peer, out.kind):
+        if (
+            not self._sending.locked()
+            and parts.has_credit(peer, self._call_id)
+            and not queues.must_wait(peer, out.kind)
+        ):
             out.put(peer, frame)
             return
-        async with self._turn:
+        async with self._sending:
             while self._is_read() and not parts.has_credit(peer, self._call_id):
                 self.changed.clear()
                 await self.changed.wait()

@@ -85,8 +85,8 @@ class Deduplicator:
         if is_generated_id(message_id) and type(call.message) not in _idempotent_messages(agent_class):
             return await self._run(activation, call, None, invoke)  # nobody repeats it
         identity = self._identity(call.message, message_id)
-        if handler.turn is not None and handler.is_exclusive and rolls_back(agent_class):
-            invoke = partial(self._invoke_or_roll_back, activation, call, invoke, handler.turn.id)
+        if handler.contender is not None and handler.is_exclusive and rolls_back(agent_class):
+            invoke = partial(self._invoke_or_roll_back, activation, call, invoke, handler.contender.id)
         if identity is None:
             return await self._run(activation, call, None, invoke)
         name = activation.key, identity
@@ -144,11 +144,11 @@ class Deduplicator:
         return outcome
 
     async def _invoke_or_roll_back(
-        self, activation: Activation, call: Delivery, invoke: Invoke, turn_id: int
+        self, activation: Activation, call: Delivery, invoke: Invoke, contender_id: int
     ) -> Outcome:
-        """For a handler that has the agent's turn, and whose retry must find none of its changes."""
+        """For a handler that has the agent's lock, and whose retry must find none of its changes."""
         try:
-            others = await self._states.watch_others(activation, call.position, turn_id)
+            others = await self._states.watch_others(activation, call.position, contender_id)
             try:
                 outcome = await Stepwise(invoke(), others.begin_holder_step)
             except asyncio.CancelledError:

@@ -50,7 +50,7 @@ class Delivery(Struct, eq=False):
     """Type name, content type and bytes, unless it never left this process. Decoded if ``message`` is None."""
     carrier: f.Context = None
     """The trace context."""
-    cause: f.Cause | None = None
+    cause: f.CausalPast | None = None
     stamp: f.Stamp | None = None
     deadline_s: float | None = None
     is_incoming: bool = False
@@ -64,7 +64,7 @@ class Delivery(Struct, eq=False):
     movable: bool = True
     """Whether it can be redirected to the agent's next host while it is queued."""
     resumed: bool = False
-    """Whether it lost its turn through no choice of its own, and so skips the rotation for slots."""
+    """Whether it lost its slot through no choice of its own, and so skips the rotation for slots."""
     defers_commit: bool = False
     """Whether the caller commits ``activation``, together with its own record of the outcome."""
     cancelled: bool = False
@@ -77,10 +77,10 @@ class Delivery(Struct, eq=False):
     has_responded: bool = False
     """Set by the dispatcher if the response has passed the intervention handlers before the commit."""
     other: OtherHandler | None = None
-    """Set by the dispatcher if the handler runs beside the turn of a persisted agent."""
+    """Set by the dispatcher if the handler runs without the lock of a persisted agent."""
 
     def gate(self) -> Awaitable[None] | None:
-        """What to await last, once the message has its turn. An exception refuses the message."""
+        """What to await last, once the message has its lock and slot. An exception refuses the message."""
         return None
 
     def position(self) -> int | None:

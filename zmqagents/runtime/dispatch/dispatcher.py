@@ -2,7 +2,7 @@
 
 ::
 
-    decode ─▶ causal order ─▶ interventions ─▶ turn ─▶ gate ─▶ activate ─▶ deduplicate ─▶ handler ─▶ commit
+    decode ─▶ causal order ─▶ interventions ─▶ lock ─▶ gate ─▶ activate ─▶ deduplicate ─▶ handler ─▶ commit
     UNREADABLE └───────────────────── REFUSED ─────────────┘   NOT_ACTIVATED              RAISED     STORE_FAILED
 
 The dispatcher classifies a failure, and its caller decides what follows: an error response, a retry or a dead letter.
@@ -35,8 +35,8 @@ from zmqagents.runtime.dispatch.inbox import Inbox, identity_of
 from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions
 from zmqagents.runtime.dispatch.ordering import Causality, Lanes
 from zmqagents.runtime.identities import agent_id
+from zmqagents.runtime.limits.limiter import Limiter
 from zmqagents.runtime.limits.pool import RedirectedError
-from zmqagents.runtime.limits.turns import Turns
 from zmqagents.runtime.serialization.names import how_to_register
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.tasks import STOPPED
@@ -60,7 +60,7 @@ class Dispatcher:
         self,
         catalog: Catalog,
         causality: Causality,
-        turns: Turns,
+        limiter: Limiter,
         *,
         releases: ReleaseMonitor,
         deduplicator: Deduplicator,
@@ -74,7 +74,7 @@ class Dispatcher:
         self._catalog = catalog
         self._states = catalog.states
         self._causality = causality
-        self._turns = turns
+        self._limiter = limiter
         self._releases = releases
         self._deduplicator = deduplicator
         self._inbox = inbox
@@ -91,7 +91,7 @@ class Dispatcher:
     async def dispatch(self, handler: RunningHandler, delivery: Delivery) -> Outcome:
         """Run the message's handler in this task. It never raises.
 
-        The caller calls ``handler.end()`` once it has acted on the outcome, which releases the agent's turn.
+        The caller calls ``handler.end()`` once it has acted on the outcome, which releases the agent's lock.
         """
         key = handler.key
         context = delivery.context
@@ -113,7 +113,7 @@ class Dispatcher:
             failure = _REFUSED
             set_deadline(delivery.deadline_s)
             is_in_order = self._causality.enter(handler, delivery.cause, delivery.stamp)
-            if not is_in_order or self._is_intervened or self._turns.limits:
+            if not is_in_order or self._is_intervened or self._limiter.limits:
                 await self._admit(handler, delivery, is_in_order=is_in_order)
             delivery.payload = None
             if (gate := delivery.gate()) is not None:
@@ -158,8 +158,8 @@ class Dispatcher:
         if self._is_intervened and delivery.is_incoming:
             delivery.message = await self._interventions.incoming.intercept(handler.key, delivery)
         delivery.payload = None  # not retained while the message is queued
-        if self._turns.limits:
-            await self._turns.take(
+        if self._limiter.limits:
+            await self._limiter.take(
                 handler,
                 delivery.message,
                 delivery.context,
@@ -241,7 +241,7 @@ class Dispatcher:
         if outcome.error is not None:
             return outcome
         delivery.has_responded = True
-        with self._states.turn_extended(activation):
+        with self._states.lock_extended(activation):
             outcome = await self._respond(handler, delivery, outcome)
         if isinstance(outcome.error, STOPPED):
             raise outcome.error
@@ -268,17 +268,17 @@ class Dispatcher:
         usage = self._catalog.usage
         if usage.expire_ms:
             usage.mark(handler.key)
-        turn = handler.turn
-        activation = None if turn is None else self._states.get(handler.key)
-        if turn is not None and activation is not None and not turn.exclusive:
-            if turn.per_agent == 1 and not is_recorded:  # it is interleaved or re-entrant
+        contender = handler.contender
+        activation = None if contender is None else self._states.get(handler.key)
+        if contender is not None and activation is not None and not contender.exclusive:
+            if contender.per_agent == 1 and not is_recorded:  # it is interleaved or re-entrant
                 other = delivery.other = OtherHandler(handler.lineage)
                 invocation = self._invoke(agent, identity, message, handler, delivery, is_recorded=True)
-                return await activation.run_beside_turn(other, invocation)
+                return await activation.run_without_lock(other, invocation)
             activation = None
-        # While a turn is in progress, no other commit may save its unfinished changes.
+        # While a handler holds the lock, no other commit may save its unfinished changes.
         if activation is not None:
-            await self._states.begin_turn(activation)
+            await self._states.begin_lock(activation)
         try:
             if self._telemetry.enabled:
                 with self._span_of(agent, identity, message, delivery):
@@ -294,7 +294,7 @@ class Dispatcher:
             if usage.expire_ms:
                 usage.mark(handler.key)
             if activation is not None:
-                self._states.end_turn(activation)
+                self._states.end_lock(activation)
 
     def _span_of(
         self, agent: Agent, identity: AgentId, message: Any, delivery: Delivery
@@ -321,7 +321,7 @@ class Dispatcher:
         if not self._is_intervened:
             return outcome
         try:
-            with self._states.turn_extended(delivery.activation if handler.is_exclusive else None):
+            with self._states.lock_extended(delivery.activation if handler.is_exclusive else None):
                 response = await self._interventions.on_response(outcome.response, identity, caller)
         except BaseException as error:  # noqa: BLE001 - as a handler's exception
             return _failed(Status.RAISED, error)

@@ -84,7 +84,7 @@ class Action(Enum):
     """It ends silently."""
 
 
-class Policy(NamedTuple):
+class RetryLimits(NamedTuple):
     """A message's ``Retry``, as it applies to the exception at hand."""
 
     attempts: int = 1
@@ -105,10 +105,10 @@ class History(NamedTuple):
     """The time since a stored event first failed."""
     is_overdue: bool = False
     """Whether it has waited for longer than ``event_retention_s``."""
-    policy: Policy = Policy()
+    policy: RetryLimits = RetryLimits()
 
 
-class Decision(NamedTuple):
+class Ruling(NamedTuple):
     """The result of ``decide``."""
 
     action: Action
@@ -118,90 +118,90 @@ class Decision(NamedTuple):
     """Why it is a dead letter, if its error doesn't say that."""
 
 
-def decide(work: Work, cause: Cause, history: History = History()) -> Decision:  # noqa: B008 - it is immutable
+def decide(work: Work, cause: Cause, history: History = History()) -> Ruling:  # noqa: B008 - it is immutable
     """What follows this failure. Raises LookupError for a cause that this kind of work can't have."""
     rule = _TABLE[cause][work.value]
     if rule is None:
         raise LookupError(f"{cause.name} does not apply to {work.name}")
-    return Decision(rule) if isinstance(rule, Action) else rule(history)
+    return Ruling(rule) if isinstance(rule, Action) else rule(history)
 
 
 # -- the rules that depend on the history --------------------------------------------------------------------------
 
 
-def _policy(history: History) -> Decision:
+def _policy(history: History) -> Ruling:
     policy = history.policy
     if history.earlier + 1 >= policy.attempts:
-        return Decision(Action.FAIL)
-    return Decision(Action.RETRY, _doubled(policy.backoff_ms, history.earlier, policy.max_backoff_ms))
+        return Ruling(Action.FAIL)
+    return Ruling(Action.RETRY, _doubled(policy.backoff_ms, history.earlier, policy.max_backoff_ms))
 
 
-def _reminder(history: History) -> Decision:
+def _reminder(history: History) -> Ruling:
     """Nobody awaits a reminder, so its last failure would go unnoticed."""
     decision = _policy(history)
-    return Decision(Action.DEAD_LETTER) if decision.action is Action.FAIL else decision
+    return Ruling(Action.DEAD_LETTER) if decision.action is Action.FAIL else decision
 
 
-def _block(history: History) -> Decision:
-    return Decision(Action.DEAD_LETTER if history.is_overdue else Action.BLOCK)
+def _block(history: History) -> Ruling:
+    return Ruling(Action.DEAD_LETTER if history.is_overdue else Action.BLOCK)
 
 
-def _activation(history: History) -> Decision:
+def _activation(history: History) -> Ruling:
     if history.earlier + 1 >= MAX_FAILED_ACTIVATIONS:
-        return Decision(Action.DEAD_LETTER)
-    return Decision(Action.RETRY, BACKOFF_MS << history.earlier)
+        return Ruling(Action.DEAD_LETTER)
+    return Ruling(Action.RETRY, BACKOFF_MS << history.earlier)
 
 
-def _outage(history: History) -> Decision:
+def _outage(history: History) -> Ruling:
     """The first retry retains its place, so that a brief outage doesn't reorder an agent's jobs."""
     if history.losses >= MAX_LOSSES:
         return _too_many_losses()
     if not history.earlier:
-        return Decision(Action.WAIT)
-    return Decision(Action.WAIT, _doubled(BACKOFF_MS, history.earlier - 1, MAX_BACKOFF_MS))
+        return Ruling(Action.WAIT)
+    return Ruling(Action.WAIT, _doubled(BACKOFF_MS, history.earlier - 1, MAX_BACKOFF_MS))
 
 
-def _commit(history: History) -> Decision:
-    return Decision(Action.RETRY if history.earlier + 1 < MAX_LOST_COMMITS else Action.DEAD_LETTER)
+def _commit(history: History) -> Ruling:
+    return Ruling(Action.RETRY if history.earlier + 1 < MAX_LOST_COMMITS else Action.DEAD_LETTER)
 
 
-def _crash(history: History) -> Decision:
+def _crash(history: History) -> Ruling:
     if history.crashes >= MAX_CRASHES:
-        return Decision(Action.DEAD_LETTER, reason=POISON)
-    return _too_many_losses() if history.losses >= MAX_LOSSES else Decision(Action.RETRY)
+        return Ruling(Action.DEAD_LETTER, reason=POISON)
+    return _too_many_losses() if history.losses >= MAX_LOSSES else Ruling(Action.RETRY)
 
 
-def _event(history: History) -> Decision:
+def _event(history: History) -> Ruling:
     if history.earlier >= len(EVENT_PAUSES_MS):
-        return Decision(Action.DEAD_LETTER)
-    return Decision(Action.RETRY, _event_pause_ms(history.earlier, history.age_ms))
+        return Ruling(Action.DEAD_LETTER)
+    return Ruling(Action.RETRY, _event_pause_ms(history.earlier, history.age_ms))
 
 
-def _event_outage(history: History) -> Decision:
+def _event_outage(history: History) -> Ruling:
     if history.is_overdue:
         return _event(history)
-    return Decision(Action.WAIT, _event_pause_ms(max(history.earlier - 1, 0), history.age_ms))
+    return Ruling(Action.WAIT, _event_pause_ms(max(history.earlier - 1, 0), history.age_ms))
 
 
-def _inbox_activation(history: History) -> Decision:
+def _inbox_activation(history: History) -> Ruling:
     if history.earlier >= len(INBOX_ACTIVATION_PAUSES_MS):
-        return Decision(Action.FAIL)
-    return Decision(Action.RETRY, INBOX_ACTIVATION_PAUSES_MS[history.earlier])
+        return Ruling(Action.FAIL)
+    return Ruling(Action.RETRY, INBOX_ACTIVATION_PAUSES_MS[history.earlier])
 
 
-def _inbox_outage(history: History) -> Decision:
+def _inbox_outage(history: History) -> Ruling:
     if not history.earlier:
-        return Decision(Action.WAIT)
-    return Decision(Action.WAIT, _doubled(INBOX_BACKOFF_MS, history.earlier, MAX_BACKOFF_MS))
+        return Ruling(Action.WAIT)
+    return Ruling(Action.WAIT, _doubled(INBOX_BACKOFF_MS, history.earlier, MAX_BACKOFF_MS))
 
 
-def _inbox_commit(history: History) -> Decision:
+def _inbox_commit(history: History) -> Ruling:
     decision = _commit(history)
-    return Decision(Action.FAIL) if decision.action is Action.DEAD_LETTER else decision
+    return Ruling(Action.FAIL) if decision.action is Action.DEAD_LETTER else decision
 
 
-def _too_many_losses() -> Decision:
-    return Decision(Action.DEAD_LETTER, reason=f"{MAX_LOSSES} processes were lost during its attempts")
+def _too_many_losses() -> Ruling:
+    return Ruling(Action.DEAD_LETTER, reason=f"{MAX_LOSSES} processes were lost during its attempts")
 
 
 def _event_pause_ms(index: int, age_ms: int) -> int:
@@ -216,7 +216,7 @@ def _doubled(first_ms: int, doublings: int, max_ms: int) -> int:
 
 # -- the table -----------------------------------------------------------------------------------------------------
 
-_Rule: TypeAlias = Action | Callable[[History], Decision] | None
+_Rule: TypeAlias = Action | Callable[[History], Ruling] | None
 _FAIL = Action.FAIL
 _DEAD = Action.DEAD_LETTER
 _DROP = Action.DROP

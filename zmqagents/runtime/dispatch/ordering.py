@@ -18,7 +18,7 @@ from zmqagents.driver import Driver
 from zmqagents.protocol.causality.ancestry import Ancestry, origin_of
 from zmqagents.protocol.causality.idle import IdleWait
 from zmqagents.protocol.causality.order import MAX_WAIT_S, Waiter
-from zmqagents.protocol.wire.frames import Cause, Stamp
+from zmqagents.protocol.wire.frames import CausalPast, Stamp
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.context import RunningHandler, running_handler
 from zmqagents.runtime.identities import agent_key
@@ -65,7 +65,7 @@ class Lanes:
 FIRST_LOG_S = 5.0  # of a wait for other processes
 LOG_INTERVAL_S = 30.0
 
-Stamped: TypeAlias = tuple[Cause | None, Stamp | None]
+Stamped: TypeAlias = tuple[CausalPast | None, Stamp | None]
 
 
 class Causality:
@@ -80,7 +80,7 @@ class Causality:
         self._order = driver.node.order
         self._activity = driver.node.activity
         self._origin = origin_of(driver.node.node_id)
-        self._root = Cause(self._origin, ())
+        self._root = CausalPast(self._origin, ())
         """The cause of messages that are sent from outside a handler."""
 
     # -- sending -----------------------------------------------------------------------------------------------
@@ -94,7 +94,7 @@ class Causality:
             handler.ancestry = Ancestry(self._origin, handler.key, handler.cause, handler.stamp)
         return handler.ancestry
 
-    def cause(self) -> Cause:
+    def cause(self) -> CausalPast:
         """The cause of a message that is sent now."""
         ancestry = self._ancestry()
         return self._root if ancestry is None else ancestry.cause()
@@ -116,7 +116,7 @@ class Causality:
 
     # -- handling ----------------------------------------------------------------------------------------------
 
-    def enter(self, handler: RunningHandler, cause: Cause | None, stamp: Stamp | None = None) -> bool:
+    def enter(self, handler: RunningHandler, cause: CausalPast | None, stamp: Stamp | None = None) -> bool:
         """Count the handler as work until it ends. If this returns False, await ``wait_for_causes`` before it."""
         if cause is None:  # from a node without the feature
             return True

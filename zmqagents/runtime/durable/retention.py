@@ -35,8 +35,8 @@ from zmqagents.runtime.durable.store.schema import (
     WAIT_APPROVAL,
     AgentInKey,
     Expiry,
-    Queue,
     RecordKind,
+    RecordQueue,
     approvals_of,
     backlog_of,
     journal_of,
@@ -355,7 +355,7 @@ MAX_PAUSE_MS = 3_600_000  # that the age of a job with a short retention adds be
 _decode_ownership = msgspec.msgpack.Decoder(Ownership).decode
 
 
-async def purge(store: RecordStore, queue: Queue, now_ms: int) -> None:
+async def purge(store: RecordStore, queue: RecordQueue, now_ms: int) -> None:
     """Delete the records of a queue that have expired, and postpone those that are due but still needed."""
     decide = _PURGES[queue.expiry]
     until_ms = now_ms - queue.grace_ms

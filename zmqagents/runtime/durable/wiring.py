@@ -53,7 +53,7 @@ from zmqagents.runtime.durable.scheduler.scheduler import DelayLog, Scheduler, n
 from zmqagents.runtime.durable.service import DurableService, RecordWork, StoreWork
 from zmqagents.runtime.durable.store.storage import Codec, MessageStore, clock_of
 from zmqagents.runtime.events.dead_letters import DeadLetters
-from zmqagents.runtime.limits.turns import Turns
+from zmqagents.runtime.limits.limiter import Limiter
 from zmqagents.runtime.operations.long_polls import LongPolls
 from zmqagents.runtime.operations.requests import Handler, Operations
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
@@ -77,7 +77,7 @@ class Core(Struct, frozen=True, kw_only=True):
     long_polls: LongPolls
     dispatcher: Dispatcher
     quarantine: Quarantine
-    turns: Turns
+    limiter: Limiter
     catalog: Catalog
     drop: Callable[[AgentKey], None]
     """Closes an instance."""
@@ -149,7 +149,7 @@ class _Wiring:
             core.client,
             liveness=self._liveness,
             catalog=core.catalog,
-            is_serial=core.turns.is_serial,
+            is_serial=core.limiter.is_serial,
             tasks=core.background,
         )
 
@@ -192,7 +192,7 @@ class _Wiring:
             core.operations,
             core.long_polls,
             self._codec,
-            core.turns,
+            core.limiter,
             interventions=core.interventions,
             telemetry=core.telemetry,
             has_store=self._records is not None,
@@ -223,7 +223,7 @@ class _Wiring:
             executor=self._executor,
             liveness=self._liveness,
             tasks=core.background,
-            group_of=core.turns.group_of,
+            group_of=core.limiter.group_of,
             store_identity=core.catalog.states.store_identity,
             send_as_call=partial(core.send_as_call, core.client, self._codec),
             warn=self._warn,

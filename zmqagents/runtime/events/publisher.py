@@ -75,10 +75,10 @@ class EventQueues:
         self._blocked: Counter[AgentKey] = Counter()
 
     def must_wait(self, node_id: NodeId, event: Event) -> bool:
-        """Whether the event has to go through ``send_in_turn``."""
+        """Whether the event has to go through ``send_in_order``."""
         return self._queues.must_wait(node_id, self._all) or self._goes_aside(node_id, event)
 
-    async def send_in_turn(self, events: list[tuple[NodeId, Event]]) -> None:
+    async def send_in_order(self, events: list[tuple[NodeId, Event]]) -> None:
         """Returns when the last event has been sent. If one fails, those that still wait are not sent either."""
         last: Sender = asyncio.get_running_loop().create_future()
         unsent = [event for _, event in events]
@@ -124,7 +124,7 @@ class EventQueues:
 
 # -- publisher -----------------------------------------------------------------------------------------------------
 
-BURST = 256  # events that leave together; then other tasks get their turn
+BURST = 256  # events that leave together; then other tasks get to run
 MAX_RUNNING = 16_384  # handlers of this process's own events; beyond it, its publishers wait
 
 
@@ -163,7 +163,7 @@ class Publisher:
         self._burst = 0
         self._queues = queues
         self._event_queues = EventQueues(driver.node, queues, self._deliver)
-        self._own_in_turn = QueueKind(lambda _: delivery.own_running < MAX_RUNNING, _start_in_turn)
+        self._own_in_order = QueueKind(lambda _: delivery.own_running < MAX_RUNNING, _start_in_order)
         self._unstorable: set[type] = set()
 
     async def publish(  # noqa: PLR0917 - an object for each event would only cost time
@@ -210,7 +210,7 @@ class Publisher:
             if events and (late := self._send(events)):
                 # Some windows are full. The event counts as work meanwhile, or the cluster would seem idle.
                 with self._causality.sending():
-                    await self._event_queues.send_in_turn(late)
+                    await self._event_queues.send_in_order(late)
         except BaseException:
             if accepted is not None:
                 accepted.withdraw()  # this process will not send it, so it must stop holding it
@@ -304,10 +304,10 @@ class Publisher:
     ) -> None:
         """Returns when the handlers of these agents of this process are about to run."""
         carrier = self._telemetry.carrier_here() if self._telemetry.enabled else None
-        if self._queues.must_wait(self._node.node_id, self._own_in_turn):
+        if self._queues.must_wait(self._node.node_id, self._own_in_order):
             start = partial(copy_context().run, self._start_here, keys, (message, context, carrier, stamped, token))
             started = asyncio.get_running_loop().create_future()
-            self._queues.wait(self._node.node_id, self._own_in_turn, start, started)
+            self._queues.wait(self._node.node_id, self._own_in_order, start, started)
             with self._causality.sending():
                 await started
         else:
@@ -384,6 +384,6 @@ class Publisher:
             self._driver.schedule_flush()
 
 
-def _start_in_turn(_node_id: NodeId, start: Callable[[], None], started: asyncio.Future[None]) -> None:
+def _start_in_order(_node_id: NodeId, start: Callable[[], None], started: asyncio.Future[None]) -> None:
     start()
     started.set_result(None)

@@ -27,7 +27,7 @@ from zmqagents.runtime.inspection.reports import (
     RunningStep,
     StackFrame,
 )
-from zmqagents.runtime.limits.turns import Turns
+from zmqagents.runtime.limits.limiter import Limiter
 from zmqagents.runtime.operations.requests import OperationSpec
 from zmqagents.runtime.telemetry.counters import RunRecorder
 from zmqagents.runtime.telemetry.watchdog import is_library_file, is_runtime_file
@@ -116,10 +116,10 @@ MAX_STEPS = 50  # of one handler
 class Inspector:
     """Reports on the agents of one running runtime. It costs nothing until it is asked."""
 
-    def __init__(self, catalog: Catalog, runs: RunRecorder, turns: Turns, store: GroupCommit | None) -> None:
+    def __init__(self, catalog: Catalog, runs: RunRecorder, limiter: Limiter, store: GroupCommit | None) -> None:
         self._catalog = catalog
         self._runs = runs
-        self._turns = turns
+        self._limiter = limiter
         self._store = store
 
     async def serve(self, request: InspectRequest) -> Inspection:
@@ -132,8 +132,8 @@ class Inspector:
         now_s, running = monotonic(), self._runs.running(agent)
         running.sort(key=lambda one: one[1][2].message_id != job)  # the job that is asked for must be among the listed
         activation = self._catalog.activation_task(agent)
-        pool = self._turns.pools.get(agent_type_of(agent))
-        queue = [turn for turn in (pool.queued if pool else ()) if turn.key == agent]
+        pool = self._limiter.pools.get(agent_type_of(agent))
+        queue = [contender for contender in (pool.queued if pool else ()) if contender.key == agent]
         handlers = []
         for handler, (_, message_class, context, started_s) in running[:MAX_HANDLERS]:
             task = activation or handler.task

@@ -93,7 +93,7 @@ class HandlerReport(Struct):
 
 
 class QueuedReport(Struct):
-    """A message that waits for its agent's turn or for a slot."""
+    """A message that waits for its agent's lock or for a slot."""
 
     message_type: str
     waited_s: float

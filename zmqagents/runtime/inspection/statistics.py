@@ -23,15 +23,15 @@ from zmqagents.runtime.calls.client import Call
 from zmqagents.runtime.cluster.presence import MemberRecord
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.identities import without_uuids
-from zmqagents.runtime.limits.turns import Turns
+from zmqagents.runtime.limits.limiter import Limiter
 from zmqagents.runtime.operations.flow_control import SendQueues, StartupQueue
 from zmqagents.runtime.operations.requests import OperationSpec
 from zmqagents.runtime.telemetry.counters import Counts
-from zmqagents.runtime.telemetry.stats import Asked, Backlog, Peers, Row, Stats, Waiting
+from zmqagents.runtime.telemetry.stats import Backlog, Peers, Stats, StatsRequest, StatsRow, Waiting
 
 RESPONSE_S = 3.0  # for the event loop to respond to another thread; Prometheus waits 10 s
 
-STATS = OperationSpec[Asked | None, Stats](Operation.FIGURES, Asked | None, Stats)
+STATS = OperationSpec[StatsRequest | None, Stats](Operation.FIGURES, StatsRequest | None, Stats)
 
 
 class StatsCollector:
@@ -44,7 +44,7 @@ class StatsCollector:
         counts: Counts,
         queues: SendQueues,
         startup_queue: StartupQueue,
-        turns: Turns,
+        limiter: Limiter,
         *,
         backlogs: Callable[[], list[Backlog]],
         record: MemberRecord,
@@ -55,7 +55,7 @@ class StatsCollector:
         self._catalog = catalog
         self._counts = counts
         self._queues = queues
-        self._turns = turns
+        self._limiter = limiter
         self._backlogs = backlogs
         self._record = record
         self._liveness = liveness
@@ -63,7 +63,7 @@ class StatsCollector:
         self._loop, self._thread_id = asyncio.get_running_loop(), get_ident()
         self._last: Stats | None = None
 
-    def take(self, asked: Asked) -> Stats:
+    def take(self, asked: StatsRequest) -> Stats:
         """The current statistics."""
         node, counts = self._node, self._counts
         return Stats(
@@ -84,7 +84,7 @@ class StatsCollector:
             calls_pending=len(node.pending),
             events_unfinished=node.unfinished_events,
             waiting=self._waiting(),
-            queues=[pool.stats() for pool in self._turns.pools.values()],
+            queues=[pool.stats() for pool in self._limiter.pools.values()],
             backlogs=self._backlogs(),
             peers=self._peers(),
             store_reachable=self._record.store_access.is_reachable,
@@ -99,23 +99,23 @@ class StatsCollector:
             held=counts.watchdog.found(),
         )
 
-    async def serve(self, asked: Asked | None) -> Stats:
+    async def serve(self, asked: StatsRequest | None) -> Stats:
         """As ``take``, for the operation ``STATS``."""
-        return self.take(asked or Asked())
+        return self.take(asked or StatsRequest())
 
     def end(self) -> None:
         """Retain the final statistics: from now on, other threads get them without the event loop."""
-        self._last = self.take(Asked())
+        self._last = self.take(StatsRequest())
 
     def take_elsewhere(self, timeout_s: float = RESPONSE_S) -> Stats:
         """As ``take``, from any thread. TimeoutError if the event loop does not respond by then."""
         if self._last is not None:
             return self._last
         if get_ident() == self._thread_id or self._loop.is_closed():
-            return self.take(Asked())
+            return self.take(StatsRequest())
 
         async def take() -> Stats:
-            return self.take(Asked())
+            return self.take(StatsRequest())
 
         taken = asyncio.run_coroutine_threadsafe(take(), self._loop)
         try:
@@ -146,7 +146,7 @@ class StatsCollector:
         return [Peers(state, path, count) for (state, path), count in sorted(found.items())]
 
 
-def _published(row: Row) -> Row:
+def _published(row: StatsRow) -> StatsRow:
     """Of events that were published, only the number counts."""
     row.count, row.running = row.running, 0
     return row

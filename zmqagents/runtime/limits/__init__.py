@@ -1,1 +1,1 @@
-"""Concurrency limits: turns per agent, slots per process and cluster, and deadlock detection."""
+"""Concurrency limits: locks per agent, slots per process and cluster, and deadlock detection."""

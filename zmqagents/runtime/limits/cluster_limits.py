@@ -20,8 +20,8 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import LINEAGE, START_PERMITS
 from zmqagents.runtime.durable.store.schema import RATE, RECEIPTS
+from zmqagents.runtime.limits.limiter import Limiter
 from zmqagents.runtime.limits.pool import Pool
-from zmqagents.runtime.limits.turns import Turns
 from zmqagents.runtime.operations.requests import NO_RESPONSE, Handler, NoResponse, Operations, OperationSpec
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
@@ -45,12 +45,12 @@ LEASE_SLOTS = OperationSpec[_Request, int](Operation.LEASE_SLOTS, _Request, _Cou
 class SlotLeases:
     """Runs for a type with ``per_cluster`` only while it has a queue or a lease here."""
 
-    def __init__(self, node: Node, turns: Turns, operations: Operations) -> None:
+    def __init__(self, node: Node, limiter: Limiter, operations: Operations) -> None:
         self._node = node
-        self._turns = turns
+        self._limiter = limiter
         self._operations = operations
         self._tasks: dict[Pool, asyncio.Task[None]] = {}
-        turns.on_queued.append(self._wake)
+        limiter.on_queued.append(self._wake)
 
     def handlers(self) -> list[Handler]:
         """The operations that it serves."""
@@ -91,7 +91,7 @@ class SlotLeases:
 
     async def _grant(self, request: _Request) -> int:
         agent_type, tenant, wanted, held = request
-        pool = self._turns.shared_pool(agent_type)
+        pool = self._limiter.shared_pool(agent_type)
         tenant_id = bytes.fromhex(tenant)
         if pool is None or self._node.membership.get(tenant_id) is None:
             return 0
@@ -148,9 +148,9 @@ class Rate:
 class RateLimiter:
     """Obtains the permits for this process's queues. ``store`` is None unless it has records."""
 
-    def __init__(self, node: Node, turns: Turns, operations: Operations, store: GroupCommit | None) -> None:
+    def __init__(self, node: Node, limiter: Limiter, operations: Operations, store: GroupCommit | None) -> None:
         self._node = node
-        self._turns = turns
+        self._limiter = limiter
         self._operations = operations
         self._store = store
         self._loop = asyncio.get_running_loop()
@@ -158,7 +158,7 @@ class RateLimiter:
         self._coordinators: dict[str, NodeId] = {}
         self._taken_until_s: dict[str, float] = defaultdict(lambda: -math.inf)
         self._warned_s = -math.inf
-        turns.on_queued.append(self._wake)
+        limiter.on_queued.append(self._wake)
 
     def handlers(self) -> list[Handler]:
         """The operations that it serves."""
@@ -171,7 +171,7 @@ class RateLimiter:
 
     def hosts_changed(self) -> None:
         """Notice new coordinators."""
-        for agent_type, limits in self._turns.limits.items():
+        for agent_type, limits in self._limiter.limits.items():
             if limits.concurrency.per_minute is not None and self._store is None:
                 self._coordinator(agent_type, Rate(limits.concurrency.per_minute))
 

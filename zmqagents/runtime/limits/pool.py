@@ -1,19 +1,19 @@
 """The queue of one agent type with concurrency limits, in one process.
 
-A message first takes its agent's turn (``per_agent``), first come, first served. It then takes a slot of the process
+A message first takes its agent's lock (``per_agent``), first come, first served. It then takes a slot of the process
 (``per_process``) together with a permit (``per_minute``); those go to tenants and their agents in rotation. In the
 other order, one busy agent's messages would occupy every slot.
 
-A call carries its *lineage*: the ids of the turns that wait for it, directly or not. That keeps parents and children
-from blocking each other:
+A call carries its *lineage*: the ids of the contenders that wait for it, directly or not. That keeps parents and
+children from blocking each other:
 
-- A call whose lineage holds the agent's turn is re-entrant, and needs no turn. The call chain can't decide this: two
-  calls that one handler makes side by side share a chain, and must still take turns.
-- A call whose lineage has a turn of the same type may borrow the slot of any handler that awaits a call. Other messages
-  may not, or a limit would not bound handlers that reach their model through another agent.
+- A call whose lineage holds the agent's lock is re-entrant, and needs no lock. The call chain can't decide this: two
+  calls that one handler makes side by side share a chain, and must still run one after the other.
+- A call whose lineage has a contender of the same type may borrow the slot of any handler that awaits a call. Other
+  messages may not, or a limit would not bound handlers that reach their model through another agent.
 - A handler that awaits a job gives its slot up, because jobs carry no lineage of their submitters.
 
-A handler that has lent its slot, or given it up, gets the next free one. Other cycles are left to ``turns.py``.
+A handler that has lent its slot, or given it up, gets the next free one. Other cycles are left to ``contenders.py``.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ class ClusterShare:
 UNKNOWN = 0
 """In a lineage: the call has passed through a process that drops lineages, so only its chain is known."""
 
-_SERIAL_BITS = 43  # of a turn's id; the 20 bits above them identify its agent type
+_SERIAL_BITS = 43  # of a contender's id; the 20 bits above them identify its agent type
 _TYPE_MASK = (1 << 20) - 1
 
 
@@ -115,7 +115,7 @@ class RedirectedError(Exception):
     """An admitted message has to follow its agent to another host. Its handler has not run."""
 
 
-class Turn(Struct, eq=False):
+class Contender(Struct, eq=False):
     """One message, from its arrival until its handler has ended."""
 
     pool: Pool
@@ -127,7 +127,7 @@ class Turn(Struct, eq=False):
     movable: bool
     """Whether it can be redirected while it is queued."""
     exclusive: bool = False
-    """Whether it holds the only turn of its agent."""
+    """Whether it holds its agent's lock alone, with ``per_agent=1``."""
     may_borrow: bool = False
     started: bool = False
     queued_s: float = 0.0
@@ -153,7 +153,7 @@ class Turn(Struct, eq=False):
         self.pool.remove(self)
 
 
-_Queue: TypeAlias = "OrderedDict[Turn, None]"
+_Queue: TypeAlias = "OrderedDict[Contender, None]"
 """A queue from which any entry can be removed in constant time."""
 
 
@@ -161,10 +161,10 @@ class _Agent(Struct):
     """The messages of one agent; it exists only while there are some."""
 
     per_agent: int | None
-    turns: int = 0
-    holders: list[Turn] = []
+    contenders: int = 0
+    holders: list[Contender] = []
     queue: _Queue = field(default_factory=OrderedDict)
-    parked: dict[Turn, None] = {}
+    parked: dict[Contender, None] = {}
     """The messages to redirect. They wait until no other message keeps the agent here, or they would only come back."""
 
 
@@ -175,42 +175,42 @@ class _FairQueue:
         self._group_of = group_of
         self._first: _Queue = OrderedDict()
         self._rotation: OrderedDict[Hashable, OrderedDict[AgentKey, _Queue]] = OrderedDict()
-        self._groups: dict[Turn, Hashable] = {}
+        self._groups: dict[Contender, Hashable] = {}
 
     def __len__(self) -> int:
         return len(self._first) + len(self._groups)
 
-    def __contains__(self, turn: Turn) -> bool:
-        return turn in self._groups or turn in self._first
+    def __contains__(self, contender: Contender) -> bool:
+        return contender in self._groups or contender in self._first
 
-    def add(self, turn: Turn) -> None:
-        if turn.first:
-            self._first[turn] = None
+    def add(self, contender: Contender) -> None:
+        if contender.first:
+            self._first[contender] = None
             return
-        group = self._groups[turn] = self._group_of(turn.key)
-        self._rotation.setdefault(group, OrderedDict()).setdefault(turn.key, OrderedDict())[turn] = None
+        group = self._groups[contender] = self._group_of(contender.key)
+        self._rotation.setdefault(group, OrderedDict()).setdefault(contender.key, OrderedDict())[contender] = None
 
-    def discard(self, turn: Turn) -> None:
-        if turn not in self._groups:
-            self._first.pop(turn, None)
+    def discard(self, contender: Contender) -> None:
+        if contender not in self._groups:
+            self._first.pop(contender, None)
             return
-        group = self._groups.pop(turn)
+        group = self._groups.pop(contender)
         agents = self._rotation[group]
-        del agents[turn.key][turn]
-        if not agents[turn.key]:
-            del agents[turn.key]
+        del agents[contender.key][contender]
+        if not agents[contender.key]:
+            del agents[contender.key]
         if not agents:
             del self._rotation[group]
 
-    def pop(self) -> Turn:
+    def pop(self) -> Contender:
         if self._first:
             return self._first.popitem(last=False)[0]
         group, agents = next(iter(self._rotation.items()))
-        turn = next(iter(next(iter(agents.values()))))
+        contender = next(iter(next(iter(agents.values()))))
         self._rotation.move_to_end(group)
-        agents.move_to_end(turn.key)
-        self.discard(turn)
-        return turn
+        agents.move_to_end(contender.key)
+        self.discard(contender)
+        return contender
 
 
 class Pool:
@@ -226,9 +226,9 @@ class Pool:
         self._agents: dict[AgentKey, _Agent] = {}
         self.queued: _Queue = OrderedDict()
         """The messages that have not started, in order of arrival."""
-        self._holders: dict[Turn, None] = {}
+        self._holders: dict[Contender, None] = {}
         """The messages that have a slot, in the order in which they got it."""
-        self._active: set[Turn] = set()
+        self._active: set[Contender] = set()
         """The holders that use their slot, rather than await a call."""
         self._resuming: _Queue = OrderedDict()
         self._borrowing: _Queue = OrderedDict()
@@ -262,66 +262,71 @@ class Pool:
 
     # -- arriving and leaving ----------------------------------------------------------------------------------
 
-    def add(self, turn: Turn, *, interleaves: bool, redirects: bool) -> None:
+    def add(self, contender: Contender, *, interleaves: bool, redirects: bool) -> None:
         """A message has arrived. It has ``started``, or else is to wait for ``granted``. ``remove`` must follow."""
-        agent = self._agents.get(turn.key)
+        agent = self._agents.get(contender.key)
         if agent is None:
-            agent = self._agents[turn.key] = _Agent(turn.per_agent or self.limits.per_agent)
-        agent.turns += 1
-        if interleaves:  # it needs neither a turn nor a slot, but keeps the agent from migrating
-            turn.started = True
+            agent = self._agents[contender.key] = _Agent(contender.per_agent or self.limits.per_agent)
+        agent.contenders += 1
+        if interleaves:  # it needs neither a lock nor a slot, but keeps the agent from migrating
+            contender.started = True
             return
-        # The usual case: an idle agent, a free slot, and no caller whose turn or slot it could share.
-        if agent.turns == 1 and not (redirects or turn.lineage) and self._permits and len(self._holders) < self._slots:
+        # The usual case: an idle agent, a free slot, and no caller whose lock or slot it could share.
+        if (
+            agent.contenders == 1
+            and not (redirects or contender.lineage)
+            and self._permits
+            and len(self._holders) < self._slots
+        ):
             if agent.per_agent is not None:
-                agent.holders.append(turn)
-                turn.exclusive = agent.per_agent == 1
-            self._give_slot(turn)
+                agent.holders.append(contender)
+                contender.exclusive = agent.per_agent == 1
+            self._give_slot(contender)
             return
         if not redirects:
-            self._request_turn(agent, turn)
-        if not turn.started:
-            turn.queued_s = monotonic()
-            turn.granted = asyncio.get_running_loop().create_future()
-            self.queued[turn] = None
+            self._request_lock(agent, contender)
+        if not contender.started:
+            contender.queued_s = monotonic()
+            contender.granted = asyncio.get_running_loop().create_future()
+            self.queued[contender] = None
         if redirects:  # its agent is leaving
-            self.redirect([turn])
+            self.redirect([contender])
 
     def is_occupied(self, key: AgentKey) -> bool:
-        """Whether another message would have to wait for one of the agent's turns."""
+        """Whether another message would have to wait for the agent's lock."""
         agent = self._agents.get(key)
         return agent is not None and agent.per_agent is not None and len(agent.holders) >= agent.per_agent
 
-    def remove(self, turn: Turn) -> None:
+    def remove(self, contender: Contender) -> None:
         """The message's handler has ended, or it has given up waiting."""
-        agent = self._agents[turn.key]
-        agent.turns -= 1
-        if not agent.turns:
-            del self._agents[turn.key]
-        self._holders.pop(turn, None)
-        self._active.discard(turn)
-        if turn.granted is not None:
-            _grant(turn)  # a background task of the handler may wait to resume
-            self.queued.pop(turn, None)
-            agent.parked.pop(turn, None)
-            self._dequeue(agent, turn)
-        turn.started = False
-        if turn in agent.holders:
-            agent.holders.remove(turn)
+        agent = self._agents[contender.key]
+        agent.contenders -= 1
+        if not agent.contenders:
+            del self._agents[contender.key]
+        self._holders.pop(contender, None)
+        self._active.discard(contender)
+        if contender.granted is not None:
+            _grant(contender)  # a background task of the handler may wait to resume
+            self.queued.pop(contender, None)
+            agent.parked.pop(contender, None)
+            self._dequeue(agent, contender)
+        contender.started = False
+        if contender in agent.holders:
+            agent.holders.remove(contender)
         if self.queued or self._resuming:
             self._serve_slots()
             self._serve_agent(agent)
 
-    def redirect(self, turns: list[Turn]) -> None:
+    def redirect(self, contenders: list[Contender]) -> None:
         """End the wait of these queued messages with RedirectedError, each once its agent can migrate."""
-        for turn in turns:
-            agent = self._agents[turn.key]
-            self._dequeue(agent, turn)
-            if turn in agent.holders:
-                agent.holders.remove(turn)
-            agent.parked[turn] = None
-        for turn in turns:
-            self._serve_agent(self._agents[turn.key])
+        for contender in contenders:
+            agent = self._agents[contender.key]
+            self._dequeue(agent, contender)
+            if contender in agent.holders:
+                agent.holders.remove(contender)
+            agent.parked[contender] = None
+        for contender in contenders:
+            self._serve_agent(self._agents[contender.key])
 
     def resize(self) -> None:
         """Apply this process's share of ``per_cluster``. Running handlers continue."""
@@ -334,65 +339,65 @@ class Pool:
         self._serve_slots()
         self._permits = 0
 
-    def _dequeue(self, agent: _Agent, turn: Turn) -> None:
-        self._waiting.discard(turn)
+    def _dequeue(self, agent: _Agent, contender: Contender) -> None:
+        self._waiting.discard(contender)
         for queue in (agent.queue, self._borrowing, self._resuming):
-            queue.pop(turn, None)
+            queue.pop(contender, None)
 
-    # -- the agent's turn --------------------------------------------------------------------------------------
+    # -- the agent's lock --------------------------------------------------------------------------------------
 
-    def _request_turn(self, agent: _Agent, turn: Turn) -> None:
+    def _request_lock(self, agent: _Agent, contender: Contender) -> None:
         per_agent = agent.per_agent
         is_reentrant = False
-        if turn.lineage:
-            is_reentrant = any(_descends(turn, holder) for holder in agent.holders)
-            turn.may_borrow = any(one == UNKNOWN or one >> _SERIAL_BITS == self._tag for one in turn.lineage)
+        if contender.lineage:
+            is_reentrant = any(_descends(contender, holder) for holder in agent.holders)
+            contender.may_borrow = any(one == UNKNOWN or one >> _SERIAL_BITS == self._tag for one in contender.lineage)
         if per_agent is None or is_reentrant:
-            self._request_slot(turn)
+            self._request_slot(contender)
         elif len(agent.holders) < per_agent:
-            self._give_turn(agent, turn)
+            self._give_lock(agent, contender)
         else:
-            agent.queue[turn] = None
+            agent.queue[contender] = None
 
-    def _give_turn(self, agent: _Agent, turn: Turn) -> None:
-        agent.holders.append(turn)
-        turn.exclusive = agent.per_agent == 1
-        self._request_slot(turn)
+    def _give_lock(self, agent: _Agent, contender: Contender) -> None:
+        agent.holders.append(contender)
+        contender.exclusive = agent.per_agent == 1
+        self._request_slot(contender)
 
     def _serve_agent(self, agent: _Agent) -> None:
         while agent.queue and len(agent.holders) < (agent.per_agent or 0):
-            self._give_turn(agent, agent.queue.popitem(last=False)[0])
-        if agent.parked and len(agent.parked) == agent.turns:
+            self._give_lock(agent, agent.queue.popitem(last=False)[0])
+        if agent.parked and len(agent.parked) == agent.contenders:
             parked = agent.parked
             agent.parked = {}
-            for turn in parked:
-                fail(turn, RedirectedError())
+            for contender in parked:
+                fail(contender, RedirectedError())
 
     # -- the process's slot ------------------------------------------------------------------------------------
 
-    def _request_slot(self, turn: Turn) -> None:
-        has_slot = len(self._active if turn.may_borrow else self._holders) < self._slots
+    def _request_slot(self, contender: Contender) -> None:
+        has_slot = len(self._active if contender.may_borrow else self._holders) < self._slots
         if has_slot and self._permits:
-            self._give_slot(turn)
+            self._give_slot(contender)
             return
-        if turn.may_borrow:
-            self._borrowing[turn] = None
+        if contender.may_borrow:
+            self._borrowing[contender] = None
         else:
-            self._waiting.add(turn)
+            self._waiting.add(contender)
         if has_slot:
             self.needs_permits.set()
 
-    def _give_slot(self, turn: Turn) -> None:
-        self._holders[turn] = None
-        self._active.add(turn)
-        if turn.granted is None:
-            self._immediate += not turn.started
+    def _give_slot(self, contender: Contender) -> None:
+        self._holders[contender] = None
+        self._active.add(contender)
+        if contender.granted is None:
+            self._immediate += not contender.started
         else:
-            if not turn.started:
-                del self.queued[turn]
-                self._waits.add(monotonic() - turn.queued_s)
-            _grant(turn)
-        turn.started = True
+            if not contender.started:
+                del self.queued[contender]
+                self._waits.add(monotonic() - contender.queued_s)
+            _grant(contender)
+        contender.started = True
 
     def _serve_slots(self) -> None:
         # Work that has begun comes first, since its end frees slots: handlers whose call has returned, then the calls
@@ -408,53 +413,53 @@ class Pool:
         if not self._permits and self.startable:
             self.needs_permits.set()
 
-    def suspend(self, turn: Turn, *, give_up_slot: bool = False) -> bool:
+    def suspend(self, contender: Contender, *, give_up_slot: bool = False) -> bool:
         """A handler starts to await a call or a job. Returns whether it has a slot; if so, ``resume`` must follow."""
-        if not (turn.awaited or turn in self._holders or turn in self._resuming):
+        if not (contender.awaited or contender in self._holders or contender in self._resuming):
             return False
-        turn.awaited += 1
-        self._active.discard(turn)
-        if turn in self._resuming:
-            del self._resuming[turn]
-            _grant(turn)
+        contender.awaited += 1
+        self._active.discard(contender)
+        if contender in self._resuming:
+            del self._resuming[contender]
+            _grant(contender)
         if give_up_slot:
-            self._holders.pop(turn, None)
+            self._holders.pop(contender, None)
         self._serve_slots()
         return True
 
-    async def resume(self, turn: Turn, *, at_once: bool) -> None:
+    async def resume(self, contender: Contender, *, at_once: bool) -> None:
         """What a handler awaited has ended: wait for a slot, unless ``at_once``, which is for cancellation."""
-        turn.awaited -= 1
-        if turn.awaited or not turn.started:
+        contender.awaited -= 1
+        if contender.awaited or not contender.started:
             return
         if at_once or len(self._active) < self._slots:
-            self._give_slot(turn)
+            self._give_slot(contender)
             return
-        turn.granted = asyncio.get_running_loop().create_future()
-        self._resuming[turn] = None
-        await turn.granted
+        contender.granted = asyncio.get_running_loop().create_future()
+        self._resuming[contender] = None
+        await contender.granted
 
     # -- for deadlock detection and statistics -----------------------------------------------------------------
 
-    def nested_waits(self) -> Iterator[tuple[Turn, list[Turn], bool]]:
+    def nested_waits(self) -> Iterator[tuple[Contender, list[Contender], bool]]:
         """The queued messages that have a lineage: each with the holders it waits for, and whether for a slot.
 
         An agent's holder that waits for a slot is included if others wait for that agent.
         """
         slot_holders = list(self._holders)
-        for turn in self.queued:
-            agent = self._agents[turn.key]
-            if turn.lineage and turn in agent.queue:
-                yield turn, agent.holders, False
-            elif turn in self._waiting and (turn.lineage or any(other.lineage for other in agent.queue)):
-                yield turn, slot_holders, True
+        for contender in self.queued:
+            agent = self._agents[contender.key]
+            if contender.lineage and contender in agent.queue:
+                yield contender, agent.holders, False
+            elif contender in self._waiting and (contender.lineage or any(other.lineage for other in agent.queue)):
+                yield contender, slot_holders, True
 
-    def let_borrow(self, turn: Turn) -> None:
+    def let_borrow(self, contender: Contender) -> None:
         """Let a message that waits for a slot borrow one."""
-        if turn in self._waiting:
-            self._waiting.discard(turn)
-            turn.may_borrow = True
-            self._request_slot(turn)
+        if contender in self._waiting:
+            self._waiting.discard(contender)
+            contender.may_borrow = True
+            self._request_slot(contender)
 
     def stats(self) -> Queue:
         """The state of the queue now."""
@@ -475,18 +480,18 @@ class Pool:
         )
 
 
-def fail(turn: Turn, error: Exception) -> None:
+def fail(contender: Contender, error: Exception) -> None:
     """End the wait of a queued message with an error."""
-    if not turn.started and turn.granted is not None and not turn.granted.done():
-        turn.granted.set_exception(error)
+    if not contender.started and contender.granted is not None and not contender.granted.done():
+        contender.granted.set_exception(error)
 
 
-def _grant(turn: Turn) -> None:
-    if turn.granted is not None and not turn.granted.done():
-        turn.granted.set_result(None)
+def _grant(contender: Contender) -> None:
+    if contender.granted is not None and not contender.granted.done():
+        contender.granted.set_result(None)
 
 
-def _descends(turn: Turn, holder: Turn) -> bool:
-    if holder.id in turn.lineage:
+def _descends(contender: Contender, holder: Contender) -> bool:
+    if holder.id in contender.lineage:
         return True
-    return UNKNOWN in turn.lineage and holder.awaited > 0 and holder.chain == turn.chain
+    return UNKNOWN in contender.lineage and holder.awaited > 0 and holder.chain == contender.chain

@@ -22,7 +22,7 @@ from zmqagents.protocol.wire.ids import AgentKey, ChainId
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.serialization.exceptions import wire_text
 from zmqagents.runtime.telemetry import stats
-from zmqagents.runtime.telemetry.stats import BIN_ENDS_S, BINS_US, Lag, Row, buckets_of
+from zmqagents.runtime.telemetry.stats import BIN_ENDS_S, BINS_US, Lag, StatsRow, buckets_of
 from zmqagents.runtime.telemetry.watchdog import Watchdog
 
 # -- individual runs -----------------------------------------------------------------------------------------------
@@ -205,18 +205,18 @@ class TallyTable(dict[Key, Tally]):
         """Whether nothing runs; any thread may ask."""
         return not any(tally.running for tally in list(self._rows.values()))
 
-    def rows(self) -> list[Row]:
+    def rows(self) -> list[StatsRow]:
         """The tallies as rows of ``Stats``."""
         found = []
         for (sender, place, message, is_call), tally in list(self._rows.items()):
             kind = "call" if is_call else "event"
             for error, failed in list(tally.errors.items()):
-                found.append(_row(Row(place, message, kind, sender, error), failed))
-            found.append(_row(Row(place, message, kind, sender, "", tally.running), tally))
+                found.append(_row(StatsRow(place, message, kind, sender, error), failed))
+            found.append(_row(StatsRow(place, message, kind, sender, "", tally.running), tally))
         return [row for row in found if row.count or row.running]
 
 
-def _row(row: Row, tally: Tally) -> Row:
+def _row(row: StatsRow, tally: Tally) -> StatsRow:
     row.count = tally.count
     row.total_s = round(tally.total_s, 6)
     row.buckets = tally.buckets

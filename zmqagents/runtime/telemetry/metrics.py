@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 from zmqagents._extras import install_hint
 from zmqagents._platform.forking import close_in_children, tcp_sockets
 from zmqagents.errors import ConfigError
-from zmqagents.runtime.telemetry.stats import BOUNDS_S, Backlog, Lag, Queue, Row, Stats
+from zmqagents.runtime.telemetry.stats import BOUNDS_S, Backlog, Lag, Queue, Stats, StatsRow
 
 SYSTEM = "zmqagents"
 AGENT = "zmqagents.agent.type"
@@ -137,38 +137,40 @@ def _tokens(stats: Stats) -> dict[Attributes, float]:
     }
 
 
-def _call(row: Row) -> Attributes:
+def _call(row: StatsRow) -> Attributes:
     return _failed(row, ("rpc.system.name", SYSTEM), ("rpc.method", f"{row.to}/{row.message}"))
 
 
-def _processed(row: Row) -> Attributes:
+def _processed(row: StatsRow) -> Attributes:
     operation = ("messaging.system", SYSTEM), ("messaging.operation.name", "process")
     return _failed(row, *operation, ("messaging.consumer.group.name", row.to), (MESSAGE, row.message))
 
 
-def _published(row: Row) -> Attributes:
+def _published(row: StatsRow) -> Attributes:
     operation = ("messaging.system", SYSTEM), ("messaging.operation.name", "publish")
     return (*operation, ("messaging.destination.name", row.to), (MESSAGE, row.message))
 
 
-def _edge(row: Row) -> Attributes:
+def _edge(row: StatsRow) -> Attributes:
     return _failed(row, (SENDER, row.sender), (AGENT, row.to), ("zmqagents.message.kind", row.kind))
 
 
-def _failed(row: Row, *attributes: tuple[str, str]) -> Attributes:
+def _failed(row: StatsRow, *attributes: tuple[str, str]) -> Attributes:
     return (*attributes, ("error.type", row.error)) if row.error else attributes
 
 
-def _times(name: str, text: str, rows: Iterable[Row], attributes: Callable[[Row], Attributes]) -> Metric:
+def _times(name: str, text: str, rows: Iterable[StatsRow], attributes: Callable[[StatsRow], Attributes]) -> Metric:
     times = _sums((attributes(row), _as_durations(row)) for row in rows if row.count)
     return Metric(name, "s", MetricKind.HISTOGRAM, text, times)
 
 
-def _as_durations(row: Row | Lag | Queue) -> Durations:
+def _as_durations(row: StatsRow | Lag | Queue) -> Durations:
     return Durations(row.count, row.total_s, row.buckets + [0] * (len(BOUNDS_S) + 1 - len(row.buckets)))
 
 
-def _count(name: str, unit: str, text: str, rows: Iterable[Row], attributes: Callable[[Row], Attributes]) -> Metric:
+def _count(
+    name: str, unit: str, text: str, rows: Iterable[StatsRow], attributes: Callable[[StatsRow], Attributes]
+) -> Metric:
     return Metric(
         name, unit, MetricKind.COUNTER, text, _sums((attributes(row), row.count) for row in rows if row.count)
     )

@@ -21,7 +21,7 @@ CANCELLED = "CancelledError"
 """The ``error`` of a message that was cancelled, as when a reader leaves a stream. It is not a failure."""
 
 
-class Asked(Struct, omit_defaults=True):
+class StatsRequest(Struct, omit_defaults=True):
     """The optional parts of a request for statistics."""
 
     runs: int | None = None
@@ -30,7 +30,7 @@ class Asked(Struct, omit_defaults=True):
     """``type/key`` of an agent: whether the process has it."""
 
 
-class Row(Struct, omit_defaults=True):
+class StatsRow(Struct, omit_defaults=True):
     """Messages of one kind: who sent them, where they went, and how they ended."""
 
     to: str
@@ -84,7 +84,7 @@ class Queue(Struct):
     to: str
     """The agent type."""
     depth: int = 0
-    """How many messages wait for a turn or a slot."""
+    """How many messages wait for a lock or a slot."""
     running: int = 0
     """How many handlers have a slot."""
     limit: int = 0
@@ -195,11 +195,11 @@ class Stats(Struct):
     lag: Lag = field(default_factory=Lag)
     agents: dict[str, int] = field(default_factory=dict)
     """Active agents, by type."""
-    handled: list[Row] = field(default_factory=list)
+    handled: list[StatsRow] = field(default_factory=list)
     """What its agents have handled, whoever sent it."""
-    called: list[Row] = field(default_factory=list)
+    called: list[StatsRow] = field(default_factory=list)
     """Its calls to other processes, including undeliverable ones, with the latency that the callers measured."""
-    published: list[Row] = field(default_factory=list)
+    published: list[StatsRow] = field(default_factory=list)
     """The events that it has published."""
     calls_pending: int = 0
     """Calls to other processes that have no response yet."""
@@ -256,7 +256,7 @@ def buckets_of(histogram_us: Mapping[int, int]) -> list[int]:
     return buckets
 
 
-def merged(rows: Iterable[Row | Queue]) -> Counter[int]:
+def merged(rows: Iterable[StatsRow | Queue]) -> Counter[int]:
     """The sum of the rows' histograms. Release 0.1.0 reports only buckets, which count at their lower bounds."""
     total: Counter[int] = Counter()
     for row in rows:

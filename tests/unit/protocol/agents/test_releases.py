@@ -174,7 +174,7 @@ class TestBusyAgent:
         old, _, key = busy
         stamp = caller.node.order.stamp(None, b"")
         caller.node.deliver(replace(event("new", [key]), type_name="New", stamp=stamp), wiring.now_s)
-        frame = replace(request(caller.node.pending.next_id(), key), cause=f.Cause(b"", (stamp,)))
+        frame = replace(request(caller.node.pending.next_id(), key), cause=f.CausalPast(b"", (stamp,)))
         caller.node.call(old.node_id, frame, None, None, wiring.now_s)
         wiring.pass_time(10)
         assert old.seen(key) == ["Text"]

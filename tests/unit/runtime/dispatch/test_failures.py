@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from tests import phases
 from zmqagents.errors import StateVersionError
 from zmqagents.runtime.dispatch.delivery import Status, UnhandledError, cause_of
-from zmqagents.runtime.dispatch.failures import Action, Cause, History, Policy, Work, decide
+from zmqagents.runtime.dispatch.failures import Action, Cause, History, RetryLimits, Work, decide
 from zmqagents.runtime.durable.core import transitions as t
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind, RetryPolicy, Wait
 
@@ -113,7 +113,7 @@ def test_outcome_has_its_cause(status, error, options, cause):
 
 def cell_of(work, cause):
     """The action after a first failure, and after very many."""
-    policy = Policy(attempts=2)
+    policy = RetryLimits(attempts=2)
     try:
         first = decide(work, cause, History(policy=policy)).action
     except LookupError:

@@ -239,7 +239,7 @@ async def test_queued_events_are_passed_on_instead_of_started(wired):
     await wired.host(SerialBook)
     await eventually(lambda: len(node_of(host).directory.hosts("serialbook")) == 2)
     stopping = asyncio.ensure_future(host.stop())
-    await eventually(lambda: lifecycle_of(host).running.turns._leaving)
+    await eventually(lambda: lifecycle_of(host).running.limiter._leaving)
     gates["first"].set()
     await within(stopping)
     gates["later"].set()

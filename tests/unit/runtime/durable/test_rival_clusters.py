@@ -11,17 +11,17 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, TypeSubscription,
 from tests.integration.clusters import eventually, within
 from tests.twins.records import MemoryRecordStore
 from zmqagents import StateError
-from zmqagents.cli.checks.cluster import ClusterView, check_shared_store
+from zmqagents.cli.checks.cluster import ClusterSurvey, check_shared_store
 from zmqagents.runtime.durable.core.message import Body, DurableMessage, Kind, encode
 from zmqagents.runtime.durable.hosts import heartbeats, rivals
-from zmqagents.runtime.durable.hosts.rivals import GRACE_MS, MEMORY_MS, Claim, Seniority
+from zmqagents.runtime.durable.hosts.rivals import GRACE_MS, MEMORY_MS, ClusterClaim, Seniority
 from zmqagents.testing import AgentCluster
 
 # -- the decision --------------------------------------------------------------------------------------------------
 
 
 def claim(one):
-    return Claim(one.cluster, one.since_ms, one.deferrals)
+    return ClusterClaim(one.cluster, one.since_ms, one.deferrals)
 
 
 def started(cluster, now_ms, *others, hosted=("mailer",), departed=()):
@@ -124,7 +124,7 @@ async def test_later_cluster_leaves_stored_work_alone_and_says_so(start, caplog)
     assert "has hosted 'mailer' first" in caplog.text
     stats = await staging.stats()
     assert list(stats.yields_to) == ["mailer"]
-    assert check_shared_store(ClusterView((), (), (stats,))).status.value == "fail"
+    assert check_shared_store(ClusterSurvey((), (), (stats,))).status.value == "fail"
     assert not (await production.stats()).yields_to
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.telemetry.counters import MAX_ERRORS, MAX_KEYS, MAX_ROWS, OTHERS, Counts, Tally, TallyTable
-from zmqagents.runtime.telemetry.stats import BOUNDS_S, Row, percentile_s
+from zmqagents.runtime.telemetry.stats import BOUNDS_S, StatsRow, percentile_s
 
 TEAM = "6b3c6f1e-0d5c-4a53-9a35-3f6f5a2f9d11"
 
@@ -46,7 +46,7 @@ def test_row_records_caller_callee_count_and_duration() -> None:
     handle(table, "writer", 0.0015)
     handle(table, f"writer_{TEAM}", 0.0015)
     assert table.rows() == [
-        Row(
+        StatsRow(
             "writer", "Ask", "call", "planner", count=2, total_s=0.003, buckets=[0, 0, 0, 0, 2], histogram_us={1_500: 2}
         )
     ]

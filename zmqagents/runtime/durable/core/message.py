@@ -352,9 +352,9 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def was_interrupted(self) -> bool:
-        """Whether it is a job that lost its turn to a crash, a stop or a brief outage, and so may skip the rotation.
+        """Whether it is a job that lost its slot to a crash, a stop or a brief outage, and so may skip the rotation.
 
-        A job that gave its turn up, to wait or to back off, queues like a new one. So does one that was requeued.
+        A job that gave its slot up, to wait or to back off, queues like a new one. So does one that was requeued.
         """
         if self.kind is not Kind.JOB or not self.starts or self.failures:
             return False

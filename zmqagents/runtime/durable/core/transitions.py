@@ -37,7 +37,7 @@ from msgspec.structs import replace
 from zmqagents._text import abridged
 from zmqagents.errors import StateVersionError
 from zmqagents.protocol.wire.ids import NodeId
-from zmqagents.runtime.dispatch.failures import Action, Cause, History, Policy, decide
+from zmqagents.runtime.dispatch.failures import Action, Cause, History, RetryLimits, decide
 from zmqagents.runtime.durable.core.message import (
     DAY_MS,
     MAX_ERROR_CHARS,
@@ -256,7 +256,7 @@ class Failed(JobEvent, frozen=True):
         after = replace(after, error=abridged(self.summary, MAX_ERROR_CHARS))
         retry = message.retry
         is_covered = not self.classes.isdisjoint(retry.on)
-        policy = Policy(retry.attempts, retry.backoff_ms, retry.max_backoff_ms) if is_covered else Policy()
+        policy = RetryLimits(retry.attempts, retry.backoff_ms, retry.max_backoff_ms) if is_covered else RetryLimits()
         decision = decide(message.work, self.cause, History(earlier, losses=after.losses, policy=policy))
         if decision.action in (Action.RETRY, Action.WAIT):
             if decision.pause_ms is None:

@@ -3,7 +3,7 @@
 An event for a recipient that has a host is *held* (``outbox.py``) and sent at once. One for a recipient without a host
 is *parked*: stored for the scheduler. Later events for that recipient are parked behind it until it is under way.
 
-A subscriber that can't finish a stored event stores it again and acknowledges it, so the retry holds no window, turn or
+A subscriber that can't finish a stored event stores it again and acknowledges it, so the retry holds no window, lock or
 drain, and the publisher needs to know nothing of it.
 """
 

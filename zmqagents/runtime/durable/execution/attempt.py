@@ -35,8 +35,8 @@ from zmqagents.runtime.durable.hosts.absent_types import outage_in, unavailable_
 from zmqagents.runtime.durable.store.journal_records import recheck
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.identities import agent_id
+from zmqagents.runtime.limits.limiter import job_marker
 from zmqagents.runtime.limits.pool import RedirectedError
-from zmqagents.runtime.limits.turns import job_marker
 from zmqagents.runtime.operations.requests import UNREACHABLE
 from zmqagents.runtime.serialization.exceptions import THE_STORE, ancestry_of
 
@@ -146,7 +146,7 @@ class Attempt:
         activation = delivery.activation
         # Until the outcome is known, no snapshot may include the changes of the handler.
         is_extended = self._is_exclusive and activation is not None
-        with self._services.states.turn_extended(activation) if is_extended else _NOTHING:
+        with self._services.states.lock_extended(activation) if is_extended else _NOTHING:
             # A job's handler that has suppressed its cancellation may have done only a part of its work.
             is_partial = outcome.error is None and queued.kind is Kind.JOB and handler.is_interrupted()
             await handler.end(has_raised=outcome.error is not None)
@@ -359,7 +359,7 @@ class Attempt:
         """
         states, record = self._services.states, self.record
         if activation is not None and self._is_exclusive:
-            await steps.journal.retrying(lambda: states.discard_turn(activation, _ROLLED_BACK))
+            await steps.journal.retrying(lambda: states.discard_holder(activation, _ROLLED_BACK))
         elif activation is not None:
             states.touch(activation)
         if self.handler.interruption is Interruption.HAND_OVER:

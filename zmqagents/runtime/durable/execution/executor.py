@@ -295,7 +295,7 @@ class Executor:
             running[0].handler.interrupt(Interruption.CANCEL)
 
     async def abandon_superseded(self) -> None:
-        """Interrupt the jobs that others have taken over. They can't commit, but might hold their turns for hours."""
+        """Interrupt the jobs that others have taken over. They can't commit, but might hold their locks for hours."""
         running = [attempt for attempt, _ in self._attempts.values() if attempt.has_started]
         with suppress(StoreError):  # the next heartbeat tries again
             await gather_all(attempt.abandon_if_superseded() for attempt in running)
@@ -340,7 +340,7 @@ class Executor:
         return view.node.agents.is_active(agent) and not is_routed_here and view.home(agent) not in (view.own, None)
 
     def close(self) -> None:
-        """Start no more attempts, and leave those that wait for their turn to the next home."""
+        """Start no more attempts, and leave those that wait to start to the next home."""
         if not self._closed and self._attempts:
             self._tasks.spawn(self._release_stalled_parents(), self._tasks.context)
         self._closed = True

@@ -209,7 +209,7 @@ class AttemptHandler:
         if others is not None and others.is_mixed and not others.has_warned:
             others.has_warned = True
             logger.warning(
-                "%s is not suspended or handed over, and holds its agent's turn while it waits: it has changed the same"
+                "%s is not suspended or handed over, and holds its agent's lock while it waits: it has changed the same"
                 " state as a handler that ran meanwhile. Change the state after the job's last wait",
                 self._record.message.label,
             )

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 from zmqagents._platform import environment
 from zmqagents._tasks import catch_exit, create_task, result_or_exit
 from zmqagents.errors import MessageTooLargeError, SerializationError
-from zmqagents.runtime.dispatch.failures import Action, Cause, History, Policy, Work, decide
+from zmqagents.runtime.dispatch.failures import Action, Cause, History, RetryLimits, Work, decide
 from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.core.message import Payload, RetryPolicy, encode
 from zmqagents.runtime.durable.store.journal_records import FAILURE, StepOutput, decode_output
@@ -53,7 +53,7 @@ class StepPolicy(NamedTuple):
         retry = self.retry
         if retry is None or ancestry_of(error, retry.on).isdisjoint(retry.on):
             return None
-        policy = Policy(retry.attempts, retry.backoff_ms, retry.max_backoff_ms)
+        policy = RetryLimits(retry.attempts, retry.backoff_ms, retry.max_backoff_ms)
         decision = decide(Work.JOB, Cause.RAISED, History(earlier_tries, policy=policy))
         if decision.action is not Action.RETRY:
             return None

@@ -28,7 +28,7 @@ MAX_FINISHED_BYTES = 32 << 20  # of all finished attempts together; the oldest a
 MAX_BATCH_BYTES = 256 << 10
 LINGER_S = 0.02  # between batches, so that fast tokens share a request; a part after a pause leaves at once
 LINGER_BYTES = 64 << 10  # this much is worth a request of its own
-MAX_BURST_PARTS = 16  # without a turn of the event loop, which costs about as much as a part
+MAX_BURST_PARTS = 16  # without an iteration of the event loop, which costs about as much as a part
 MAX_BURST_S = 0.002
 PART_OVERHEAD_BYTES = 200
 BUFFER_OVERHEAD_BYTES = 3_000  # two deques, an event, a timer and their entries in dictionaries
@@ -183,7 +183,7 @@ class PartBuffers:
         """A copy of an attempt's context would retain its handler."""
 
     def expect(self, key: str) -> None:
-        """An attempt waits for its turn. Its readers wait with it, until ``open`` or ``close``, instead of polling."""
+        """An attempt waits to start. Its readers wait with it, until ``open`` or ``close``, instead of polling."""
         self._queued[key] = None
 
     def _wake(self, key: str) -> None:

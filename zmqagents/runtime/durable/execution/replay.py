@@ -74,7 +74,7 @@ class _Slot(Struct, eq=False):
     position: int
     batch: int
     is_written: bool = True
-    turn: asyncio.Future[None] | None = None
+    delivery: asyncio.Future[None] | None = None
     """Set once the handler has asked for it."""
     is_barrier: bool = False
     withheld_for: TimedWait | None = None
@@ -82,7 +82,7 @@ class _Slot(Struct, eq=False):
     @property
     def is_over(self) -> bool:
         """Whether it was delivered, or the handler has cancelled it."""
-        return self.turn is not None and self.turn.done()
+        return self.delivery is not None and self.delivery.done()
 
 
 class Order:
@@ -149,24 +149,24 @@ class Order:
             self._settle()
 
     async def replay(self, entry: Entry) -> None:
-        """Wait for the turn of a stored outcome. That of an abandoned entry means that it was not cancelled again."""
+        """Wait until a stored outcome is delivered. An abandoned entry then was not cancelled again."""
         slot = self._unasked.pop(entry.index, None)
         if slot is None:
             return
         while self._overtaken_from and self._cursor > slot.position:
             self._cursor = self._overtaken_from.pop()
         is_next = slot.position == self._cursor and not self._ticks
-        slot.turn = self._loop.create_future()
+        slot.delivery = self._loop.create_future()
         if entry.outlasts_timeout:
             slot.withheld_for = self.timed_wait()
         if is_next and self.is_sequential and entry.is_sequential and entry.outcome != "abandoned":
             self._deliver([slot])
             return
         self._settle()
-        await self._await_turn(slot)
+        await self._await_delivery(slot)
 
     async def record(self, entry: Entry, body: bytes = b"", *, must_write: bool = True) -> None:
-        """Append a new outcome, and wait until it is written and has its turn.
+        """Append a new outcome, and wait until it is written and delivered.
 
         An outcome that a replay would arrive at by itself needs no write of its own, unless tasks are racing.
         """
@@ -183,7 +183,7 @@ class Order:
             self._journal.write_soon(partial(self._written, slot), at_once=self.is_sequential)
         else:
             self._advance()
-        await self._await_turn(slot)
+        await self._await_delivery(slot)
 
     async def barrier(self, wait: Entry | None) -> None:
         """Wait until all outcomes so far are delivered, and the tasks have settled. ``wait`` is the one that asks."""
@@ -191,7 +191,7 @@ class Order:
         slot.is_barrier = True
         slot.batch = -1 - slot.position
         self._settle()
-        await self._await_turn(slot)
+        await self._await_delivery(slot)
 
     def saw(self, entry: Entry) -> None:
         """The handler has cancelled a step or a wait, which is an outcome too."""
@@ -201,8 +201,8 @@ class Order:
         """The enclosing step or the handler has ended. The tasks that it has left behind get their outcomes."""
         self._end_pause()
         for slot in self._slots[min([self._cursor, *self._overtaken_from]) :]:
-            if slot.turn is not None and not slot.turn.done():
-                slot.turn.set_result(None)
+            if slot.delivery is not None and not slot.delivery.done():
+                slot.delivery.set_result(None)
         self._cursor = len(self._slots)
         self._overtaken_from.clear()
         self._unasked.clear()
@@ -212,14 +212,14 @@ class Order:
         self._on_lost = lambda: None
 
     def _add(self, entry: Entry) -> _Slot:
-        slot = _Slot(entry, len(self._slots), entry.index, turn=self._loop.create_future())
+        slot = _Slot(entry, len(self._slots), entry.index, delivery=self._loop.create_future())
         self._slots.append(slot)
         return slot
 
-    async def _await_turn(self, slot: _Slot) -> None:
+    async def _await_delivery(self, slot: _Slot) -> None:
         try:
-            if slot.turn is not None:
-                await slot.turn
+            if slot.delivery is not None:
+                await slot.delivery
         except asyncio.CancelledError:
             if slot.entry.outcome == "abandoned":
                 self.saw(slot.entry)
@@ -261,7 +261,7 @@ class Order:
                     self._deliver([head])
                 return
             batch = [slot for slot in self._batch_at(head) if not slot.is_over]
-            if any(slot.turn is None for slot in batch):
+            if any(slot.delivery is None for slot in batch):
                 if not self._overtake(head):
                     return
             elif head.entry.outcome == "abandoned" and not self._is_pause_over:
@@ -286,13 +286,13 @@ class Order:
     def _overtake(self, head: _Slot) -> bool:
         """The next batch lacks a step. If something later waits, and has waited long enough, let that go first."""
         later = (self._slots[position] for position in range(self._cursor, len(self._slots)))
-        waiter = next((slot for slot in later if slot.turn is not None and not slot.turn.done()), None)
+        waiter = next((slot for slot in later if slot.delivery is not None and not slot.delivery.done()), None)
         if waiter is None:
             return False
         # The only task has skipped the step, so nobody is left to ask for it.
         is_skipped = self.is_sequential and head.entry.is_sequential
         if not (is_skipped or waiter.entry.overtakes or self._is_pause_over):
-            missing = next(slot.entry for slot in self._batch_at(head) if slot.turn is None)
+            missing = next(slot.entry for slot in self._batch_at(head) if slot.delivery is None)
             self._pause_for(min(self._time_to_reach_s(missing) + PAUSE_S, MAX_PAUSE_S) / 2 ** min(self._pauses, 30))
             return False
         if self._is_pause_over and waiter.entry.path:
@@ -303,21 +303,21 @@ class Order:
         self._overtaken_from.append(self._cursor)
         self._cursor = waiter.position
         for slot in list(self._batch_at(waiter)):
-            if slot.turn is None:  # the rest of the batch goes without it
-                self._deliver([one for one in self._batch_at(waiter) if one.turn is not None and not one.is_over])
+            if slot.delivery is None:  # the rest of the batch goes without it
+                self._deliver([one for one in self._batch_at(waiter) if one.delivery is not None and not one.is_over])
                 break
         return True
 
     def _deliver(self, batch: list[_Slot]) -> None:
         self._end_pause()
         for slot in batch:
-            if slot.turn is not None:
-                slot.turn.set_result(None)
+            if slot.delivery is not None:
+                slot.delivery.set_result(None)
             if not slot.is_barrier:
                 self.saw(slot.entry)
         self._cursor = batch[-1].position + 1
         is_alone = self.is_sequential and batch[0].entry.is_sequential
-        is_next_asked = self._cursor < len(self._slots) and self._slots[self._cursor].turn is not None
+        is_next_asked = self._cursor < len(self._slots) and self._slots[self._cursor].delivery is not None
         if not is_alone or is_next_asked:
             self._settle()
 

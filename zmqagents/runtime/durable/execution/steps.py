@@ -218,7 +218,7 @@ class StepRunner:
     async def _end(
         self, scope: _Scope, entry: Entry, result: Any, error: BaseException | None, parts: Iterable[Payload] = ()
     ) -> None:
-        """Store the outcome of a step or of another job, and wait for its turn."""
+        """Store the outcome of a step or of another job, and wait until it is delivered."""
         body = self._outcomes.encode(entry, result, error, parts)
         if entry.kind == "step":
             self._check_capacity(entry, len(body))
@@ -511,7 +511,7 @@ class StepRunner:
         return entry, stored
 
     async def _has_replayed(self, scope: _Scope, stored: Entry) -> bool:
-        """Wait for the turn of a stored outcome. Returns False if the handler no longer cancels what it abandoned."""
+        """Wait until a stored outcome is due. Returns False if the handler no longer cancels what it abandoned."""
         if scope is self._root:
             await self.control.check_not_cut_off(stored)
         try:

@@ -41,7 +41,7 @@ from zmqagents.protocol.wire.records import STORES_EVENTS, Phase
 from zmqagents.runtime.cluster.presence import has_withdrawn
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.core.message import DurableMessage, encode
-from zmqagents.runtime.durable.hosts.rivals import GRACE_MS, Claim, Deferrals, Seniority
+from zmqagents.runtime.durable.hosts.rivals import GRACE_MS, ClusterClaim, Deferrals, Seniority
 from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.schema import HEARTBEAT, HEARTBEATS
 from zmqagents.runtime.durable.store.storage import by_prefix
@@ -95,9 +95,9 @@ class StoreHeartbeat(Struct, frozen=True, omit_defaults=True):
     deferrals: Deferrals = {}
 
     @property
-    def claim(self) -> Claim:
+    def claim(self) -> ClusterClaim:
         """What it says of its cluster."""
-        return Claim(self.cluster, self.types, self.deferrals)
+        return ClusterClaim(self.cluster, self.types, self.deferrals)
 
 
 class _NonMember(Struct):
@@ -164,9 +164,9 @@ class Liveness:
         self._legacy_waits_s: dict[int, float] = {}
         """By the version of a message: until when its runner counts as alive."""
         self._seniority = Seniority(view.node.record.cluster)
-        self._claims: list[Claim] = []
+        self._claims: list[ClusterClaim] = []
         """Of the other live processes, at the latest scan."""
-        self._departed: list[Claim] = []
+        self._departed: list[ClusterClaim] = []
         """Of the processes that have ended, and whose heartbeat is still retained."""
         self._hosts_version = -1
         self._unverified: set[NodeId] = set()

@@ -29,7 +29,7 @@ Deferrals: TypeAlias = dict[str, dict[str, int]]
 """By agent type and by the cluster that it was ceded to: since when that is absent, or 0."""
 
 
-class Claim(NamedTuple):
+class ClusterClaim(NamedTuple):
     """What one process says of its cluster."""
 
     cluster: str
@@ -48,7 +48,11 @@ class Seniority(Struct):
     """By agent type: the cluster to which its stored work is left. It includes the types that only others host."""
 
     def update(
-        self, hosted: Collection[str], claims: Collection[Claim], now_ms: int, departed: Iterable[Claim] = ()
+        self,
+        hosted: Collection[str],
+        claims: Collection[ClusterClaim],
+        now_ms: int,
+        departed: Iterable[ClusterClaim] = (),
     ) -> None:
         """Decide anew, from the types that this cluster hosts and the claims of all other live processes.
 
@@ -84,22 +88,22 @@ class Seniority(Struct):
         """Whether the type is ceded to a cluster that has gone, and may be restarting."""
         return agent_type in self.ceded and self.deferrals.get(agent_type, {}).get(self.ceded[agent_type], 0) > 0
 
-    def _of_rivals(self, claims: Iterable[Claim]) -> dict[tuple[str, str], list[Claim]]:
+    def _of_rivals(self, claims: Iterable[ClusterClaim]) -> dict[tuple[str, str], list[ClusterClaim]]:
         """Those of other clusters, by agent type and cluster."""
-        grouped: dict[tuple[str, str], list[Claim]] = {}
+        grouped: dict[tuple[str, str], list[ClusterClaim]] = {}
         for claim in claims:
             for name in claim.since_ms if claim.cluster != self.cluster else ():
                 grouped.setdefault((name, claim.cluster), []).append(claim)
         return grouped
 
-    def _inherit(self, sibling: Claim) -> None:
+    def _inherit(self, sibling: ClusterClaim) -> None:
         """A cluster's standing outlasts each of its processes, so a rolling restart doesn't change it."""
         for name in self.since_ms.keys() & sibling.since_ms.keys():
             self.since_ms[name] = min(self.since_ms[name], sibling.since_ms[name])
         for name, by_cluster in sibling.deferrals.items():
             self.deferrals[name] = by_cluster | self.deferrals.get(name, {})
 
-    def _is_later(self, agent_type: str, theirs: list[Claim]) -> bool:
+    def _is_later(self, agent_type: str, theirs: list[ClusterClaim]) -> bool:
         rival = theirs[0].cluster
         we_defer = rival in self.deferrals.get(agent_type, ())
         they_defer = any(self.cluster in claim.deferrals.get(agent_type, ()) for claim in theirs)

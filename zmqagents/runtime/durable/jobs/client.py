@@ -39,7 +39,7 @@ from zmqagents.runtime.durable.jobs.server import (
 from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import Codec
-from zmqagents.runtime.limits.turns import Turns
+from zmqagents.runtime.limits.limiter import Limiter
 from zmqagents.runtime.operations.long_polls import LongPolls
 from zmqagents.runtime.operations.requests import UNREACHABLE, Operations, OperationSpec
 from zmqagents.runtime.operations.rerouting import MAX_LOST_HOMES, Rerouting
@@ -165,7 +165,7 @@ class JobClient:
         operations: Operations,
         long_polls: LongPolls,
         codec: Codec,
-        turns: Turns,
+        limiter: Limiter,
         *,
         interventions: Interventions,
         telemetry: Telemetry,
@@ -176,7 +176,7 @@ class JobClient:
         self.operations = operations
         self.long_polls = long_polls
         self.codec = codec
-        self.turns = turns
+        self.limiter = limiter
         self._node = view.node
         self._interventions = interventions
         self._telemetry = telemetry
@@ -418,11 +418,11 @@ class JobClient:
         return (self.long_polls if is_long else self.operations).ask(node_id, operation, request)
 
     async def _send_submission(self, node_id: NodeId, submission: Submission) -> None:
-        ticket = self._continuity.begin(submission.agent, node_id)
-        submission.rescan = ticket.must_rescan
+        mark = self._continuity.begin(submission.agent, node_id)
+        submission.rescan = mark.must_rescan
         is_shared = node_id != self._node.node_id and not self.view.lacks_replay(node_id)
         await (self.long_polls.ask_brief if is_shared else self.operations.ask)(node_id, SUBMIT_JOB, submission)
-        self._continuity.accepted(ticket)
+        self._continuity.accepted(mark)
 
     def _too_old(self, node_id: NodeId, agent: AgentKey, feature: str, release: str = "0.3.0") -> StateError:
         label = self._node.label(node_id)

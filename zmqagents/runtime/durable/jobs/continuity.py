@@ -28,7 +28,7 @@ class _Accepted(Struct, eq=False):
     """The homes that have read the queue since; None while all were accepted under one placement."""
 
 
-class Ticket(NamedTuple):
+class SubmissionMark(NamedTuple):
     """One request to a home."""
 
     agent: AgentKey
@@ -45,32 +45,32 @@ class Continuity:
         self._view = view
         self._by_type: dict[str, _Accepted] = {}
 
-    def begin(self, agent: AgentKey, home: NodeId) -> Ticket:
+    def begin(self, agent: AgentKey, home: NodeId) -> SubmissionMark:
         """A submission is about to be sent."""
         placement = self._placement_of(agent)
         earlier = self._by_type.get(agent_type_of(agent))
         is_informed = earlier is None or (
             earlier.placement == placement and (earlier.informed is None or home in earlier.informed)
         )
-        return Ticket(agent, home, placement, earlier, not is_informed and self._view.home(agent) is not None)
+        return SubmissionMark(agent, home, placement, earlier, not is_informed and self._view.home(agent) is not None)
 
-    def accepted(self, ticket: Ticket) -> None:
+    def accepted(self, mark: SubmissionMark) -> None:
         """Its job is stored."""
-        agent_type = agent_type_of(ticket.agent)
+        agent_type = agent_type_of(mark.agent)
         latest = self._by_type.get(agent_type)
-        if ticket.placement != self._placement_of(ticket.agent):  # the new home may have read the queue before that
+        if mark.placement != self._placement_of(mark.agent):  # the new home may have read the queue before that
             self._by_type[agent_type] = _Accepted(None)
         elif latest is None:
             if len(self._by_type) >= MAX_TYPES:
                 del self._by_type[next(iter(self._by_type))]
-            self._by_type[agent_type] = _Accepted(ticket.placement)
+            self._by_type[agent_type] = _Accepted(mark.placement)
         else:
-            if latest.placement != ticket.placement:
-                latest.placement = ticket.placement
+            if latest.placement != mark.placement:
+                latest.placement = mark.placement
                 latest.informed = set()
             # Unless a former home has accepted another job meanwhile, which that read may have missed.
-            if ticket.must_rescan and latest is ticket.earlier and latest.informed is not None:
-                latest.informed.add(ticket.home)
+            if mark.must_rescan and latest is mark.earlier and latest.informed is not None:
+                latest.informed.add(mark.home)
 
     def _placement_of(self, agent: AgentKey) -> Hashable:
         """A registered instance is a home although its type has no hosts."""

@@ -62,7 +62,7 @@ from zmqagents.runtime.durable.jobs.steps import check_name, deadline_after
 from zmqagents.runtime.durable.store.journal_records import Signal
 from zmqagents.runtime.durable.store.schema import key_of, split_key
 from zmqagents.runtime.identities import agent_id, agent_key
-from zmqagents.runtime.limits.turns import job_marker
+from zmqagents.runtime.limits.limiter import job_marker
 from zmqagents.runtime.operations.requests import UNREACHABLE, OperationSpec
 
 T = TypeVar("T")
@@ -495,7 +495,7 @@ class Job:
     async def _wait_in_handler(self, client: JobClient, wait: Callable[[], Awaitable[T]]) -> T:
         if (parent := current_attempt.get()) is not None:
             parent.leave_quarantine()
-        async with client.turns.awaiting_job(job_marker(self._key, self.id)):
+        async with client.limiter.awaiting_job(job_marker(self._key, self.id)):
             return await wait()
 
     async def _ask(self, operation: OperationSpec[JobRequest, T]) -> T:

@@ -105,7 +105,7 @@ class StepReport(Struct):
     result: Payload
 
 
-class Listing(Struct, Generic[T]):
+class FittingItems(Struct, Generic[T]):
     """As many items as fit into a response."""
 
     items: list[T]
@@ -114,16 +114,16 @@ class Listing(Struct, Generic[T]):
 
 SIGNAL_JOB = OperationSpec[SignalRequest, None](Operation.SIGNAL_JOB, SignalRequest, NoneType, background=True)
 JOB_MESSAGE = OperationSpec[DetailsRequest, Payload](Operation.JOB_MESSAGE, DetailsRequest, Payload, background=True)
-JOB_STEPS = OperationSpec[DetailsRequest, Listing[StepReport]](
-    Operation.JOB_STEPS, DetailsRequest, Listing[StepReport], background=True
+JOB_STEPS = OperationSpec[DetailsRequest, FittingItems[StepReport]](
+    Operation.JOB_STEPS, DetailsRequest, FittingItems[StepReport], background=True
 )
-LIST_JOBS = OperationSpec[JobsRequest, Listing[DurableMessage]](
-    Operation.LIST_JOBS, JobsRequest, Listing[DurableMessage], background=True
+LIST_JOBS = OperationSpec[JobsRequest, FittingItems[DurableMessage]](
+    Operation.LIST_JOBS, JobsRequest, FittingItems[DurableMessage], background=True
 )
 
 
-JOB_CHILDREN = OperationSpec[DetailsRequest, Listing[str]](
-    Operation.JOB_CHILDREN, DetailsRequest, Listing[str], background=True
+JOB_CHILDREN = OperationSpec[DetailsRequest, FittingItems[str]](
+    Operation.JOB_CHILDREN, DetailsRequest, FittingItems[str], background=True
 )
 
 
@@ -188,7 +188,7 @@ class JobQueries:
     async def _message(self, request: DetailsRequest) -> Payload:
         return decode_body((await self._get(request)).body or b"").message
 
-    async def _steps(self, request: DetailsRequest) -> Listing[StepReport]:
+    async def _steps(self, request: DetailsRequest) -> FittingItems[StepReport]:
         history = await read_history(self._records.store, await self._get(request))
         steps = [
             StepReport(entry.name, entry.started_ms, entry.ended_ms, result)
@@ -198,7 +198,7 @@ class JobQueries:
         steps.sort(key=lambda one: one.ended_ms)  # so that steps which finish between two requests come last
         return self._fitting(steps[request.skip :], MAX_LISTED)
 
-    async def _children(self, request: DetailsRequest) -> Listing[str]:
+    async def _children(self, request: DetailsRequest) -> FittingItems[str]:
         job = await self._get(request)
         while job.is_cleaning_up and await self._is_submitting(job):
             await asyncio.sleep(POLL_S)
@@ -217,11 +217,11 @@ class JobQueries:
         is_apart = not view.is_member(job.runner) or view.node.is_cut_off(job.runner)
         return is_apart and await self._scheduler.liveness.status_of(job) is RunnerStatus.ALIVE
 
-    async def _list(self, request: JobsRequest) -> Listing[DurableMessage]:
+    async def _list(self, request: JobsRequest) -> FittingItems[DurableMessage]:
         limit = min(request.limit, MAX_LISTED)
         return self._fitting(await self.finder.newest(request, limit + 1), limit)
 
-    def _fitting(self, items: Sequence[T], limit: int) -> Listing[T]:
+    def _fitting(self, items: Sequence[T], limit: int) -> FittingItems[T]:
         fitting: list[T] = []
         remaining_bytes = self._codec.max_bytes
         for item in items[:limit]:
@@ -229,7 +229,7 @@ class JobQueries:
             if fitting and remaining_bytes < 0:
                 break
             fitting.append(item)
-        return Listing(fitting, len(fitting) < len(items))
+        return FittingItems(fitting, len(fitting) < len(items))
 
 
 # -- server --------------------------------------------------------------------------------------------------------
@@ -277,7 +277,7 @@ class JobReport(Struct, omit_defaults=True):
     result: Payload | None = None
     exception: tuple[str, str, bytes] | None = None
     host: NodeId = b""
-    """For a request with ``seen``: the process at which the job runs, or waits for its turn."""
+    """For a request with ``seen``: the process at which the job runs, or waits to start."""
 
 
 SUBMIT_JOB = OperationSpec[Submission, None](Operation.SUBMIT_JOB, Submission, NoneType, background=True)

@@ -41,7 +41,7 @@ MAX_PAUSES = 50  # after one burst: it may be other types that keep the store bu
 RETRY_S = 0.5
 
 
-class Owner(Protocol):
+class QueueOwner(Protocol):
     """What a queue needs of the scheduler."""
 
     limits: SchedulerLimits
@@ -56,7 +56,7 @@ class Owner(Protocol):
         """Whether this process schedules the agent's jobs."""
 
     def group_of(self, agent: AgentKey) -> Hashable:
-        """The agents of a group share one turn."""
+        """The agents of a group share one place in the rotation."""
 
     def is_leader(self, agent_type: str) -> bool:
         """Whether this process reads the type's queue for the other hosts."""
@@ -89,7 +89,7 @@ class DueQueue:
     """The due messages of one type in one storage."""
 
     def __init__(
-        self, agent_type: str, storage: MessageStore, backlogs: Backlogs | None, tasks: Tasks, owner: Owner
+        self, agent_type: str, storage: MessageStore, backlogs: Backlogs | None, tasks: Tasks, owner: QueueOwner
     ) -> None:
         self.agent_type = agent_type
         self.storage = storage
@@ -459,7 +459,7 @@ class DueQueue:
             self._synchronize(agent)
 
     def _start_next(self) -> asyncio.Task[None] | None:
-        """Start the first message of the agent whose turn it is, if there is capacity."""
+        """Start the first message of the agent that comes next, if there is capacity."""
         while (agent := self._shares.take_next()) is not None:
             _, _, key, weight = heappop(agent.waiting)
             if key in self._waiting:  # else it was changed or deleted while it waited

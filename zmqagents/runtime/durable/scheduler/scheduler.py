@@ -153,7 +153,7 @@ class Scheduler:
         return self.is_home(message.agent)
 
     def passed_over(self, message: DurableMessage) -> None:
-        """See ``Owner``. A job or reminder needs no check: its home asks the runner, which releases what it lacks."""
+        """See ``QueueOwner``. A job or reminder needs no check: its runner is asked, and releases what it lacks."""
         if message.kind is Kind.EVENT and self._relay is not None:
             self._relay.passed_over(message)
 
@@ -165,7 +165,7 @@ class Scheduler:
         return queue
 
     async def release_blocked(self, agent_type: str) -> None:
-        """See ``Owner``."""
+        """See ``QueueOwner``."""
         await self.blocked.release_own(agent_type, self.is_ours)
 
     def rescan(self, agent_type: str) -> None:
@@ -245,7 +245,7 @@ class Scheduler:
     def _inserted_started(self, then: Callable[[Insertion], None], queue: DueQueue, insertion: Insertion) -> None:
         job = insertion.job
         if not insertion.is_applied:
-            self._executor.cancel_outdated(replace(job, version=0))  # the attempt may be waiting for its turn
+            self._executor.cancel_outdated(replace(job, version=0))  # the attempt may be waiting to start
         # During the write, the home may have changed, or the attempt may have ended without running the job.
         insertion.is_scheduled = insertion.is_applied and self.is_home(job.agent) and queue.is_delivering(job.key)
         then(insertion)
@@ -295,7 +295,7 @@ class Scheduler:
                 await self.announce(parent)
 
     def _withdraw(self, message: DurableMessage) -> None:
-        """An attempt that still waits for its turn would find out only then that its job has ended."""
+        """An attempt that still waits to start would find out only then that its job has ended."""
         host = self.router.host_of(message.key)
         if host and message.kind is Kind.JOB:
             self._notify_peer(host, INTERRUPT_JOB, message.key)
@@ -338,7 +338,7 @@ class Scheduler:
     # -- delivery -----------------------------------------------------------------------------------------------
 
     async def deliver(self, storage: MessageStore, key: str, message: DurableMessage | None) -> DurableMessage | None:
-        """See ``Owner``."""
+        """See ``QueueOwner``."""
         self.unfinished.note(key, None)
         try:
             message = await self._run_while_due(storage, key, message)

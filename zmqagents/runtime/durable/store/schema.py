@@ -25,7 +25,7 @@ class Expiry(Enum):
     NEVER = auto()
     """Nothing: they are work that is still to be done."""
     WHEN_DUE = auto()
-    """A purge, once ``Queue.grace_ms`` has passed since their due time."""
+    """A purge, once ``RecordQueue.grace_ms`` has passed since their due time."""
     UNLESS_PINNED = auto()
     """A purge when they are due, unless a job may still publish their event again."""
     WITH_JOB = auto()
@@ -38,7 +38,7 @@ class Expiry(Enum):
     """The module that reads them, which alone knows whether an old one is still needed."""
 
 
-class Queue(NamedTuple):
+class RecordQueue(NamedTuple):
     """A queue or, if its name ends with a slash, one for each agent type or agent."""
 
     name: str
@@ -56,26 +56,26 @@ NOTICE_MS = 15_000  # three sweeps
 MARKER_RENEWAL_MS = 30_000  # for so long after writing a marker, a home adds jobs to its backlog
 DECIDED_MS = 7 * 86_400_000  # after a request, a late approver learns that it is decided, rather than that it is gone
 
-PENDING = Queue("pending/", Expiry.NEVER)
-BLOCKED = Queue("blocked/", Expiry.NEVER)
-BACKLOG = Queue("backlog/", Expiry.NEVER)
-FINISHED = Queue("finished", Expiry.WHEN_DUE)
-DEAD = Queue("dead", Expiry.WHEN_DUE)
-OWNED = Queue("owned", Expiry.WITH_JOB)
-POSITIONS = Queue("positions", Expiry.WITH_JOB)
-ENTRIES = Queue("journal", Expiry.WITH_MAILBOX)
-RECEIPTS = Queue("receipts", Expiry.UNLESS_PINNED, by_sweep=False)
-NOTICES = Queue("notices", Expiry.WHEN_DUE, NOTICE_MS)
-MARKERS = Queue("backlogs/", Expiry.BY_READER)
-LAST_USES = Queue("@expire/", Expiry.WITH_AGENT)
-USAGE_SCANS = Queue("@expire-scan/", Expiry.NEVER)
-HEARTBEATS = Queue("heartbeats", Expiry.BY_READER)
-ANNOUNCED = Queue("announced", Expiry.WHEN_DUE, by_sweep=False)
-SUBSCRIBED = Queue("subscriptions", Expiry.BY_READER)
-TURN_INBOXES = Queue("approvals/", Expiry.WITH_AGENT)
+PENDING = RecordQueue("pending/", Expiry.NEVER)
+BLOCKED = RecordQueue("blocked/", Expiry.NEVER)
+BACKLOG = RecordQueue("backlog/", Expiry.NEVER)
+FINISHED = RecordQueue("finished", Expiry.WHEN_DUE)
+DEAD = RecordQueue("dead", Expiry.WHEN_DUE)
+OWNED = RecordQueue("owned", Expiry.WITH_JOB)
+POSITIONS = RecordQueue("positions", Expiry.WITH_JOB)
+ENTRIES = RecordQueue("journal", Expiry.WITH_MAILBOX)
+RECEIPTS = RecordQueue("receipts", Expiry.UNLESS_PINNED, by_sweep=False)
+NOTICES = RecordQueue("notices", Expiry.WHEN_DUE, NOTICE_MS)
+MARKERS = RecordQueue("backlogs/", Expiry.BY_READER)
+LAST_USES = RecordQueue("@expire/", Expiry.WITH_AGENT)
+USAGE_SCANS = RecordQueue("@expire-scan/", Expiry.NEVER)
+HEARTBEATS = RecordQueue("heartbeats", Expiry.BY_READER)
+ANNOUNCED = RecordQueue("announced", Expiry.WHEN_DUE, by_sweep=False)
+SUBSCRIBED = RecordQueue("subscriptions", Expiry.BY_READER)
+TURN_INBOXES = RecordQueue("approvals/", Expiry.WITH_AGENT)
 WAIT_INBOXES = TURN_INBOXES._replace(expiry=Expiry.WITH_MAILBOX)
-COLLECTED = Queue("collected", Expiry.WITH_AGENT)
-DECIDED = Queue("decided", Expiry.WHEN_DUE, DECIDED_MS, by_sweep=False)
+COLLECTED = RecordQueue("collected", Expiry.WITH_AGENT)
+DECIDED = RecordQueue("decided", Expiry.WHEN_DUE, DECIDED_MS, by_sweep=False)
 
 
 def queue_of(agent_type: str) -> str:
@@ -133,7 +133,7 @@ class RecordKind:
     """The records whose keys have one prefix."""
 
     prefix: str
-    queues: tuple[Queue, ...]
+    queues: tuple[RecordQueue, ...]
     """Those that such a record may stand in. They determine its expiry."""
     owner: Owner
     agent_in_key: AgentInKey | None = None
@@ -228,7 +228,7 @@ def owned_by_agents() -> list[RecordKind]:
     return [kind for kind in KINDS if kind.owner is Owner.AGENT]
 
 
-def purged_queues(*, by_sweep: bool) -> list[Queue]:
+def purged_queues(*, by_sweep: bool) -> list[RecordQueue]:
     """The queues that ``retention.purge`` serves."""
     queues = dict.fromkeys(queue for kind in KINDS for queue in kind.queues)
     purges = Expiry.WHEN_DUE, Expiry.UNLESS_PINNED, Expiry.WITH_JOB

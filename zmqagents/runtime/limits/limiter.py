@@ -21,19 +21,19 @@ from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import LEAVING, LINEAGE, Record
-from zmqagents.runtime.context import HeldTurn, Lineage, RunningHandler, running_handler
+from zmqagents.runtime.context import LimitedHandler, Lineage, RunningHandler, running_handler
 from zmqagents.runtime.limits.concurrency import TypeLimits, default_group
-from zmqagents.runtime.limits.pool import UNKNOWN, Pool, Turn, fail
+from zmqagents.runtime.limits.pool import UNKNOWN, Contender, Pool, fail
 from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec
 from zmqagents.runtime.tasks import STOPPED
 
 T = TypeVar("T")
 
 
-# -- turns ---------------------------------------------------------------------------------------------------------
+# -- limiter -------------------------------------------------------------------------------------------------------
 
 
-class Turns:
+class Limiter:
     """The queues of one running runtime."""
 
     def __init__(self, node: Node, limits: Mapping[str, TypeLimits]) -> None:
@@ -71,20 +71,22 @@ class Turns:
             agent_type = limits.slots_of
         pool = self.pools.get(agent_type) or self._new_pool(agent_type)
         interleaves = limits.interleaves(message, context)
-        turn = Turn(pool, pool.next_id(), handler.key, type(message), handler.lineage, handler.own_chain, movable)
-        turn.per_agent = limits.concurrency.per_agent
-        turn.first = first
-        handler.turn = turn
-        handler.lineage += (turn.id,)
+        contender = Contender(
+            pool, pool.next_id(), handler.key, type(message), handler.lineage, handler.own_chain, movable
+        )
+        contender.per_agent = limits.concurrency.per_agent
+        contender.first = first
+        handler.contender = contender
+        handler.lineage += (contender.id,)
         # The queue of a migrating agent must not grow. But a message that needs only a slot may be awaited here.
-        is_going = self._leaving or (self._node.agents.is_draining(turn.key) and pool.is_occupied(turn.key))
-        pool.add(turn, interleaves=interleaves, redirects=is_going and self._can_redirect(turn))
-        if turn.granted is None:
+        is_going = self._leaving or (self._node.agents.is_draining(contender.key) and pool.is_occupied(contender.key))
+        pool.add(contender, interleaves=interleaves, redirects=is_going and self._can_redirect(contender))
+        if contender.granted is None:
             return
         max_queued = pool.limits.max_queued
         # Under ``per_minute`` every message is queued for its permit, also in an idle process.
         is_full = max_queued is not None and len(pool.queued) - min(pool.startable, 1) > max_queued
-        if is_full and refusable and not turn.may_borrow and not turn.granted.done():
+        if is_full and refusable and not contender.may_borrow and not contender.granted.done():
             pool.refused += 1
             label = self._node.label(self._node.node_id)
             raise BackpressureError(
@@ -94,12 +96,12 @@ class Turns:
             )
         for notify in self.on_queued:
             notify(pool)
-        if turn.lineage:
+        if contender.lineage:
             for listener in self.on_nested_wait:
                 listener()
         if context.is_rpc:
-            context.cancellation_token.link_future(turn.granted)
-        await turn.granted
+            context.cancellation_token.link_future(contender.granted)
+        await contender.granted
 
     @asynccontextmanager
     async def awaiting_job(self, marker: int) -> AsyncIterator[None]:
@@ -111,7 +113,7 @@ class Turns:
         edge = handler.lineage, marker
         self.awaited_jobs[edge] += 1
         try:
-            async with _suspended(handler.turn, give_up_slot=True):
+            async with _suspended(handler.contender, give_up_slot=True):
                 yield
         finally:
             self.awaited_jobs[edge] -= 1
@@ -133,7 +135,7 @@ class Turns:
         self._leaving = self._node.record.phase is LEAVING
         for pool in self.pools.values():
             if self._leaving:
-                pool.redirect([turn for turn in pool.queued if self._can_redirect(turn)])
+                pool.redirect([contender for contender in pool.queued if self._can_redirect(contender)])
             self._share(pool)
 
     def shared_pool(self, agent_type: str) -> Pool | None:
@@ -157,12 +159,12 @@ class Turns:
             pool.share.own = max(share + (hosts.index(self._node.node_id) < remainder), 1)
             pool.resize()
 
-    def _can_redirect(self, turn: Turn) -> bool:
+    def _can_redirect(self, contender: Contender) -> bool:
         """Whether another process can take the message, and no handler that has to end here waits for it."""
         node = self._node
-        if not turn.movable or turn.key in node.record.pinned or node.agents.chains.is_here(turn.chain):
+        if not contender.movable or contender.key in node.record.pinned or node.agents.chains.is_here(contender.chain):
             return False
-        return any(host != node.node_id for host in node.directory.hosts(turn.pool.agent_type))
+        return any(host != node.node_id for host in node.directory.hosts(contender.pool.agent_type))
 
 
 def job_marker(agent: AgentKey, job_id: str) -> int:
@@ -171,15 +173,15 @@ def job_marker(agent: AgentKey, job_id: str) -> int:
     return int.from_bytes(digest, "big") >> 1
 
 
-async def await_call(turn: HeldTurn, response: Awaitable[T]) -> T:
-    """Await a call that the handler of ``turn`` makes. Its slot can be borrowed meanwhile."""
-    async with _suspended(turn, give_up_slot=False):
+async def await_call(contender: LimitedHandler, response: Awaitable[T]) -> T:
+    """Await a call that the handler of ``contender`` makes. Its slot can be borrowed meanwhile."""
+    async with _suspended(contender, give_up_slot=False):
         return await response
 
 
 @asynccontextmanager
-async def _suspended(turn: HeldTurn | None, *, give_up_slot: bool) -> AsyncIterator[None]:
-    if turn is None or not turn.suspend(give_up_slot=give_up_slot):
+async def _suspended(contender: LimitedHandler | None, *, give_up_slot: bool) -> AsyncIterator[None]:
+    if contender is None or not contender.suspend(give_up_slot=give_up_slot):
         yield
         return
     cancelled = False
@@ -189,7 +191,7 @@ async def _suspended(turn: HeldTurn | None, *, give_up_slot: bool) -> AsyncItera
         cancelled = True
         raise
     finally:
-        await turn.resume(at_once=cancelled)
+        await contender.resume(at_once=cancelled)
 
 
 _LINEAGE_KEY = "zmqagents-lineage"
@@ -199,7 +201,7 @@ def add_lineage(context: f.Context, lineage: Lineage, receiver: Record) -> f.Con
     """The context of a request, with the lineage if its receiver reads that."""
     if LINEAGE not in receiver.features:
         return context
-    return {**(context or {}), _LINEAGE_KEY: " ".join(f"{turn_id:x}" for turn_id in lineage)}
+    return {**(context or {}), _LINEAGE_KEY: " ".join(f"{contender_id:x}" for contender_id in lineage)}
 
 
 def take_lineage(request: f.Request, sender: Record | None) -> Lineage:
@@ -208,20 +210,20 @@ def take_lineage(request: f.Request, sender: Record | None) -> Lineage:
     if sender is None or LINEAGE not in sender.features:
         return (UNKNOWN,)
     try:
-        return tuple(int(turn_id[:16], 16) for turn_id in text.split())
+        return tuple(int(contender_id[:16], 16) for contender_id in text.split())
     except ValueError:
         return (UNKNOWN,)
 
 
 # -- deadlocks -----------------------------------------------------------------------------------------------------
-# Finds handlers that wait for each other's turns or slots, in any processes, and ends their wait.
+# Finds handlers that wait for each other's locks or slots, in any processes, and ends their wait.
 #
 # While a message with a lineage is queued here, this process collects the waits of all processes (operation WAITS) and
 # looks for cycles. The reports are not taken at one instant, so only waits that two rounds in a row have seen count (Ho
 # and Ramamoorthy, 1982). Every process reaches the same verdict, and acts on its own messages. A cycle through a slot
 # is broken by lending one; of any other cycle, one message fails with DeadlockError.
 #
-# A timeout would be simpler, but it can't distinguish a deadlock from a queue behind turns that take minutes.
+# A timeout would be simpler, but it can't distinguish a deadlock from a queue behind handlers that take minutes.
 
 ROUND_S = 1.0
 RESPONSE_S = 2.0  # a process that is slower is left out of this round
@@ -231,7 +233,7 @@ class WaitEdge(msgspec.Struct, frozen=True, array_like=True):
     """All of ``lineage`` wait until one of ``holders`` ends."""
 
     kind: str
-    """``"turn"``, ``"slot"`` or ``"job"``."""
+    """``"turn"`` for a lock, ``"slot"`` or ``"job"``."""
     lineage: Lineage
     """For a queued message, its own id is the last."""
     holders: frozenset[int]
@@ -243,11 +245,11 @@ WAITS = OperationSpec[None, list[WaitEdge]](Operation.WAITS, NoneType, list[Wait
 class DeadlockDetector:
     """Runs only while a message with a lineage is queued in this process."""
 
-    def __init__(self, node: Node, turns: Turns, operations: Operations) -> None:
+    def __init__(self, node: Node, limiter: Limiter, operations: Operations) -> None:
         self._node = node
-        self._turns = turns
+        self._limiter = limiter
         self._operations = operations
-        turns.on_nested_wait.append(self._wake)
+        limiter.on_nested_wait.append(self._wake)
         self._task: asyncio.Task[None] | None = None
 
     def handlers(self) -> list[Handler]:
@@ -276,11 +278,11 @@ class DeadlockDetector:
             earlier = waits
 
     def _own_waits(self) -> set[WaitEdge]:
-        waits = {WaitEdge("job", lineage, frozenset({marker})) for lineage, marker in self._turns.awaited_jobs}
-        for pool in self._turns.pools.values():
-            for turn, holders, for_slot in pool.nested_waits():
+        waits = {WaitEdge("job", lineage, frozenset({marker})) for lineage, marker in self._limiter.awaited_jobs}
+        for pool in self._limiter.pools.values():
+            for contender, holders, for_slot in pool.nested_waits():
                 holder_ids = frozenset(holder.id for holder in holders)
-                waits.add(WaitEdge("slot" if for_slot else "turn", (*turn.lineage, turn.id), holder_ids))
+                waits.add(WaitEdge("slot" if for_slot else "turn", (*contender.lineage, contender.id), holder_ids))
         return waits
 
     async def _report(self, _argument: None) -> list[WaitEdge]:
@@ -290,29 +292,29 @@ class DeadlockDetector:
         waits = await self._operations.try_ask(peer, WAITS, None, timeout_s=RESPONSE_S)
         return [] if isinstance(waits, NoResponse) else waits
 
-    def _resolve(self, turn_ids: set[int]) -> None:
+    def _resolve(self, contender_ids: set[int]) -> None:
         label = self._node.label(self._node.node_id)
-        for pool in self._turns.pools.values():
-            for turn, holders, for_slot in [wait for wait in pool.nested_waits() if wait[0].id in turn_ids]:
+        for pool in self._limiter.pools.values():
+            for contender, holders, for_slot in [wait for wait in pool.nested_waits() if wait[0].id in contender_ids]:
                 if for_slot:
-                    pool.let_borrow(turn)
+                    pool.let_borrow(contender)
                     continue
                 held_by = ", ".join(holder.message_class.__name__ for holder in holders)
                 text = (
-                    f"deadlock: the turn of {turn.key} on {label} is held by its handler of {held_by}, which waits,"
-                    f" directly or not, for the sender of this {turn.message_class.__name__}. The message was not"
-                    " executed. Mark its handler @interleave, or publish an event instead of waiting"
+                    f"deadlock: the lock of {contender.key} on {label} is held by its handler of {held_by}, which"
+                    f" waits, directly or not, for the sender of this {contender.message_class.__name__}. The message"
+                    " was not executed. Mark its handler @interleave, or publish an event instead of waiting"
                 )
-                fail(turn, DeadlockError(text, peer=label))
+                fail(contender, DeadlockError(text, peer=label))
 
 
 def victims(waits: Iterable[WaitEdge]) -> list[WaitEdge]:
-    """The waits to end: of each group that wait for each other, all for a slot, or else one for a turn."""
+    """The waits to end: of each group that wait for each other, all for a slot, or else one for a lock."""
     stuck = _stuck(set(waits))
     blocking: dict[int, list[WaitEdge]] = defaultdict(list)
     for wait in stuck:
-        for turn_id in wait.lineage:
-            blocking[turn_id].append(wait)
+        for contender_id in wait.lineage:
+            blocking[contender_id].append(wait)
     reached = {holders: _reachable(holders, blocking) for holders in {wait.holders for wait in stuck}}
     # A wait that is only stuck behind a cycle ends when the cycle is broken.
     cyclic = {wait for wait in stuck if wait in reached[wait.holders]}
@@ -323,15 +325,15 @@ def victims(waits: Iterable[WaitEdge]) -> list[WaitEdge]:
         cyclic -= group
         # Ending a wait for a slot fails nothing: it borrows one. Otherwise one call has to fail, and the sort makes
         # every process choose the same.
-        for_turn = sorted((wait for wait in group if wait.kind == "turn"), key=lambda wait: wait.lineage)
-        found += [wait for wait in group if wait.kind == "slot"] or for_turn[-1:]
+        for_lock = sorted((wait for wait in group if wait.kind == "turn"), key=lambda wait: wait.lineage)
+        found += [wait for wait in group if wait.kind == "slot"] or for_lock[-1:]
     return found
 
 
 def _stuck(waits: set[WaitEdge]) -> set[WaitEdge]:
     """The waits that can't end, because every one of their holders is in such a wait."""
     while True:
-        blocked = {turn_id for wait in waits for turn_id in wait.lineage}
+        blocked = {contender_id for wait in waits for contender_id in wait.lineage}
         remaining = {wait for wait in waits if wait.holders <= blocked}
         if len(remaining) == len(waits):
             return remaining
