@@ -23,7 +23,7 @@ from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.hosting import HostOptions, check_per_agent, lenient, register
 from zmqagents.conversations.messages import TurnInput, dump
 from zmqagents.conversations.source import AgentSource
-from zmqagents.conversations.transcript import RecentTurns, Transcript
+from zmqagents.conversations.transcript import RecentTurns
 from zmqagents.runtime.activations.persistence import Migrate
 from zmqagents.runtime.calls.streaming import send_part
 from zmqagents.runtime.limits.concurrency import interleave
@@ -151,7 +151,7 @@ class Chat(ConversationAgent):
             logger.warning("%s can't be reset from its stored state, and starts empty: %r", self.id, error)
             await self._control(None, message.action, ctx)
         self._recent = RecentTurns({})
-        emptied = Transcript(self._transcript.revision + 1)
+        emptied = self._transcript.emptied()
         self._update_inbox(emptied)
         self._transcript = emptied
 

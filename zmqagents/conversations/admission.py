@@ -22,6 +22,7 @@ from zmqagents.conversations.messages import (
     load,
 )
 from zmqagents.conversations.notes import TurnNotes
+from zmqagents.conversations.phases import ConversationPhase, Idle, Paused
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.transcript import Transcript
 from zmqagents.conversations.turn import digest_of
@@ -99,31 +100,30 @@ class TurnStart:
     """Those of a failed call with the same answers."""
 
     @property
-    def waiting(self) -> Mapping[str, Any]:
-        """What the transcript has on the requests that the turn answers; empty for a message."""
-        return self.transcript.waiting or {}
+    def phase(self) -> ConversationPhase:
+        """The phase in which the turn finds the conversation."""
+        return self.transcript.phase
 
     def resumed(self) -> tuple[TurnInput, TurnNotes | None]:
         """The input for the adapter, and the notes of the paused or failed turn that it continues."""
         given = self.given
-        waiting = self.waiting
-        if given.answers is None:
+        phase = self.phase
+        if given.answers is None or isinstance(phase, Idle):
             return given, None
-        answers = {waiting["ids"][public]: answer for public, answer in given.answers.items()}
-        decisions = {waiting["ids"][public]: decision for public, decision in given.decisions.items()}
-        if "paused" not in waiting:
+        answers = {phase.ids[public]: answer for public, answer in given.answers.items()}
+        decisions = {phase.ids[public]: decision for public, decision in given.decisions.items()}
+        if not isinstance(phase, Paused):
             notes = None if self.failed_notes is None else TurnNotes.of(self.failed_notes, {})
             return replace(given, answers=answers, decisions=decisions), notes
-        # A tool has called `ask`, so the paused turn's own input runs again.
-        paused = load(TurnInput, waiting["paused"]["input"])
-        notes = TurnNotes.of(self.failed_notes or waiting["paused"], answers)
+        paused = load(TurnInput, phase.paused["input"])
+        notes = TurnNotes.of(self.failed_notes or phase.paused, answers)
         return replace(paused, decisions={**paused.decisions, **decisions}), notes
 
 
 def admitted_input(request: TurnRequest, transcript: Transcript, *, can_edit_arguments: bool) -> TurnInput:
     """The request's input, if the conversation can take it now. Raises what ``checked_input`` does."""
     given = load(TurnInput, request.input)
-    open_ids = (transcript.waiting or {}).get("ids", {}).values()
+    open_ids = () if isinstance(transcript.phase, Idle) else transcript.phase.ids.values()
     if request.native is not None and any(request_id in request.native.answered for request_id in open_ids):
         return given  # the framework checks its own answers
     requests = [load(InputRequest, one) for one in transcript.requests]
@@ -132,9 +132,9 @@ def admitted_input(request: TurnRequest, transcript: Transcript, *, can_edit_arg
 
 def editable_requests(transcript: Transcript, *, can_edit_arguments: bool) -> list[str]:
     """The ids of the open approvals that take other arguments."""
-    waiting = transcript.waiting or {}
-    if "paused" in waiting:  # a tool's own `ask` returns only True or False, but an adapter's may apply arguments
-        return [public for public, path in waiting["ids"].items() if path in waiting["paused"].get("editable", ())]
+    phase = transcript.phase
+    if isinstance(phase, Paused):  # a tool's own `ask` returns only True or False, but an adapter's may apply arguments
+        return [public for public, path in phase.ids.items() if path in phase.paused.get("editable", ())]
     approvals = [one for one in transcript.asked if one.get("kind") == "approval" and one.get("tool")]
     return [one["id"] for one in approvals] if can_edit_arguments else []
 
@@ -195,25 +195,21 @@ def waits_for_answers(request_ids: Iterable[str]) -> InputRequiredError:
     return InputRequiredError(f"the conversation waits for answers to {ids}: answer or dismiss them first")
 
 
-def waiting_after(
+def fields_after(
     start: TurnStart, turn: TurnContext, response: TurnResponse, packed_state: Mapping[str, Any], *, is_paused: bool
 ) -> dict[str, Any]:
-    """``Transcript.waiting`` after a turn that has ended with requests. ``packed_state`` is that of its start."""
+    """The fields of the phase after a turn that has ended with requests. ``packed_state`` is that of its start."""
     key = turn.identity.idempotency_key
     revision = start.transcript.revision
-    # Requests get ids of their own: a framework's may repeat, and would then fit a stale answer.
-    ids = {digest_of([key, revision, request.id])[:16]: request.id for request in response.requests}
-    waiting: dict[str, Any] = {"turns": start.waiting.get("turns", 0) + 1, "ids": ids}
-    if start.context:
-        waiting["context"] = start.context
-    if start.user is not None:
-        waiting["user"] = [start.user.id, *sorted(start.user.groups)]
-    if "before" in start.waiting:
-        waiting["before"] = start.waiting["before"]
-    elif not is_paused:  # a paused turn leaves the state as it was
-        waiting["before"] = packed_state
-    if is_paused:
-        waiting["paused"] = {"input": dump(turn.input), **turn.notes.stored()}
+    members = {
+        "turns": start.phase.turns + 1,
+        # Requests get ids of their own: a framework's may repeat, and would then fit a stale answer.
+        "ids": {digest_of([key, revision, request.id])[:16]: request.id for request in response.requests},
+        "context": start.context or None,
+        "user": None if start.user is None else [start.user.id, *sorted(start.user.groups)],
+    }
+    if not is_paused:
+        return {**members, "before": start.phase.before or packed_state, "key": digest_of([key, "answered"])}
     # The tool that has called `ask` runs again, and needs the same key for what it has done before.
-    waiting["key"] = key if is_paused else digest_of([key, "answered"])
-    return waiting
+    paused = {"input": dump(turn.input), **turn.notes.stored()}
+    return {**members, "before": start.phase.before, "key": key, "paused": paused}

@@ -49,6 +49,7 @@ from zmqagents.conversations.messages import (
 from zmqagents.conversations.notes import TurnNotes
 from zmqagents.conversations.objects import copied
 from zmqagents.conversations.order import TurnOrder
+from zmqagents.conversations.phases import Idle, Move, Paused
 from zmqagents.conversations.replacing import check_replaceable
 from zmqagents.conversations.source import AgentSource
 from zmqagents.conversations.stopping import StoppedTurn
@@ -158,7 +159,8 @@ class ConversationAgent(HostedAgent, Evictable):
         editable = admission.editable_requests(transcript, can_edit_arguments=adapter.can_edit_arguments)
         view = ConversationView(turns, transcript.requests, adapter.can_keep, editable)
         view.media_types = list(self.hosting.media_types or adapter.media_types)
-        view.requester = None if transcript.requester is None else transcript.requester.id
+        requester = transcript.phase.requester
+        view.requester = None if requester is None else requester.id
         if message.replaces:
             try:
                 await check_replaceable(
@@ -205,7 +207,7 @@ class ConversationAgent(HostedAgent, Evictable):
 
     def _waits_after(self, turn_id: str) -> bool:
         """Whether requests are open, and this turn has made them. The empty id stands for any turn."""
-        return self._transcript.waiting is not None and turn_id in ("", self._transcript.turns[-1]["id"])
+        return not isinstance(self._transcript.phase, Idle) and turn_id in ("", self._transcript.turns[-1]["id"])
 
     # -- admission -----------------------------------------------------------------------------------------------------
 
@@ -265,8 +267,8 @@ class ConversationAgent(HostedAgent, Evictable):
         ):
             state = self._state_before()
             transcript = transcript.rolled_back()
-        context = (transcript.waiting or {}).get("context", request.context)
-        start = TurnStart(load(TurnInput, request.input), transcript, state, context, transcript.requester)
+        context = transcript.phase.context or request.context
+        start = TurnStart(load(TurnInput, request.input), transcript, state, context, transcript.phase.requester)
         approvers = self._approvers
         await approvers.withdraw_strays(start.given.answers or (), transcript)
         if approvers.guarded_in(transcript):
@@ -278,11 +280,11 @@ class ConversationAgent(HostedAgent, Evictable):
         """End a turn that brings only some answers. Its response has the requests that are still open."""
         response = dump(TurnResponse(requests=start.missing))
         turn = admission.stored_turn(request, request.id or ctx.message_id, dump(start.given), response, {})
-        asked = start.transcript.asked
-        waiting = {**start.waiting, "turns": start.waiting["turns"] + 1, "asked": asked, "collected": start.collected}
         appended = start.transcript.appended(turn, self._max_history, may_share=False)
-        # The revision stays, so that a failed turn that is decided again finds its steps.
-        self._replace_snapshot(self._state, replace(appended, revision=start.transcript.revision, waiting=waiting))
+        transcript = appended.moved(
+            Move.COLLECT, turns=start.phase.turns + 1, asked=start.transcript.asked, collected=start.collected
+        )
+        self._replace_snapshot(self._state, transcript)
         return Outcome(response)
 
     def _state_before(self) -> Any:
@@ -300,7 +302,7 @@ class ConversationAgent(HostedAgent, Evictable):
         """Run the adapter, and replace the snapshot if it succeeds or asks."""
         revision = self._transcript.revision
         check_retryable(ctx.message_id, revision)
-        is_first_answer = bool(start.waiting) and start.waiting["ids"] is self._untried_ids
+        is_first_answer = not isinstance(start.phase, Idle) and start.phase.ids is self._untried_ids
         self._untried_ids = None
         start, journal, has_earlier_steps = await answering.continued(
             self.runtime, self.id, start, revision, is_first_answer=is_first_answer
@@ -336,19 +338,21 @@ class ConversationAgent(HostedAgent, Evictable):
         response = replace(result.response, requests=requests, usage=turn.usage, output_type=output_type)
         if any(one.approvers is not None for one in requests) and not self._all_hosts_are_current():
             raise needs_upgrade("approvers=", self._name)
-        waiting = None
+        move = Move.RESPOND
+        members = {}
         if response.requests:
-            waiting = admission.waiting_after(start, turn, response, self._pack(start.state), is_paused=is_paused)
-            self._untried_ids = waiting["ids"]
-        flags = {"tools": turn.has_finished_tools}
+            move = Move.PAUSE if is_paused else Move.REQUEST
+            members = admission.fields_after(start, turn, response, self._pack(start.state), is_paused=is_paused)
+            self._untried_ids = members["ids"]
         written = self._finish(
             request,
             start,
-            turn.identity,
+            turn.identity.id,
             TurnResult(result.state, response),
-            flags,
-            waiting,
+            move,
+            has_tools=turn.has_finished_tools,
             tool_errors=turn.tool_errors,
+            **members,
         )
         if request.id and request.native is not None and request.native.is_cached and native is not None:
             self._recent.add(request.id, request.native.digest, native)
@@ -357,7 +361,7 @@ class ConversationAgent(HostedAgent, Evictable):
     def _context(
         self, request: TurnRequest, turn_id: str, start: TurnStart, journal: TurnJournal | None
     ) -> TurnContext:
-        origin = "" if start.given.answers is None else start.waiting["key"]
+        origin = "" if start.given.answers is None or isinstance(start.phase, Idle) else start.phase.key
         resumed, notes = start.resumed()
         if notes is None and journal is None and not self._all_hosts_are_current():  # one may answer a call's `ask`
             notes = TurnNotes(is_legacy=True)
@@ -408,35 +412,39 @@ class ConversationAgent(HostedAgent, Evictable):
         self,
         request: TurnRequest,
         start: TurnStart,
-        identity: Turn,
+        turn_id: str,
         result: TurnResult,
-        flags: Mapping[str, bool],
-        waiting: dict[str, Any] | None = None,
+        move: Move,
         *,
+        has_tools: bool,
         tool_errors: ToolErrors | None = None,
+        **members: Any,
     ) -> dict[str, Any]:
-        """Replace the snapshot with that after this turn. Returns the dumped response."""
-        public_ids = [] if waiting is None else waiting["ids"]
+        """Replace the snapshot with that after this turn. Returns the dumped response.
+
+        If the turn has made requests, ``members`` are the fields of the next phase.
+        """
+        public_ids = members.get("ids", ())
         requests = tuple(replace(one, id=new) for new, one in zip(public_ids, result.response.requests, strict=True))
         response = dump(replace(result.response, requests=requests))
         if tool_errors is not None:
             response = tool_errors.noted(response)
         given = dict(request.input) if start.given.answers is None else dump(start.given)
-        turn = admission.stored_turn(request, identity.id, given, response, flags)
-        if waiting is not None and any(one.approvers is not None for one in requests):
-            waiting = {**waiting, "asked": response["requests"]}
+        flags = {"stopped": move is Move.KEEP, "tools": has_tools}
+        turn = admission.stored_turn(request, turn_id, given, response, flags)
+        if any(one.approvers is not None for one in requests):
+            members["asked"] = response["requests"]
         may_share = turn["bytes"] >= history.LARGE_BYTES and self._all_hosts_are_current()
-        transcript = start.transcript.appended(turn, self._max_history, may_share=may_share)
-        undo = None if waiting else self._undo(start, result.state, start.waiting.get("turns", 0) + 1)
+        undo = None if requests else self._undo(start, result.state, start.phase.turns + 1)
+        appended = start.transcript.appended(turn, self._max_history, may_share=may_share)
+        transcript = appended.moved(move, undo=undo, **members)
         # A turn that answers may be the one that puts the files of a paused message into the state.
-        may_share = may_share or ("paused" in start.waiting and self._all_hosts_are_current())
-        self._replace_snapshot(
-            result.state, replace(transcript, waiting=waiting, undo=undo), start.decided, may_share=may_share
-        )
+        may_share = may_share or (isinstance(start.phase, Paused) and self._all_hosts_are_current())
+        self._replace_snapshot(result.state, transcript, start.decided, may_share=may_share)
         return response
 
     def _undo(self, start: TurnStart, state: Any, turns: int) -> dict[str, Any]:
-        before = start.waiting.get("before") or self._pack(start.state)
+        before = start.phase.before or self._pack(start.state)
         return {"turns": turns, "before": difference(self._pack(state), before)}
 
     def _all_hosts_are_current(self) -> bool:
@@ -468,8 +476,8 @@ class ConversationAgent(HostedAgent, Evictable):
 
     def _waiting_start(self) -> TurnStart:
         transcript = self._transcript
-        context = (transcript.waiting or {}).get("context", {})
-        return TurnStart(TurnInput(answers={}), transcript, self._state, context, transcript.requester)
+        context = transcript.phase.context or {}
+        return TurnStart(TurnInput(answers={}), transcript, self._state, context, transcript.phase.requester)
 
     async def _keep_failed_answer(
         self, failed: answering.FailedAnswer, start: TurnStart, steps: stopping.StoredSteps, ctx: MessageContext
@@ -478,8 +486,7 @@ class ConversationAgent(HostedAgent, Evictable):
         request = TurnRequest(failed.sent or dump(failed.given))
         stopped = await self._replay(request, failed.turn_id, start, steps, ctx)
         result = TurnResult(stopped.state, TurnResponse(usage=stopped.usage))
-        identity = Turn(self._name, self.id.key, failed.turn_id)
-        self._finish(request, start, identity, result, {"stopped": True, "tools": True})
+        self._finish(request, start, failed.turn_id, result, Move.KEEP, has_tools=True)
 
     async def _keep_waiting_turn(self, ctx: MessageContext) -> None:
         transcript = self._transcript
@@ -491,9 +498,8 @@ class ConversationAgent(HostedAgent, Evictable):
             logger.warning(_FORGETS_TOOLS, self.id, turn_id, _LOST_STEPS)
         start, steps = answered or (start, stopping.StoredSteps(None))
         stopped = await self._replay(TurnRequest({}), turn_id, start, steps, ctx)
-        undo = self._undo(start, stopped.state, start.waiting["turns"])
-        is_paused = "paused" in start.waiting
-        may_share = is_paused and self._all_hosts_are_current()
+        undo = self._undo(start, stopped.state, start.phase.turns)
+        may_share = isinstance(start.phase, Paused) and self._all_hosts_are_current()
         kept = transcript.without_requests(undo, has_tools=answered is not None or has_lost_steps)
         self._replace_snapshot(stopped.state, kept, may_share=may_share)
 
@@ -513,10 +519,10 @@ class ConversationAgent(HostedAgent, Evictable):
             # This turn may have been refused, or not have got as far as an earlier answer.
             answered = await answering.stopped(self.runtime, self.id, start)
             start, steps = answered or (start, await stopping.StoredSteps.of(self._cluster, job))
-            if stopped is None or answered or not steps.is_empty or "paused" in start.waiting:
+            if stopped is None or answered or not steps.is_empty or isinstance(start.phase, Paused):
                 stopped = await self._replay(request, turn_id, start, steps, ctx)
         result = TurnResult(stopped.state, TurnResponse(usage=stopped.usage))
-        self._finish(request, start, identity, result, {"stopped": True, "tools": stopped.has_finished_tools})
+        self._finish(request, start, turn_id, result, Move.KEEP, has_tools=stopped.has_finished_tools)
         return True
 
     async def _replay(

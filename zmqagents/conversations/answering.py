@@ -3,7 +3,7 @@
 Such a turn leaves its requests open. The same answers continue it as a retry would, and other answers are refused.
 
 - A failed job has its journal. The next job starts with a copy of that, and a call reads it.
-- A failed call has no journal, so it stores its notes beside the open requests, as ``waiting["failed"]``.
+- A failed call has no journal, so it stores its notes beside the open requests, as a ``FailedCall``.
 
 A journal expires with its job. A request with approvers then still has its ``Precedent``, and refuses every answer.
 """
@@ -23,6 +23,7 @@ from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.journal import TurnJournal
 from zmqagents.conversations.messages import ConversationTurn, ExtendedConversationTurn, TurnInput, dump, load
 from zmqagents.conversations.order import UNFINISHED
+from zmqagents.conversations.phases import Idle, Paused
 from zmqagents.conversations.stopping import StoredSteps, WatchedJournal
 from zmqagents.conversations.transcript import Transcript
 from zmqagents.errors import InvalidAnswerError, JobNotFoundError, StateError, StateStoreError
@@ -91,11 +92,11 @@ async def failed_job(
 async def _failed_answers(
     runtime: AgentRuntime, agent: AgentId, start: TurnStart, states: tuple[JobState, ...] = _FAILED
 ) -> list[FailedAnswer]:
-    if start.given.answers is None:
+    if start.given.answers is None or isinstance(start.phase, Idle):
         return []
-    job = await failed_job(runtime, agent, start.waiting["ids"], states)
+    job = await failed_job(runtime, agent, start.phase.ids, states)
     failed = [] if job is None else [job]
-    if (call := start.waiting.get("failed")) is not None:
+    if (call := start.phase.failed) is not None:
         failed.append(FailedAnswer(call["id"], load(TurnInput, call["given"]), notes=call["notes"]))
     return failed
 
@@ -118,7 +119,7 @@ async def continued(
     failed = [] if is_first_answer else await _failed_answers(runtime, agent, start)
     for other in (one for one in failed if not one.has_answers_of(start.given)):
         # A tool that calls `ask` finishes after a rejection too, and an approval contradicts nothing that it has done.
-        if not (other.has_only_rejected and "paused" in start.waiting):
+        if not (other.has_only_rejected and isinstance(start.phase, Paused)):
             raise InvalidAnswerError(
                 f"turn {other.turn_id!r} has answered {other.given.answers!r:.200}, and tools had finished when it"
                 " ended: give the same answers and arguments to continue it, or call dismiss(), which keeps those tools"
@@ -141,7 +142,8 @@ async def continued(
 
 def after_failure(transcript: Transcript, start: TurnStart, turn: TurnContext, *, is_job: bool) -> Transcript:
     """The transcript with what the next answer needs of this turn, which has failed or was cancelled."""
-    notes = turn.notes_after_failure() if start.waiting else None
+    is_idle = isinstance(start.phase, Idle) or isinstance(transcript.phase, Idle)  # a tool may have dismissed them
+    notes = None if is_idle else turn.notes_after_failure()
     if notes is None:
         return transcript
     if start.given.answers is None:  # the host can't compare answers that are in a framework's own types

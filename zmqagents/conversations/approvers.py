@@ -17,6 +17,7 @@ from msgspec import structs
 
 from zmqagents.conversations.admission import TurnStart, checked_answers, editable_requests, waits_for_answers
 from zmqagents.conversations.messages import Decision, InputRequest, TurnInput, load
+from zmqagents.conversations.phases import Paused
 from zmqagents.conversations.transcript import Transcript
 from zmqagents.errors import InvalidAnswerError, StateError, StateStoreError, StoreError
 from zmqagents.runtime.context import current_user
@@ -87,7 +88,7 @@ class Approvers:
     def _filing(self, request: InputRequest, transcript: Transcript) -> Write:
         agent = str(self.agent)
         identifier = approvals.approval_id(self._records.clock.now_ms(), agent, request.id)
-        guard = Guard(identifier, request.approvers or "", transcript.requester, agent)
+        guard = Guard(identifier, request.approvers or "", transcript.phase.requester, agent)
         is_editable = request.id in self._editable(transcript)
         approval = Approval(self._key(request.id), guard, request.kind, request.id, is_editable)
         return approval.write(Content(request.text, request.tool, request.arguments).checked())
@@ -159,7 +160,7 @@ class Approvers:
             raise waits_for_answers(one["id"] for one in start.transcript.requests)
         if not answers:
             raise InvalidAnswerError("the answers are empty")
-        own = start.waiting.get("collected", {}).keys()
+        own = start.transcript.collected.keys()
         if unknown := answers.keys() - ({one["id"] for one in start.transcript.asked} - own):
             raise InvalidAnswerError(f"{sorted(unknown)!r:.200} are not among the open requests")
         return answers
@@ -205,7 +206,7 @@ class Approvers:
         transcript = start.transcript
         guarded = {request.id for request in self.guarded_in(transcript)}
         given = {name: answer for name, answer in (start.given.answers or {}).items() if name not in guarded}
-        collected = {**start.waiting.get("collected", {}), **given}
+        collected = {**start.transcript.collected, **given}
         answers = {**collected, **{one.approval.name: one.content.answer for one in standing}}
         requests = [self.assigned(load(InputRequest, one)) for one in transcript.asked]
         answered = [request for request in requests if request.id in answers]
@@ -239,7 +240,7 @@ class Approvers:
             AlreadyDecidedError: An earlier turn has acted on them, and its steps are lost.
         """
         has_only_rejected = all(answer is False for answer in (start.given.answers or {}).values())
-        if not start.decided or (has_only_rejected and "paused" in start.waiting):  # see `answering.continued`
+        if not start.decided or (has_only_rejected and isinstance(start.phase, Paused)):  # see `answering.continued`
             return []
         run = current_run()
         while True:  # until no approver has changed a record in between

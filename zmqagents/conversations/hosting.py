@@ -21,6 +21,7 @@ from zmqagents.conversations.agent import DEFAULT_MAX_HISTORY, ConversationAgent
 from zmqagents.conversations.base import Hosting, OptionsOf
 from zmqagents.conversations.history import StateFiles
 from zmqagents.conversations.objects import call_factory
+from zmqagents.conversations.phases import Idle
 from zmqagents.conversations.source import AgentSource
 from zmqagents.conversations.transcript import TRANSCRIPT_KEY, Transcript
 from zmqagents.conversations.turn import agent_type
@@ -292,11 +293,11 @@ def _migration(adapter: Adapter[Any], state_key: str, migrate: Migrate) -> Migra
         # `migrate` may drop files from the state, also in place, so the history first takes them back.
         members = {key: value for key, value in stored.items() if key != TRANSCRIPT_KEY}
         transcript = transcript.following(StateFiles(members), StateFiles(None), may_share=False)
-        waiting = transcript.waiting
-        if waiting is not None and "before" in waiting:
-            waiting = {**waiting, "before": await convert(waiting["before"], version)}
+        phase = transcript.phase
+        if not isinstance(phase, Idle) and phase.before is not None:
+            phase = phase.amended(before=await convert(phase.before, version))
         # `undo` is a difference from the state in its old shape.
-        transcript = replace(transcript, waiting=waiting, undo=None)
+        transcript = replace(transcript, phase=phase, undo=None)
         return {**await convert(members, version), TRANSCRIPT_KEY: transcript.stored()}
 
     return convert_conversation

@@ -16,8 +16,8 @@ import msgspec
 from zmqagents.conversations import history
 from zmqagents.conversations.differences import restore
 from zmqagents.conversations.history import StateFiles, StoredTurn
+from zmqagents.conversations.phases import ConversationPhase, FailedCall, Idle, Move, load_phase, next_phase
 from zmqagents.errors import JobConflictError, ReplaceRefusedError, SerializationError
-from zmqagents.runtime.context import User
 from zmqagents.runtime.serialization.state import FrozenState, JsonList, encode_state
 
 TRANSCRIPT_KEY = "conversation"
@@ -32,12 +32,7 @@ class Transcript:
     revision: int = 0
     """Counts the changes of the agent's state."""
     turns: list[StoredTurn] = field(default_factory=list)
-    waiting: dict[str, Any] | None = None
-    """While requests are open. ``ids`` maps their ids to the adapter's, and ``key`` is the idempotency key of the turn
-    that answers. ``turns`` counts the turns of the exchange, and ``before``, unless it is missing, is the agent's state
-    before them. ``paused`` has the input and the notes of a turn that has called ``ask``. ``context`` and ``user``
-    are optional. If any request has approvers, ``asked`` has all requests, and ``collected`` the owner's answers.
-    ``answering`` explains ``failed``."""
+    phase: ConversationPhase = field(default_factory=Idle)
     undo: dict[str, Any] | None = None
     """After an exchange has ended: the number of its ``turns``, and the state ``before`` them as a difference."""
 
@@ -45,35 +40,27 @@ class Transcript:
     def of(cls, stored: Mapping[str, Any]) -> Transcript:
         """The inverse of ``stored``. It skips what a later release has added."""
         turns = stored.get("latest_turns", [])[::-1]
-        waiting = stored.get("waiting")
-        waiting = waiting[0] if isinstance(waiting, list) else waiting
-        return cls(stored.get("revision", 0), turns, waiting, stored.get("undo"))
+        return cls(stored.get("revision", 0), turns, load_phase(stored.get("waiting")), stored.get("undo"))
 
     def stored(self) -> dict[str, Any]:
         """The newest turn comes first, next to the end of the agent's state, so that a turn changes one chunk."""
-        members: dict[str, Any] = {"revision": self.revision, "waiting": self.waiting, "undo": self.undo}
-        if self.waiting is not None and "asked" in self.waiting:
-            members["waiting"] = [
-                self.waiting
-            ]  # release 0.3.0 would take the requester's answers; this fails its turns
+        members = {"revision": self.revision, "waiting": self.phase.stored(), "undo": self.undo}
         return {**members, "latest_turns": JsonList(reversed(self.turns))}
 
     @property
     def requests(self) -> list[dict[str, Any]]:
         """The open ones."""
-        return [] if self.waiting is None else self.turns[-1]["response"]["requests"]
+        return [] if isinstance(self.phase, Idle) else self.turns[-1]["response"]["requests"]
 
     @property
     def asked(self) -> list[dict[str, Any]]:
         """As ``requests``, with those whose answers are collected."""
-        asked: list[dict[str, Any]] = (self.waiting or {}).get("asked", self.requests)
-        return asked
+        return [] if isinstance(self.phase, Idle) else self.phase.asked or self.requests
 
     @property
-    def requester(self) -> User | None:
-        """The user whose turn has made the open requests."""
-        user = (self.waiting or {}).get("user")
-        return None if user is None else User(user[0], user[1:])
+    def collected(self) -> Mapping[str, Any]:
+        """The owner's answers to some of ``asked``."""
+        return {} if isinstance(self.phase, Idle) else self.phase.collected or {}
 
     def find(self, turn_id: str, state: Mapping[str, Any]) -> StoredTurn | None:
         """A finished turn with all its contents, unless it has left the history."""
@@ -86,13 +73,13 @@ class Transcript:
         """The latest turns with all their contents, oldest first."""
         return history.expanded(self.turns[-count:], StateFiles(state)) if count else []
 
-    # -- rolling back --------------------------------------------------------------------------------------------------
+    # -- the last exchange ---------------------------------------------------------------------------------------------
 
     @property
     def exchange(self) -> list[StoredTurn]:
         """The turns of the last exchange, if it can be rolled back."""
-        known = self.waiting or self.undo
-        return [] if known is None else self.turns[-known["turns"] :]
+        count = self.phase.turns or (0 if self.undo is None else self.undo["turns"])
+        return self.turns[-count:] if count else []
 
     @property
     def dismissed_turns(self) -> list[StoredTurn]:
@@ -102,18 +89,11 @@ class Transcript:
     def state_before(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
         """The agent's state before ``exchange``. Raises ReplaceRefusedError."""
         if self.undo is None:
-            before: Mapping[str, Any] = (self.waiting or {}).get("before", state)
-            return before
+            return self.phase.before or state
         try:
             return dict(restore(state, self.undo["before"]))
         except (LookupError, TypeError):
             raise ReplaceRefusedError("the last turn can't be replaced: the state was edited since") from None
-
-    def rolled_back(self) -> Transcript:
-        """After ``exchange`` was dismissed or replaced."""
-        count = len(self.exchange)
-        cancelled = [{**turn, "cancelled": True} for turn in self.exchange]
-        return Transcript(self.revision + 1, self.turns[:-count] + cancelled)
 
     @property
     def request_ids(self) -> list[str]:
@@ -121,29 +101,46 @@ class Transcript:
         turns = self.exchange or self.dismissed_turns
         return [one["id"] for turn in turns for one in turn["response"].get("requests", ())]
 
-    def after_failed_answer(self, failed: dict[str, Any]) -> Transcript:
-        """After a call has answered, finished tools, and failed. See ``answering``."""
-        waiting = {**(self.waiting or {}), "failed": failed}
-        return replace(self, turns=[*self.turns[:-1], {**self.turns[-1], "tools": True}], waiting=waiting)
-
-    def without_requests(self, undo: dict[str, Any], *, has_tools: bool = False) -> Transcript:
-        """After the open requests were dismissed with ``keep=True``. A failed answer may have finished tools."""
-        last = {**self.turns[-1], "tools": True} if has_tools else self.turns[-1]
-        response = {name: value for name, value in last["response"].items() if name != "requests"}
-        turns = [*self.turns[:-1], {**last, "response": response, "stopped": True}]
-        return Transcript(self.revision + 1, turns, None, undo)
-
-    # -- size ----------------------------------------------------------------------------------------------------------
+    # -- moves ---------------------------------------------------------------------------------------------------------
 
     def appended(self, turn: StoredTurn, max_turns: int, *, may_share: bool) -> Transcript:
-        """With another finished turn, and without ``waiting`` and ``undo``."""
+        """With another finished turn in its history. A move has to follow."""
         turns = self.turns
         if may_share and "output" in turn["response"]:
             turns = history.with_shared_output(turns, turn["response"]["output"])
         turns = [*turns, turn]
         if len(turns) > max_turns + max_turns // 10:  # in batches, since this changes another chunk
             del turns[:-max_turns]
-        return Transcript(self.revision + 1, turns)
+        return replace(self, turns=turns)
+
+    def moved(self, move: Move, *, undo: dict[str, Any] | None = None, **members: Any) -> Transcript:
+        """After a move. ``members`` are the fields of the next phase."""
+        # While the same requests are open the revision stays, so that a failed answer finds its steps again.
+        revision = self.revision if move.leaves_requests_open else self.revision + 1
+        return Transcript(revision, self.turns, next_phase(self.phase, move, **members), undo)
+
+    def rolled_back(self) -> Transcript:
+        """After ``exchange`` was dismissed or replaced."""
+        cancelled = [{**turn, "cancelled": True} for turn in self.exchange]
+        return replace(self, turns=self.turns[: -len(cancelled)] + cancelled).moved(Move.ROLL_BACK)
+
+    def after_failed_answer(self, failed: FailedCall) -> Transcript:
+        """After a call has answered, finished tools, and failed. See ``answering``."""
+        turns = [*self.turns[:-1], {**self.turns[-1], "tools": True}]
+        return replace(self, turns=turns).moved(Move.FAIL, failed=failed)
+
+    def without_requests(self, undo: dict[str, Any], *, has_tools: bool = False) -> Transcript:
+        """After the open requests were dismissed with ``keep=True``. A failed answer may have finished tools."""
+        last = {**self.turns[-1], "tools": True} if has_tools else self.turns[-1]
+        response = {name: value for name, value in last["response"].items() if name != "requests"}
+        turns = [*self.turns[:-1], {**last, "response": response, "stopped": True}]
+        return replace(self, turns=turns).moved(Move.KEEP, undo=undo)
+
+    def emptied(self) -> Transcript:
+        """After the agent was reset."""
+        return replace(self, turns=[]).moved(Move.RESET)
+
+    # -- size ----------------------------------------------------------------------------------------------------------
 
     def following(self, old: StateFiles, new: StateFiles, *, may_share: bool) -> Transcript:
         """After the agent's state has changed, with the files that it has gained or lost."""

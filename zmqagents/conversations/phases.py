@@ -1,0 +1,157 @@
+"""A conversation's life cycle: it is ``Idle``, or has open requests and is ``Asking`` or ``Paused``.
+
+The phase is stored as the member ``waiting`` of the transcript: null if it is idle, and otherwise an object with the
+names of the fields below. Release 0.3.0 stored only ``turns``, ``ids``, ``before``, ``paused`` and ``key``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+from typing import Any, ClassVar, Final, TypeAlias, TypedDict
+
+from typing_extensions import Self
+
+from zmqagents.runtime.context import User
+
+
+class FailedCall(TypedDict):
+    """A call that has answered the open requests, finished tools, and failed. It has no journal to record that."""
+
+    id: str
+    given: dict[str, Any]
+    """Its admitted input."""
+    notes: dict[str, Any]
+
+
+@dataclass(frozen=True)
+class Idle:
+    """No request is open, so the next turn begins an exchange, and inherits nothing."""
+
+    turns: ClassVar[int] = 0
+    context: ClassVar[None] = None
+    requester: ClassVar[None] = None
+    before: ClassVar[None] = None
+
+    def stored(self) -> None:
+        """See ``load_phase``."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class AwaitingAnswers:
+    """What ``Asking`` and ``Paused`` share. A field that is None is not stored."""
+
+    turns: int
+    """The number of turns in the exchange so far."""
+    ids: dict[str, str]
+    """The adapter's ids of the requests, by those that callers see."""
+    context: Mapping[str, Any] | None = None
+    """That of the exchange's message."""
+    user: list[str] | None = None
+    """The id of the ``requester``, and then the groups."""
+    before: Mapping[str, Any] | None = None
+    """The agent's state before the exchange; None while that is still its state."""
+    key: str
+    """The idempotency key of the turn that answers."""
+    asked: list[dict[str, Any]] | None = None
+    """If any request has approvers: all requests, also those that are answered."""
+    collected: Mapping[str, Any] | None = None
+    """The owner's answers so far, as they were given."""
+    failed: FailedCall | None = None
+    last_stored: Mapping[str, Any] = field(default_factory=dict, repr=False, compare=False)
+    """Preserves the order of the stored members, and those that a later release has added."""
+
+    @property
+    def requester(self) -> User | None:
+        """The user whose turn has made the requests."""
+        return None if self.user is None else User(self.user[0], self.user[1:])
+
+    def amended(self, **changes: Any) -> Self:
+        """With these fields changed. Those that were None are stored after the others."""
+        return replace(self, last_stored=self._members(), **changes)
+
+    def stored(self) -> dict[str, Any] | list[dict[str, Any]]:
+        """See ``load_phase``."""
+        # Release 0.3.0 would take the requester's answers in place of the approvers'. A list fails its turns.
+        return self._members() if self.asked is None else [self._members()]
+
+    def _members(self) -> dict[str, Any]:
+        known = {name: getattr(self, name, None) for name in _STORED_FIELDS}
+        return {**self.last_stored, **{name: value for name, value in known.items() if value is not None}}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Asking(AwaitingAnswers):
+    """The adapter has returned requests. Its state holds them, and the turn that answers continues from there."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Paused(AwaitingAnswers):
+    """A tool has called ``ask``. The state is as before that turn, whose input runs again once it is answered."""
+
+    paused: dict[str, Any]
+    """That turn's stored ``TurnNotes``, and its ``input``."""
+
+
+ConversationPhase: TypeAlias = Idle | Asking | Paused
+
+_STORED_FIELDS: Final = ("turns", "ids", "context", "user", "before", "paused", "key", "asked", "collected", "failed")
+
+
+def load_phase(stored: dict[str, Any] | list[dict[str, Any]] | None) -> ConversationPhase:
+    """The inverse of a phase's ``stored``."""
+    if stored is None:
+        return Idle()
+    members = stored[0] if isinstance(stored, list) else stored
+    cls = Paused if "paused" in members else Asking
+    return cls(**{name: members[name] for name in _STORED_FIELDS if name in members}, last_stored=members)
+
+
+class Move(Enum):
+    """What changes a conversation's transcript."""
+
+    RESPOND = auto()
+    """A turn ends without requests."""
+    REQUEST = auto()
+    """A turn ends with the adapter's requests."""
+    PAUSE = auto()
+    """A turn ends because a tool calls ``ask``."""
+    COLLECT = auto()
+    """A turn brings only some of the answers, and the agent doesn't run."""
+    FAIL = auto()
+    """A call answers, finishes tools, and fails."""
+    KEEP = auto()
+    """A turn is stopped, or requests are dismissed, and what has finished is kept."""
+    ROLL_BACK = auto()
+    """The last exchange is dismissed or replaced."""
+    RESET = auto()
+    """A ``RemoteAgent`` resets the agent."""
+
+    @property
+    def leaves_requests_open(self) -> bool:
+        """Whether it changes neither the agent's state nor what was asked."""
+        return self in (Move.COLLECT, Move.FAIL)
+
+
+# fmt: off
+LIFE_CYCLE: Final[Mapping[Move, Mapping[type[ConversationPhase], type[ConversationPhase]]]] = {
+    Move.RESPOND:   {Idle: Idle,   Asking: Idle,   Paused: Idle},
+    Move.REQUEST:   {Idle: Asking, Asking: Asking, Paused: Asking},
+    Move.PAUSE:     {Idle: Paused, Asking: Paused, Paused: Paused},
+    Move.COLLECT:   {              Asking: Asking, Paused: Paused},
+    Move.FAIL:      {              Asking: Asking, Paused: Paused},
+    Move.KEEP:      {Idle: Idle,   Asking: Idle,   Paused: Idle},
+    Move.ROLL_BACK: {Idle: Idle,   Asking: Idle,   Paused: Idle},
+    Move.RESET:     {Idle: Idle,   Asking: Idle,   Paused: Idle},
+}
+"""For each move, the phase after it by the phase before it."""
+# fmt: on
+
+
+def next_phase(phase: ConversationPhase, move: Move, **members: Any) -> ConversationPhase:
+    """The phase after a move, with these fields. Raises KeyError if ``LIFE_CYCLE`` doesn't allow the move."""
+    cls = LIFE_CYCLE[move][type(phase)]
+    if isinstance(phase, AwaitingAnswers) and move.leaves_requests_open:
+        return phase.amended(**members)
+    return cls(**members)
