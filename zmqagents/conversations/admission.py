@@ -1,12 +1,19 @@
-"""Whether a conversation can take a request, and where its turn starts. Nothing here changes the conversation."""
+"""Whether a conversation can take a request, and where its turn starts. Nothing here does I/O, reads a clock or logs.
+
+``ConversationAgent`` gathers what is recorded outside the transcript, calls ``admit``, and performs the result.
+
+Three refusals are not made here, because each depends on a write. An approver's decision is checked as it is bound to
+the turn, and a ``Precedent`` as it is set (``approvers.py``): of two hosts that race, only one may act on a decision.
+A job finds that a later one has got further as it copies that one's journal (``answering.py``).
+"""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from functools import cached_property
+from typing import Any, TypeAlias
 
-from zmqagents._platform import environment
 from zmqagents.conversations import history
 from zmqagents.conversations.adapter import TurnResult
 from zmqagents.conversations.context import TurnContext
@@ -24,11 +31,11 @@ from zmqagents.conversations.messages import (
 from zmqagents.conversations.notes import TurnNotes
 from zmqagents.conversations.phases import ConversationPhase, Idle, Paused
 from zmqagents.conversations.tool_errors import ToolErrors
-from zmqagents.conversations.transcript import Transcript
+from zmqagents.conversations.transcript import Transcript, conflict
 from zmqagents.conversations.turn import digest_of
-from zmqagents.errors import InputRequiredError, InvalidAnswerError
-from zmqagents.runtime.context import User
-from zmqagents.runtime.durable.jobs.handle import time_of
+from zmqagents.errors import InputRequiredError, InvalidAnswerError, JobCancelledError, JobError
+from zmqagents.runtime.context import User, current_user
+from zmqagents.runtime.durable.execution.outcomes import StoredJournal
 from zmqagents.runtime.durable.store.approvals import Approval, check_approval
 
 
@@ -61,6 +68,7 @@ class TurnRequest:
     can_wait: bool = False
     """Whether the caller waits for an earlier turn if the response names one. Other calls overtake a retry."""
     native: NativeTurn | None = None
+    user: User | None = field(default_factory=current_user)
 
     @classmethod
     def of(cls, message: ConversationTurn | ExtendedConversationTurn | str) -> TurnRequest:
@@ -71,10 +79,68 @@ class TurnRequest:
             return cls(message.input, message.id, can_wait=True)
         return cls(message.input, message.id, message.context, message.replaces, message.force, can_wait=True)
 
+    @cached_property
+    def given(self) -> TurnInput:
+        """The loaded ``input``. Raises ValueError."""
+        return load(TurnInput, self.input)
+
     @property
     def extras(self) -> dict[str, Any]:
         """What distinguishes it from another request with the same input."""
         return {name: value for name, value in (("context", self.context), ("replaces", self.replaces)) if value}
+
+
+@dataclass(frozen=True)
+class FailedAnswer:
+    """A turn that has finished tools, with either its job's journal or its call's notes."""
+
+    turn_id: str
+    given: TurnInput
+    journal: StoredJournal | None = None
+    notes: Mapping[str, Any] | None = None
+    sent: Mapping[str, Any] | None = None
+    """The input in a job's message, which may have only the last answers."""
+
+    def has_answers_of(self, given: TurnInput) -> bool:
+        """Whether the answers and the edited arguments are equal. The reason and who has decided may differ."""
+        return self.given.answers == given.answers and _arguments_in(self.given) == _arguments_in(given)
+
+    @property
+    def has_only_rejected(self) -> bool:
+        """Whether no tool has run with an approval."""
+        return all(answer is False for answer in (self.given.answers or {}).values())
+
+
+def _arguments_in(given: TurnInput) -> dict[str, Any]:
+    return {name: decision.arguments for name, decision in given.decisions.items() if decision.arguments is not None}
+
+
+@dataclass(frozen=True)
+class Tally:
+    """All answers so far, where a request has approvers and so they may come singly."""
+
+    given: TurnInput
+    missing: tuple[InputRequest, ...] = ()
+    """The requests that still lack an answer."""
+    collected: Mapping[str, Any] = field(default_factory=dict)
+    """The owner's answers, as they were given."""
+    decided: tuple[Approval, ...] = ()
+    """The records of the approvers' decisions."""
+
+
+@dataclass(frozen=True)
+class EarlierWork:
+    """What earlier turns and attempts have left that bears on a request."""
+
+    finished: history.StoredTurn | None = None
+    """The turn with its id, with all contents."""
+    cached: tuple[str, Any] | None = None
+    """The digest and the response that ``RecentTurns`` has for its id."""
+    tally: Tally | None = None
+    """None unless an open request has approvers."""
+    failed: Sequence[FailedAnswer] = ()
+    overtaken_id: str = ""
+    """The id of its own job, if that has finished tools at another revision, whose steps it can't replay."""
 
 
 @dataclass(frozen=True)
@@ -90,19 +156,34 @@ class TurnStart:
     """That of the exchange's message."""
     user: User | None = None
     """Whom the turn works for: after an approver's decision, still the requester."""
-    missing: tuple[InputRequest, ...] = ()
-    """The requests that still lack an answer, if they are collected singly. The agent doesn't run until none does."""
-    collected: Mapping[str, Any] = field(default_factory=dict)
-    """The owner's answers so far, as they were given."""
     decided: tuple[Approval, ...] = ()
     """The records of the approvers' decisions."""
     failed_notes: Mapping[str, Any] | None = None
     """Those of a failed call with the same answers."""
+    failed_job: FailedAnswer | None = None
+    """A failed job with the same answers."""
 
     @property
     def phase(self) -> ConversationPhase:
         """The phase in which the turn finds the conversation."""
         return self.transcript.phase
+
+    @property
+    def failed_journal(self) -> StoredJournal | None:
+        """That of ``failed_job``."""
+        return None if self.failed_job is None else self.failed_job.journal
+
+    @property
+    def has_earlier_steps(self) -> bool:
+        """Whether it continues a failed turn."""
+        return self.failed_job is not None or self.failed_notes is not None
+
+    def continuing(self, failed: Iterable[FailedAnswer]) -> TurnStart:
+        """With the records of those that had its answers."""
+        same = [one for one in failed if one.has_answers_of(self.given)]
+        notes = next((one.notes for one in same if one.notes is not None), None)
+        job = next((one for one in same if one.journal is not None), None)
+        return replace(self, failed_notes=notes, failed_job=job)
 
     def resumed(self) -> tuple[TurnInput, TurnNotes | None]:
         """The input for the adapter, and the notes of the paused or failed turn that it continues."""
@@ -120,9 +201,117 @@ class TurnStart:
         return replace(paused, decisions={**paused.decisions, **decisions}), notes
 
 
-def admitted_input(request: TurnRequest, transcript: Transcript, *, can_edit_arguments: bool) -> TurnInput:
+@dataclass(frozen=True)
+class RepeatResponse:
+    """The turn has succeeded already. Its caller gets the dumped response, or else the framework's own."""
+
+    response: dict[str, Any]
+    native: Any = None
+
+
+@dataclass(frozen=True)
+class RefuseTurn:
+    """The conversation doesn't take the request."""
+
+    error: Exception
+
+
+@dataclass(frozen=True)
+class CollectAnswers:
+    """The turn brings only some answers. The agent doesn't run until none is missing."""
+
+    tally: Tally
+
+
+@dataclass(frozen=True)
+class RunTurn:
+    """The agent takes the turn."""
+
+    start: TurnStart
+    overruled: tuple[str, ...] = ()
+    """The ids of failed turns that had rejected what this one approves. Their tools run again."""
+
+
+TurnAdmission: TypeAlias = RepeatResponse | RefuseTurn | CollectAnswers | RunTurn
+
+
+def admit(
+    transcript: Transcript,
+    request: TurnRequest,
+    earlier: EarlierWork,
+    *,
+    state: Any = None,
+    can_edit_arguments: bool = False,
+) -> TurnAdmission:
+    """Decide what becomes of a request. Raises ValueError if its input is malformed.
+
+    Args:
+        transcript: If the request replaces a turn, that is rolled back already.
+        request: The request for a turn.
+        earlier: What the transcript doesn't show.
+        state: The adapter's state that belongs to ``transcript``.
+        can_edit_arguments: As the adapter has it.
+    """
+    if (repeat := _repeat(request, earlier)) is not None:
+        return repeat
+    phase = transcript.phase
+    context = phase.context or request.context
+    tally = earlier.tally
+    if tally is None:
+        try:
+            given = _admitted_input(request, transcript, can_edit_arguments=can_edit_arguments)
+        except (InputRequiredError, InvalidAnswerError) as error:
+            return RefuseTurn(error)
+        start = TurnStart(given, transcript, state, context, phase.requester or request.user)
+    elif tally.missing:
+        return CollectAnswers(tally)
+    else:  # the sender may be an approver, for whom the turn must not work
+        start = TurnStart(tally.given, transcript, state, context, phase.requester, tally.decided)
+    return _after_failures(start, earlier)
+
+
+def _repeat(request: TurnRequest, earlier: EarlierWork) -> RepeatResponse | RefuseTurn | None:
+    """None if the request's id is new."""
+    native = request.native
+    if native is not None and earlier.cached is not None:
+        digest, response = earlier.cached
+        return RepeatResponse({}, response) if digest == native.digest else RefuseTurn(conflict(request.id))
+    known = earlier.finished
+    if known is None:
+        return None
+    # Two messages of a framework can have the same text, which is all that the history has of them.
+    is_other_native = native is not None and known.get("native", native.digest) != native.digest
+    if is_other_native or not history.is_same_request(known, request.input, request.extras):
+        return RefuseTurn(conflict(request.id))
+    if known.get("stopped"):
+        return RefuseTurn(JobCancelledError(f"turn {request.id!r} was stopped and kept: continue with a new turn"))
+    return RepeatResponse({**known["response"], "truncated": True} if known.get("truncated") else known["response"])
+
+
+def _after_failures(start: TurnStart, earlier: EarlierWork) -> RunTurn | RefuseTurn:
+    """A turn may run unless it would repeat or contradict tools that have finished."""
+    if earlier.overtaken_id:
+        text = (
+            f"turn {earlier.overtaken_id!r} has finished tools, and the conversation has changed since, so another"
+            " attempt would repeat them: send a new turn, or call cancel(keep=True) so that the model remembers them"
+        )
+        return RefuseTurn(JobError(text))
+    others = [one for one in earlier.failed if not one.has_answers_of(start.given)]
+    for other in others:
+        # A tool that calls `ask` finishes after a rejection too, and an approval contradicts nothing that it has done.
+        if not (other.has_only_rejected and isinstance(start.phase, Paused)):
+            text = (
+                f"turn {other.turn_id!r} has answered {other.given.answers!r:.200}, and tools had finished when it"
+                " ended: give the same answers and arguments to continue it, or call dismiss(), which keeps those tools"
+                " if the framework can"
+            )
+            return RefuseTurn(InvalidAnswerError(text))
+    return RunTurn(start.continuing(earlier.failed), tuple(one.turn_id for one in others))
+
+
+def _admitted_input(request: TurnRequest, transcript: Transcript, *, can_edit_arguments: bool) -> TurnInput:
     """The request's input, if the conversation can take it now. Raises what ``checked_input`` does."""
-    given = load(TurnInput, request.input)
+    given = request.given
     open_ids = () if isinstance(transcript.phase, Idle) else transcript.phase.ids.values()
     if request.native is not None and any(request_id in request.native.answered for request_id in open_ids):
         return given  # the framework checks its own answers
@@ -172,21 +361,6 @@ def checked_answers(given: TurnInput, requests: Sequence[InputRequest], editable
         if decision != Decision():
             decisions[request.id] = decision
     return replace(given, answers=answers, decisions=decisions)
-
-
-def stored_turn(
-    request: TurnRequest, turn_id: str, given: dict[str, Any], response: dict[str, Any], flags: Mapping[str, bool]
-) -> history.StoredTurn:
-    """What the history has of a turn that ends now. ``given`` is its admitted input."""
-    finished = time_of(environment.current.wall_us() // 1_000).isoformat(timespec="milliseconds")
-    turn: dict[str, Any] = {"id": turn_id, "finished": finished, "input": given, "response": response}
-    turn |= {name: True for name, is_set in flags.items() if is_set}
-    if request.extras or given != request.input:
-        turn["digest"] = history.request_digest(request.input, request.extras)
-    if request.native is not None and request.id:
-        turn["native"] = request.native.digest
-    turn["bytes"] = history.size_of(turn)
-    return turn
 
 
 def waits_for_answers(request_ids: Iterable[str]) -> InputRequiredError:

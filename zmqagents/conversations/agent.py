@@ -19,16 +19,28 @@ from typing import Any, ClassVar, cast
 
 from autogen_core import AgentInstantiationContext, MessageContext, rpc
 
+from zmqagents._platform import environment
 from zmqagents.conversations import admission, answering, history, stopping
 from zmqagents.conversations.adapter import Adapter, TurnResult
-from zmqagents.conversations.admission import TurnRequest, TurnStart
+from zmqagents.conversations.admission import (
+    CollectAnswers,
+    EarlierWork,
+    FailedAnswer,
+    RefuseTurn,
+    RepeatResponse,
+    RunTurn,
+    Tally,
+    TurnAdmission,
+    TurnRequest,
+    TurnStart,
+)
 from zmqagents.conversations.approvers import Approvers
 from zmqagents.conversations.base import HostedAgent, Hosting, Outcome, has_reader, is_job, send_text, send_turn_part
 from zmqagents.conversations.context import PausedError, TurnContext
 from zmqagents.conversations.differences import difference
 from zmqagents.conversations.handles import needs_upgrade
 from zmqagents.conversations.history import StateFiles
-from zmqagents.conversations.journal import TurnJournal, check_retryable
+from zmqagents.conversations.journal import TurnJournal, is_overtaken
 from zmqagents.conversations.messages import (
     FRONTEND_TOOLS,
     ConversationDismissal,
@@ -48,18 +60,17 @@ from zmqagents.conversations.messages import (
 )
 from zmqagents.conversations.notes import TurnNotes
 from zmqagents.conversations.objects import copied
-from zmqagents.conversations.order import TurnOrder
+from zmqagents.conversations.order import UNFINISHED, TurnOrder
 from zmqagents.conversations.phases import Idle, Move, Paused
 from zmqagents.conversations.replacing import check_replaceable
 from zmqagents.conversations.source import AgentSource
 from zmqagents.conversations.stopping import StoppedTurn
 from zmqagents.conversations.tool_errors import ToolErrors
-from zmqagents.conversations.transcript import TRANSCRIPT_KEY, RecentTurns, Transcript, conflict, fitted, summary_of
+from zmqagents.conversations.transcript import TRANSCRIPT_KEY, RecentTurns, Transcript, fitted, summary_of
 from zmqagents.conversations.turn import Turn, TurnToken
 from zmqagents.errors import (
     InputRequiredError,
     InvalidAnswerError,
-    JobCancelledError,
     JobError,
     JobNotFoundError,
     ReplaceRefusedError,
@@ -68,9 +79,10 @@ from zmqagents.errors import (
 )
 from zmqagents.runtime.activations.catalog import Evictable
 from zmqagents.runtime.activations.persistence import persistent, state_version_of
-from zmqagents.runtime.context import current_user
+from zmqagents.runtime.durable.jobs.handle import time_of
 from zmqagents.runtime.durable.jobs.steps import forgo_cleanup, hide_message, is_recording
 from zmqagents.runtime.durable.store.approvals import Approval
+from zmqagents.runtime.durable.store.message import JobState
 from zmqagents.runtime.limits.concurrency import concurrency, interleave
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.runtime.serialization.state import FrozenState
@@ -178,12 +190,13 @@ class ConversationAgent(HostedAgent, Evictable):
         """Drop the open requests, but not the tools that an answer has finished. Returns False if none is open."""
         if not self._waits_after(message.turn_id):
             return False
-        answered = await answering.dismissed(self.runtime, self.id, self._waiting_start())
-        if answered is not None and self._source.first.can_keep:
-            await self._keep_failed_answer(*answered, ctx)
+        # The answer may be waiting for a retry.
+        failed, has_lost_steps = await self._tools_under_answers((*answering.FAILED, *UNFINISHED))
+        if failed and self._source.first.can_keep:
+            await self._keep_failed_answer(failed, ctx)
             return True
-        if answered is not None or await self._approvers.precedents(self._transcript):
-            reason = _LOST_STEPS if answered is None else "its adapter can't keep a turn"
+        if failed or has_lost_steps:
+            reason = _LOST_STEPS if has_lost_steps else "its adapter can't keep a turn"
             logger.warning(_FORGETS_TOOLS, self.id, self._transcript.turns[-1]["id"], reason)
         self._replace_snapshot(self._state_before(), self._transcript.rolled_back())
         return True
@@ -212,79 +225,94 @@ class ConversationAgent(HostedAgent, Evictable):
     # -- admission -----------------------------------------------------------------------------------------------------
 
     async def _converse(self, request: TurnRequest, ctx: MessageContext) -> Outcome:
-        """Deduplicate a request, wait for earlier turns, check the open requests, and run the turn."""
+        """Wait for earlier turns, gather what they have left, and do what ``admit`` decides."""
         forgo_cleanup()  # Stop must not wait for a replay, nor cause one
         hide_message()
-        if (repeated := self._outcome_of_repeat(request)) is not None:
-            return repeated
+        earlier = self._earlier_by_id(request)
+        if earlier is not None:  # a repeat waits for nothing
+            verdict = admission.admit(self._transcript, request, earlier)
+        elif ahead := await self._wait_in_line(request, ctx):
+            return Outcome({}, behind=ahead)
+        else:
+            verdict = await self._admit(request, ctx.message_id)
+        match verdict:
+            case RepeatResponse(response, native):
+                return Outcome(response, native)
+            case RefuseTurn(error):
+                raise error
+            case CollectAnswers(tally):
+                return self._collect(request, tally, ctx)
+            case RunTurn(start, overruled):
+                for turn_id in overruled:
+                    logger.warning("%s repeats the tools that followed the rejection in turn %r", self.id, turn_id)
+                return await self._run_turn(request, start, ctx)
+
+    def _earlier_by_id(self, request: TurnRequest) -> EarlierWork | None:
+        """What the conversation has under the request's id; None if that is new."""
+        if not request.id:
+            return None
+        if request.native is not None and (cached := self._recent.find(request.id)) is not None:
+            return EarlierWork(cached=cached)
+        finished = self._transcript.find(request.id, self._pack(self._state))
+        return None if finished is None else EarlierWork(finished)
+
+    async def _wait_in_line(self, request: TurnRequest, ctx: MessageContext) -> str:
+        """A job waits for earlier turns here. A call gets the id of one that its caller has to wait for."""
         if self._is_in_turn:  # the runtime lets a call chain re-enter its own agent
             raise RuntimeError(
                 f"{self.id} is called by its own turn, and could never respond: use another conversation"
             )
         if is_recording():
             await self._order.wait_as_job(self._cluster, self.id, ctx.message_id)
-        elif request.can_wait and not is_job(ctx) and (ahead := await self._turn_ahead()):
-            return Outcome({}, behind=ahead)
-        start = await self._admit(request)
-        if start.missing:
-            return self._collect(request, start, ctx)
-        return await self._run_turn(request, start, ctx)
+        elif request.can_wait and not is_job(ctx):
+            with suppress(StateError, JobError):  # the store has no jobs, or fails; a call doesn't depend on them
+                return await self._order.ahead_of_call(self._cluster, self.id)
+        return ""
 
-    def _outcome_of_repeat(self, request: TurnRequest) -> Outcome | None:
-        """None if the request is new. Raises JobConflictError if its id was used for another."""
-        if not request.id:
-            return None
-        native = request.native
-        if native is not None and (cached := self._recent.response_to(request.id, native.digest)) is not None:
-            return Outcome({}, cached)
-        known = self._transcript.find(request.id, self._pack(self._state))
-        if known is None:
-            return None
-        # Two messages of a framework can have the same text, which is all that the history has of them.
-        is_other_native = native is not None and known.get("native", native.digest) != native.digest
-        if is_other_native or not history.is_same_request(known, request.input, request.extras):
-            raise conflict(request.id)
-        if known.get("stopped"):
-            raise JobCancelledError(f"turn {request.id!r} was stopped and kept: continue with a new turn")
-        return Outcome({**known["response"], "truncated": True} if known.get("truncated") else known["response"])
-
-    async def _turn_ahead(self) -> str:
-        try:
-            return await self._order.ahead_of_call(self._cluster, self.id)
-        except (StateError, JobError):  # the store has no jobs, or fails; a call doesn't depend on them
-            return ""
-
-    async def _admit(self, request: TurnRequest, stopped_id: str = "") -> TurnStart:
-        """Raises InputRequiredError, InvalidAnswerError or ReplaceRefusedError.
-
-        With ``stopped_id``, the request is that cancelled turn's, which is only replayed.
-        """
+    async def _admit(self, request: TurnRequest, job_id: str, *, is_stopped: bool = False) -> TurnAdmission:
+        """Decide on a request with a new id. Raises ReplaceRefusedError, and what ``Approvers.bind`` does."""
         state = self._state
         transcript = self._transcript
-        replaced_id = request.replaces
-        if replaced_id and await check_replaceable(
-            self._cluster, self._approvers, transcript, replaced_id, force=request.force
+        if request.replaces and await check_replaceable(
+            self._cluster, self._approvers, transcript, request.replaces, force=request.force
         ):
             state = self._state_before()
             transcript = transcript.rolled_back()
-        context = transcript.phase.context or request.context
-        start = TurnStart(load(TurnInput, request.input), transcript, state, context, transcript.phase.requester)
-        approvers = self._approvers
-        await approvers.withdraw_strays(start.given.answers or (), transcript)
-        if approvers.guarded_in(transcript):
-            return await (approvers.admit_stopped(start, stopped_id) if stopped_id else approvers.admit(start))
-        given = admission.admitted_input(request, transcript, can_edit_arguments=approvers.can_edit_arguments)
-        return replace(start, given=given, user=start.user or current_user())
+        earlier = await self._earlier_work(request, transcript, job_id, is_stopped=is_stopped)
+        can_edit_arguments = self._source.first.can_edit_arguments
+        return admission.admit(transcript, request, earlier, state=state, can_edit_arguments=can_edit_arguments)
 
-    def _collect(self, request: TurnRequest, start: TurnStart, ctx: MessageContext) -> Outcome:
+    async def _earlier_work(
+        self, request: TurnRequest, transcript: Transcript, job_id: str, *, is_stopped: bool
+    ) -> EarlierWork:
+        """Gather the facts for ``admit``. A stopped turn is only replayed, so it can repeat no tool."""
+        given = request.given
+        approvers = self._approvers
+        await approvers.withdraw_strays(given.answers or (), transcript)
+        is_guarded = bool(approvers.guarded_in(transcript))
+        if is_stopped:
+            return EarlierWork(tally=await approvers.bound_to(job_id, given, transcript) if is_guarded else None)
+        tally = await approvers.bind(given, transcript) if is_guarded else None
+        if is_overtaken(self._transcript.revision):
+            return EarlierWork(tally=tally, overtaken_id=job_id)
+        # The search for a failed job reads the headers of all retained jobs. Only complete answers need it.
+        if tally is None:
+            is_complete = (given.answers or {}).keys() == {one["id"] for one in transcript.requests}
+        else:
+            is_complete = not tally.missing
+        phase = transcript.phase
+        if isinstance(phase, Idle) or phase.ids is self._untried_ids or not is_complete:
+            return EarlierWork(tally=tally)
+        return EarlierWork(tally=tally, failed=await answering.failed_answers(self.runtime, self.id, phase))
+
+    def _collect(self, request: TurnRequest, tally: Tally, ctx: MessageContext) -> Outcome:
         """End a turn that brings only some answers. Its response has the requests that are still open."""
-        response = dump(TurnResponse(requests=start.missing))
-        turn = admission.stored_turn(request, request.id or ctx.message_id, dump(start.given), response, {})
-        appended = start.transcript.appended(turn, self._max_history, may_share=False)
-        transcript = appended.moved(
-            Move.COLLECT, turns=start.phase.turns + 1, asked=start.transcript.asked, collected=start.collected
-        )
-        self._replace_snapshot(self._state, transcript)
+        response = dump(TurnResponse(requests=tally.missing))
+        turn = _stored_turn(request, request.id or ctx.message_id, dump(tally.given), response, {})
+        old = self._transcript
+        appended = old.appended(turn, self._max_history, may_share=False)
+        new = appended.moved(Move.COLLECT, turns=old.phase.turns + 1, asked=old.asked, collected=tally.collected)
+        self._replace_snapshot(self._state, new)
         return Outcome(response)
 
     def _state_before(self) -> Any:
@@ -301,16 +329,12 @@ class ConversationAgent(HostedAgent, Evictable):
     async def _run_turn(self, request: TurnRequest, start: TurnStart, ctx: MessageContext) -> Outcome:
         """Run the adapter, and replace the snapshot if it succeeds or asks."""
         revision = self._transcript.revision
-        check_retryable(ctx.message_id, revision)
-        is_first_answer = not isinstance(start.phase, Idle) and start.phase.ids is self._untried_ids
         self._untried_ids = None
-        start, journal, has_earlier_steps = await answering.continued(
-            self.runtime, self.id, start, revision, is_first_answer=is_first_answer
-        )
+        journal = await answering.journal_for(start, revision)
         adapter = await self._ready_adapter(start.state)
         turn = self._context(request, request.id or ctx.message_id, start, journal)
         self.hosting.stopped.take(turn.identity, revision)  # that of an earlier attempt is outdated now
-        revocations = await self._approvers.set_precedents(start, has_earlier_steps=has_earlier_steps)
+        revocations = await self._approvers.set_precedents(start)
         is_paused = False
         self._is_in_turn = True
         try:
@@ -324,7 +348,7 @@ class ConversationAgent(HostedAgent, Evictable):
             if isinstance(error, asyncio.CancelledError) and turn.identity.id == self._stopping_id:
                 await self.hosting.stopped.add(adapter, turn, revision, journal)
             self._transcript = answering.after_failure(self._transcript, start, turn, is_job=is_job(ctx))
-            if revocations and not has_earlier_steps and turn.notes_after_failure() is None:
+            if revocations and not start.has_earlier_steps and turn.notes_after_failure() is None:
                 await self._approvers.revoke_precedents(revocations)
             cause = turn.token.cause_of(error) if isinstance(error, Exception) and is_job(ctx) else error
             if cause is error:
@@ -431,7 +455,7 @@ class ConversationAgent(HostedAgent, Evictable):
             response = tool_errors.noted(response)
         given = dict(request.input) if start.given.answers is None else dump(start.given)
         flags = {"stopped": move is Move.KEEP, "tools": has_tools}
-        turn = admission.stored_turn(request, turn_id, given, response, flags)
+        turn = _stored_turn(request, turn_id, given, response, flags)
         if any(one.approvers is not None for one in requests):
             members["asked"] = response["requests"]
         may_share = turn["bytes"] >= history.LARGE_BYTES and self._all_hosts_are_current()
@@ -479,28 +503,33 @@ class ConversationAgent(HostedAgent, Evictable):
         context = transcript.phase.context or {}
         return TurnStart(TurnInput(answers={}), transcript, self._state, context, transcript.phase.requester)
 
-    async def _keep_failed_answer(
-        self, failed: answering.FailedAnswer, start: TurnStart, steps: stopping.StoredSteps, ctx: MessageContext
-    ) -> None:
+    async def _tools_under_answers(self, states: tuple[JobState, ...]) -> tuple[list[FailedAnswer], bool]:
+        """The answers to the open requests that have finished tools, and whether one has left only a ``Precedent``."""
+        transcript = self._transcript
+        failed = await answering.failed_answers(self.runtime, self.id, transcript.phase, states)
+        return failed, not failed and bool(await self._approvers.precedents(transcript))
+
+    async def _keep_failed_answer(self, failed: Sequence[FailedAnswer], ctx: MessageContext) -> None:
         """It enters the history as a stopped turn, which shows who has decided."""
-        request = TurnRequest(failed.sent or dump(failed.given))
-        stopped = await self._replay(request, failed.turn_id, start, steps, ctx)
+        answer, start = answering.furthest(failed, self._waiting_start())
+        request = TurnRequest(answer.sent or dump(answer.given))
+        stopped = await self._replay(request, answer.turn_id, start, stopping.StoredSteps(start.failed_journal), ctx)
         result = TurnResult(stopped.state, TurnResponse(usage=stopped.usage))
-        self._finish(request, start, failed.turn_id, result, Move.KEEP, has_tools=True)
+        self._finish(request, start, answer.turn_id, result, Move.KEEP, has_tools=True)
 
     async def _keep_waiting_turn(self, ctx: MessageContext) -> None:
         transcript = self._transcript
         start = self._waiting_start()
         turn_id = transcript.turns[-1]["id"]
-        answered = await answering.stopped(self.runtime, self.id, start)
-        has_lost_steps = answered is None and bool(await self._approvers.precedents(transcript))
+        failed, has_lost_steps = await self._tools_under_answers(answering.FAILED)
         if has_lost_steps:
             logger.warning(_FORGETS_TOOLS, self.id, turn_id, _LOST_STEPS)
-        start, steps = answered or (start, stopping.StoredSteps(None))
-        stopped = await self._replay(TurnRequest({}), turn_id, start, steps, ctx)
+        if failed:
+            _, start = answering.furthest(failed, start)
+        stopped = await self._replay(TurnRequest({}), turn_id, start, stopping.StoredSteps(start.failed_journal), ctx)
         undo = self._undo(start, stopped.state, start.phase.turns)
         may_share = isinstance(start.phase, Paused) and self._all_hosts_are_current()
-        kept = transcript.without_requests(undo, has_tools=answered is not None or has_lost_steps)
+        kept = transcript.without_requests(undo, has_tools=bool(failed) or has_lost_steps)
         self._replace_snapshot(stopped.state, kept, may_share=may_share)
 
     async def _keep_cancelled_turn(self, turn_id: str, ctx: MessageContext) -> bool:
@@ -510,16 +539,23 @@ class ConversationAgent(HostedAgent, Evictable):
             if (await job.status()).state == "succeeded":  # so long ago that it has left the history
                 return False
             request = TurnRequest.of(message)
-            start = await self._admit(request, turn_id)
+            verdict = await self._admit(request, turn_id, is_stopped=True)
         except (JobNotFoundError, InputRequiredError, InvalidAnswerError, ReplaceRefusedError):
             return False  # that turn could not have run
-        identity = Turn(self._name, self.id.key, turn_id)
-        stopped = self.hosting.stopped.take(identity, self._transcript.revision)
+        if not isinstance(verdict, RunTurn):
+            return False
+        start = verdict.start
+        stopped = self.hosting.stopped.take(Turn(self._name, self.id.key, turn_id), self._transcript.revision)
         if stopped is None or stopped.may_lag:
             # This turn may have been refused, or not have got as far as an earlier answer.
-            answered = await answering.stopped(self.runtime, self.id, start)
-            start, steps = answered or (start, await stopping.StoredSteps.of(self._cluster, job))
-            if stopped is None or answered or not steps.is_empty or isinstance(start.phase, Paused):
+            is_answer = start.given.answers is not None
+            failed = await answering.failed_answers(self.runtime, self.id, start.phase) if is_answer else []
+            if failed:
+                _, start = answering.furthest(failed, start)
+                steps = stopping.StoredSteps(start.failed_journal)
+            else:
+                steps = await stopping.StoredSteps.of(self._cluster, job)
+            if stopped is None or failed or not steps.is_empty or isinstance(start.phase, Paused):
                 stopped = await self._replay(request, turn_id, start, steps, ctx)
         result = TurnResult(stopped.state, TurnResponse(usage=stopped.usage))
         self._finish(request, start, turn_id, result, Move.KEEP, has_tools=stopped.has_finished_tools)
@@ -596,3 +632,18 @@ class ConversationAgent(HostedAgent, Evictable):
         self._adapter = None
         if adapter is not None:
             await self._source.close(adapter)
+
+
+def _stored_turn(
+    request: TurnRequest, turn_id: str, given: dict[str, Any], response: dict[str, Any], flags: Mapping[str, bool]
+) -> history.StoredTurn:
+    """What the history has of a turn that ends now. ``given`` is its admitted input."""
+    finished = time_of(environment.current.wall_us() // 1_000).isoformat(timespec="milliseconds")
+    turn: dict[str, Any] = {"id": turn_id, "finished": finished, "input": given, "response": response}
+    turn |= {name: True for name, is_set in flags.items() if is_set}
+    if request.extras or given != request.input:
+        turn["digest"] = history.request_digest(request.input, request.extras)
+    if request.native is not None and request.id:
+        turn["native"] = request.native.digest
+    turn["bytes"] = history.size_of(turn)
+    return turn

@@ -15,7 +15,7 @@ from typing import Any
 from autogen_core import AgentId, AgentRuntime
 from msgspec import structs
 
-from zmqagents.conversations.admission import TurnStart, checked_answers, editable_requests, waits_for_answers
+from zmqagents.conversations.admission import Tally, TurnStart, checked_answers, editable_requests, waits_for_answers
 from zmqagents.conversations.messages import Decision, InputRequest, TurnInput, load
 from zmqagents.conversations.phases import Paused
 from zmqagents.conversations.transcript import Transcript
@@ -120,8 +120,8 @@ class Approvers:
 
     # -- answers -------------------------------------------------------------------------------------------------------
 
-    async def admit(self, start: TurnStart) -> TurnStart:
-        """The start with all answers so far, and the requests that are still open.
+    async def bind(self, given: TurnInput, transcript: Transcript) -> Tally:
+        """Bind the approvers' decisions to the running turn, and return all answers so far.
 
         Raises:
             InputRequiredError: It is a message.
@@ -129,39 +129,39 @@ class Approvers:
             AlreadyDecidedError: It answers one that is decided.
             InvalidAnswerError: An answer doesn't fit, or its job was retried, which voids the decisions.
         """
-        answers = self._answers_in(start)
+        answers = self._answers_in(given, transcript)
         run = current_run()
         while True:  # until no approver has changed a record in between
-            stored = await self._stored(start.transcript)
+            stored = await self._stored(transcript)
             standing = await self._standing(stored, answers, run)
-            admitted = self._completed(start, standing)
+            tally = self._tally(given, transcript, standing)
             writes = []
             for request in standing:
                 was_collected = request.approval.stage == "collected"
-                if not (was_collected and admitted.missing):
-                    stage = "collected" if admitted.missing else "inbox"
+                if not (was_collected and tally.missing):
+                    stage = "collected" if tally.missing else "inbox"
                     writes.append(structs.replace(request.approval, job=run, stage=stage).write(request.content))
             if await self._write(writes):
-                return admitted
+                return tally
 
-    async def admit_stopped(self, start: TurnStart, turn_id: str) -> TurnStart:
-        """As ``admit``, to replay a cancelled turn, in which no tool begins. It changes no record."""
-        self._answers_in(start)
+    async def bound_to(self, turn_id: str, given: TurnInput, transcript: Transcript) -> Tally:
+        """As ``bind``, to replay a cancelled turn, in which no tool begins. It changes no record."""
+        self._answers_in(given, transcript)
         job_key = key_of(str(self.agent), Kind.JOB, turn_id)
-        stored = await self._stored(start.transcript)
-        admitted = self._completed(start, [one for one in stored if _names(one.approval, job_key)])
-        if admitted.missing:
+        stored = await self._stored(transcript)
+        tally = self._tally(given, transcript, [one for one in stored if _names(one.approval, job_key)])
+        if tally.missing:
             raise InvalidAnswerError(f"turn {turn_id!r} has not had all answers")
-        return admitted
+        return tally
 
-    def _answers_in(self, start: TurnStart) -> Mapping[str, Any]:
-        answers = start.given.answers
+    def _answers_in(self, given: TurnInput, transcript: Transcript) -> Mapping[str, Any]:
+        answers = given.answers
         if answers is None:
-            raise waits_for_answers(one["id"] for one in start.transcript.requests)
+            raise waits_for_answers(one["id"] for one in transcript.requests)
         if not answers:
             raise InvalidAnswerError("the answers are empty")
-        own = start.transcript.collected.keys()
-        if unknown := answers.keys() - ({one["id"] for one in start.transcript.asked} - own):
+        own = transcript.collected.keys()
+        if unknown := answers.keys() - ({one["id"] for one in transcript.asked} - own):
             raise InvalidAnswerError(f"{sorted(unknown)!r:.200} are not among the open requests")
         return answers
 
@@ -202,11 +202,10 @@ class Approvers:
         except StoreError as error:
             raise StateStoreError(f"could not read the approvals of {self.agent}: {error}") from error
 
-    def _completed(self, start: TurnStart, standing: Sequence[OpenRequest]) -> TurnStart:
-        transcript = start.transcript
+    def _tally(self, given: TurnInput, transcript: Transcript, standing: Sequence[OpenRequest]) -> Tally:
         guarded = {request.id for request in self.guarded_in(transcript)}
-        given = {name: answer for name, answer in (start.given.answers or {}).items() if name not in guarded}
-        collected = {**start.transcript.collected, **given}
+        own = {name: answer for name, answer in (given.answers or {}).items() if name not in guarded}
+        collected = {**transcript.collected, **own}
         answers = {**collected, **{one.approval.name: one.content.answer for one in standing}}
         requests = [self.assigned(load(InputRequest, one)) for one in transcript.asked]
         answered = [request for request in requests if request.id in answers]
@@ -217,8 +216,7 @@ class Approvers:
                 decision = decisions.get(approval.name, Decision())
                 when = time_of(approval.verdict.decided_ms)
                 decisions[approval.name] = replace(decision, user=approval.verdict.user, time=when)
-        return replace(
-            start,
+        return Tally(
             given=replace(checked, decisions=decisions),
             missing=tuple(request for request in requests if request.id not in answers),
             collected=collected,
@@ -233,14 +231,14 @@ class Approvers:
         found = await self._read(keys) if keys else []
         return [one.content.precedent for one in found if one is not None and one.content.precedent is not None]
 
-    async def set_precedents(self, start: TurnStart, *, has_earlier_steps: bool) -> list[Write]:
+    async def set_precedents(self, start: TurnStart) -> list[Write]:
         """The agent is about to act on the turn's decisions. Returns the argument for ``revoke_precedents``.
 
         Raises:
             AlreadyDecidedError: An earlier turn has acted on them, and its steps are lost.
         """
         has_only_rejected = all(answer is False for answer in (start.given.answers or {}).values())
-        if not start.decided or (has_only_rejected and isinstance(start.phase, Paused)):  # see `answering.continued`
+        if not start.decided or (has_only_rejected and isinstance(start.phase, Paused)):  # see `admit`
             return []
         run = current_run()
         while True:  # until no approver has changed a record in between
@@ -250,7 +248,7 @@ class Approvers:
                 if request is None or request.approval.verdict is None:
                     continue
                 earlier = request.content.precedent
-                if earlier is not None and not has_earlier_steps and not await self._has_job(earlier):
+                if earlier is not None and not start.has_earlier_steps and not await self._has_job(earlier):
                     raise approvals.steps_are_lost(earlier)
                 precedent = earlier or Precedent(request.approval.verdict, request.content.answer, run)
                 content = structs.replace(request.content, precedent=structs.replace(precedent, job=run))

@@ -8,19 +8,16 @@ from functools import partial
 from typing import Any
 
 from zmqagents.conversations.turn import digest_of
-from zmqagents.errors import JobError
 from zmqagents.runtime.durable.jobs import steps
 
 StoreStep = Callable[[str, Callable[[], Awaitable[Any]]], Awaitable[Any]]
 
 
-def check_retryable(turn_id: str, revision: int) -> None:
-    """Raises JobError if the running job has finished tools at another revision, whose steps it can't replay."""
-    if any(isinstance(note, dict) and "has_tools" in note and note["revision"] != revision for note in steps.notes()):
-        raise JobError(
-            f"turn {turn_id!r} has finished tools, and the conversation has changed since, so another attempt would"
-            " repeat them: send a new turn, or call cancel(keep=True) so that the model remembers them"
-        )
+def is_overtaken(revision: int) -> bool:
+    """Whether the running job has finished tools at another revision."""
+    return any(
+        isinstance(note, dict) and "has_tools" in note and note["revision"] != revision for note in steps.notes()
+    )
 
 
 class TurnJournal:

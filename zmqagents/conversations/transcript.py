@@ -242,14 +242,9 @@ class RecentTurns:
     def __init__(self, state: Mapping[str, Any]) -> None:
         self._turns: list[list[Any]] = list(state.get("recent", ()))
 
-    def response_to(self, turn_id: str, digest: str) -> Any:
-        """None if it is not cached. Raises JobConflictError if the id was used for another message."""
-        for known_id, known_digest, response in self._turns:
-            if known_id == turn_id:
-                if known_digest != digest:
-                    raise conflict(turn_id)
-                return response
-        return None
+    def find(self, turn_id: str) -> tuple[str, Any] | None:
+        """The digest of the turn's messages, and its response; None if it is not cached."""
+        return next(((digest, response) for known_id, digest, response in self._turns if known_id == turn_id), None)
 
     def add(self, turn_id: str, digest: str, response: Any) -> None:
         """Record the response of a successful turn."""
