@@ -31,9 +31,16 @@ from zmqagents.conversations.messages import (
 from zmqagents.conversations.notes import TurnNotes
 from zmqagents.conversations.phases import ConversationPhase, Idle, Paused
 from zmqagents.conversations.tool_errors import ToolErrors
-from zmqagents.conversations.transcript import Transcript, conflict
+from zmqagents.conversations.transcript import Transcript
 from zmqagents.conversations.turn import digest_of
-from zmqagents.errors import InputRequiredError, InvalidAnswerError, JobCancelledError, JobError
+from zmqagents.errors import (
+    InputRequiredError,
+    InvalidAnswerError,
+    JobCancelledError,
+    JobConflictError,
+    JobError,
+    UnsupportedError,
+)
 from zmqagents.runtime.context import User, current_user
 from zmqagents.runtime.durable.execution.outcomes import StoredJournal
 from zmqagents.runtime.durable.store.approvals import Approval, check_approval
@@ -367,6 +374,21 @@ def waits_for_answers(request_ids: Iterable[str]) -> InputRequiredError:
     """The error for a message while requests are open."""
     ids = ", ".join(map(repr, request_ids))
     return InputRequiredError(f"the conversation waits for answers to {ids}: answer or dismiss them first")
+
+
+def conflict(turn_id: str) -> JobConflictError:
+    """The error for an id that was used for another request."""
+    return JobConflictError(f"turn {turn_id!r} exists with another message: use another turn_id")
+
+
+def needs_upgrade(feature: str, name: str) -> UnsupportedError:
+    """The error for a feature that the agent's worker is too old for."""
+    return UnsupportedError(f"{feature} needs zmqagents 0.4.0 or later in the workers that host {name!r}: upgrade them")
+
+
+def cannot_keep(name: str) -> UnsupportedError:
+    """The error for an adapter without ``stopped``."""
+    return UnsupportedError(f"{name!r} can't keep a stopped turn: keep=True works for Pydantic AI and LangGraph")
 
 
 def fields_after(

@@ -20,7 +20,7 @@ from typing import Any, ClassVar, cast
 from autogen_core import AgentInstantiationContext, MessageContext, rpc
 
 from zmqagents._platform import environment
-from zmqagents.conversations import admission, answering, history, stopping
+from zmqagents.conversations import admission, answering, history
 from zmqagents.conversations.adapter import Adapter, TurnResult
 from zmqagents.conversations.admission import (
     CollectAnswers,
@@ -38,7 +38,6 @@ from zmqagents.conversations.approvers import Approvers
 from zmqagents.conversations.base import HostedAgent, Hosting, Outcome, has_reader, is_job, send_text, send_turn_part
 from zmqagents.conversations.context import PausedError, TurnContext
 from zmqagents.conversations.differences import difference
-from zmqagents.conversations.handles import needs_upgrade
 from zmqagents.conversations.history import StateFiles
 from zmqagents.conversations.journal import TurnJournal, is_overtaken
 from zmqagents.conversations.messages import (
@@ -64,7 +63,7 @@ from zmqagents.conversations.order import UNFINISHED, TurnOrder
 from zmqagents.conversations.phases import Idle, Move, Paused
 from zmqagents.conversations.replacing import check_replaceable
 from zmqagents.conversations.source import AgentSource
-from zmqagents.conversations.stopping import StoppedTurn
+from zmqagents.conversations.stopping import StoppedReplay, StoppedTurn
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.transcript import TRANSCRIPT_KEY, RecentTurns, Transcript, fitted, summary_of
 from zmqagents.conversations.turn import Turn, TurnToken
@@ -205,7 +204,7 @@ class ConversationAgent(HostedAgent, Evictable):
     async def on_stop(self, message: ConversationStop, ctx: MessageContext) -> bool:
         """Keep what a cancelled or waiting turn has finished. Returns False if there is no such turn."""
         if not self._source.first.can_keep:
-            raise stopping.cannot_keep(self._name)
+            raise admission.cannot_keep(self._name)
         if is_job(ctx):
             with suppress(JobNotFoundError):  # the caller cancels it too, unless it has died meanwhile
                 await self._cluster.job(self.id, message.turn_id).cancel()
@@ -361,7 +360,7 @@ class ConversationAgent(HostedAgent, Evictable):
         requests = tuple(map(self._approvers.assigned, result.response.requests))
         response = replace(result.response, requests=requests, usage=turn.usage, output_type=output_type)
         if any(one.approvers is not None for one in requests) and not self._all_hosts_are_current():
-            raise needs_upgrade("approvers=", self._name)
+            raise admission.needs_upgrade("approvers=", self._name)
         move = Move.RESPOND
         members = {}
         if response.requests:
@@ -513,7 +512,7 @@ class ConversationAgent(HostedAgent, Evictable):
         """It enters the history as a stopped turn, which shows who has decided."""
         answer, start = answering.furthest(failed, self._waiting_start())
         request = TurnRequest(answer.sent or dump(answer.given))
-        stopped = await self._replay(request, answer.turn_id, start, stopping.StoredSteps(start.failed_journal), ctx)
+        stopped = await self._replay(request, answer.turn_id, start, StoppedReplay(start.failed_journal), ctx)
         result = TurnResult(stopped.state, TurnResponse(usage=stopped.usage))
         self._finish(request, start, answer.turn_id, result, Move.KEEP, has_tools=True)
 
@@ -526,7 +525,7 @@ class ConversationAgent(HostedAgent, Evictable):
             logger.warning(_FORGETS_TOOLS, self.id, turn_id, _LOST_STEPS)
         if failed:
             _, start = answering.furthest(failed, start)
-        stopped = await self._replay(TurnRequest({}), turn_id, start, stopping.StoredSteps(start.failed_journal), ctx)
+        stopped = await self._replay(TurnRequest({}), turn_id, start, StoppedReplay(start.failed_journal), ctx)
         undo = self._undo(start, stopped.state, start.phase.turns)
         may_share = isinstance(start.phase, Paused) and self._all_hosts_are_current()
         kept = transcript.without_requests(undo, has_tools=bool(failed) or has_lost_steps)
@@ -552,9 +551,9 @@ class ConversationAgent(HostedAgent, Evictable):
             failed = await answering.failed_answers(self.runtime, self.id, start.phase) if is_answer else []
             if failed:
                 _, start = answering.furthest(failed, start)
-                steps = stopping.StoredSteps(start.failed_journal)
+                steps = StoppedReplay(start.failed_journal)
             else:
-                steps = await stopping.StoredSteps.of(self._cluster, job)
+                steps = StoppedReplay(await self._cluster._journal_of(job))  # noqa: SLF001
             if stopped is None or failed or not steps.is_empty or isinstance(start.phase, Paused):
                 stopped = await self._replay(request, turn_id, start, steps, ctx)
         result = TurnResult(stopped.state, TurnResponse(usage=stopped.usage))
@@ -562,13 +561,13 @@ class ConversationAgent(HostedAgent, Evictable):
         return True
 
     async def _replay(
-        self, request: TurnRequest, turn_id: str, start: TurnStart, steps: stopping.StoredSteps, ctx: MessageContext
+        self, request: TurnRequest, turn_id: str, start: TurnStart, steps: StoppedReplay, ctx: MessageContext
     ) -> StoppedTurn:
         adapter = await self._ready_adapter(start.state)
         turn = self._context(request, turn_id, start, steps)
         self._was_aborted = True
         await self._set_options(turn)
-        return await steps.replay(adapter, turn, ctx.cancellation_token)
+        return await steps.run(adapter, turn, ctx.cancellation_token)
 
     # -- the adapter and the stored state ------------------------------------------------------------------------------
 

@@ -11,10 +11,9 @@ A journal expires with its job. A request with approvers then still has its ``Pr
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any
 
 from autogen_core import AgentId, AgentRuntime
 
@@ -23,7 +22,8 @@ from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.journal import TurnJournal
 from zmqagents.conversations.messages import ConversationTurn, ExtendedConversationTurn, TurnInput, dump, load
 from zmqagents.conversations.phases import ConversationPhase, Idle
-from zmqagents.conversations.stopping import StoredSteps, WatchedJournal
+from zmqagents.conversations.stopping import WatchedJournal
+from zmqagents.conversations.stored_steps import StoredSteps
 from zmqagents.conversations.transcript import Transcript
 from zmqagents.errors import InvalidAnswerError, JobNotFoundError, StateError, StateStoreError
 from zmqagents.runtime.durable.jobs import steps
@@ -79,7 +79,7 @@ async def journal_for(start: TurnStart, revision: int) -> TurnJournal | None:
     """The journal of an admitted turn, with the steps of a failed job that it continues. Raises InvalidAnswerError."""
     job = start.failed_job
     if not steps.is_recording():
-        return None if job is None else _EarlierSteps(job.journal)
+        return None if job is None else StoredSteps(job.journal)
     if job is not None and job.journal is not None:
         await steps.start_from(job.journal)
         if steps.notes()[: len(job.journal.notes)] != job.journal.notes:  # this job was retried after that one
@@ -111,14 +111,3 @@ def furthest(failed: Sequence[FailedAnswer], start: TurnStart) -> tuple[FailedAn
     """The answer whose tools a stop or a dismissal keeps, and the start that replays it."""
     answer = min(failed, key=lambda one: one.has_only_rejected)
     return answer, replace(start, given=answer.given).continuing(failed)
-
-
-class _EarlierSteps(StoredSteps):
-    """Stands in for a journal in a call: a stored step ends as it did, and any other runs."""
-
-    async def step(self, name: str, function: Callable[[], Awaitable[Any]], **_: bool) -> Any:
-        """See TurnJournal."""
-        step = self._steps.get(self._path_of(name))
-        if self._stored is not None and step is not None and step.outcome != "abandoned":
-            return self._stored.replay(step)
-        return await self._enter(name, function)

@@ -11,8 +11,8 @@ from autogen_core import AgentId
 from pydantic_core import to_jsonable_python
 
 from zmqagents._platform import environment
-from zmqagents.conversations.admission import TurnRequest, checked_input
-from zmqagents.conversations.handles import TurnHandle, check_can_keep, is_hosted, needs_upgrade, query
+from zmqagents.conversations.admission import TurnRequest, checked_input, conflict, needs_upgrade
+from zmqagents.conversations.handles import TurnHandle, answering_job, check_can_keep, is_hosted, query
 from zmqagents.conversations.history import entries_of, is_same_request
 from zmqagents.conversations.messages import (
     RESPONSE_SERIALIZERS,
@@ -35,8 +35,6 @@ from zmqagents.conversations.messages import (
     load,
 )
 from zmqagents.conversations.order import UNFINISHED, is_turn
-from zmqagents.conversations.stopping import answering_job
-from zmqagents.conversations.transcript import conflict
 from zmqagents.conversations.turn import agent_type, check_turn_id, conversation_type
 from zmqagents.errors import (
     InputRequiredError,

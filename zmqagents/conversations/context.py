@@ -37,6 +37,7 @@ from zmqagents.conversations.messages import (
     to_json,
 )
 from zmqagents.conversations.notes import TurnNotes
+from zmqagents.conversations.recorded import text_of
 from zmqagents.conversations.recording import Call, Recording
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.turn import Turn, TurnToken, digest_of
@@ -321,9 +322,9 @@ class TurnContext:
     async def add_to_timeline(self, event: str, detail: Any) -> None:
         """Show an event among the steps of the turn's job. Call it in the turn's event loop."""
         if self._journal is not None and not self.has_ended:
-            _, name = self._recording.number(event)
+            path = self._recording.number(event)
             self._ledger.begin()
-            await self._journal.step(name, lambda: asyncio.sleep(0, detail), is_tool=False, is_ordered=False)
+            await self._journal.step(path, lambda: asyncio.sleep(0, detail), is_tool=False, is_ordered=False)
 
     def add_usage(self, usage: Usage) -> None:
         """Count a paid model call that is not a step of its own, or whose step has failed."""
@@ -401,10 +402,10 @@ class TurnContext:
         """
         if not self._is_on_loop():
             return await _run_on(self._loop, lambda: self.ask(request, is_editable=is_editable))
-        outer, name = self._recording.number("ask")
+        numbered = self._recording.number("ask")
         # The tool runs again, and must not get this approval for a request that has changed meanwhile.
         members = {key: value for key, value in vars(request).items() if key != "approvers" or value is not None}
-        path = f"{outer}{name} {digest_of(members)}"
+        path = f"{text_of(numbered[:-1])}{numbered[-1]} {digest_of(members)}"
         self.notes.moves_on()
         if path not in self.notes.answers:
             if is_editable:

@@ -10,14 +10,21 @@ from typing import Any, Generic, TypeVar, cast
 from autogen_core import AgentId
 
 from zmqagents.conversations import order
+from zmqagents.conversations.admission import cannot_keep, needs_upgrade
 from zmqagents.conversations.messages import (
     ConversationDismissal,
     ConversationQuery,
     ConversationStop,
+    ConversationTurn,
     ConversationView,
 )
-from zmqagents.conversations.stopping import answering_job, cannot_keep
-from zmqagents.errors import CallTimeoutError, SerializationError, StateError, UnsupportedError, ZmqAgentsError
+from zmqagents.errors import (
+    CallTimeoutError,
+    JobNotFoundError,
+    SerializationError,
+    StateError,
+    ZmqAgentsError,
+)
 from zmqagents.runtime.durable.jobs.client import Retry
 from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
 from zmqagents.runtime.operations.requests import UNREACHABLE
@@ -60,9 +67,19 @@ async def query(runtime: ZmqAgentRuntime, agent: AgentId, message: ConversationQ
     return cast("ConversationView", await runtime.send_message(message, agent))
 
 
-def needs_upgrade(feature: str, name: str) -> UnsupportedError:
-    """The error for a feature that the agent's worker is too old for."""
-    return UnsupportedError(f"{feature} needs zmqagents 0.4.0 or later in the workers that host {name!r}: upgrade them")
+async def answering_job(runtime: ZmqAgentRuntime, agent: AgentId, view: ConversationView) -> Job | None:
+    """The latest job that has begun to answer the open requests, and has not succeeded. It may have run their tools."""
+    ids = {request["id"] for request in view.requests}
+    with suppress(StateError):  # without a store there is none
+        async for job in runtime.jobs(agent, state=(*order.UNFINISHED, "failed", "cancelled")):
+            if job.listed_status is None or job.listed_status.started is None:
+                continue
+            with suppress(JobNotFoundError):  # it has just expired
+                message = await job.message()
+                # With approvers, the turn that continues brings only the last answers.
+                if isinstance(message, ConversationTurn) and ids & message.input.get("answers", {}).keys():
+                    return job
+    return None
 
 
 def check_can_keep(view: ConversationView, name: str) -> None:

@@ -7,6 +7,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
+from zmqagents.conversations.recorded import Path
 from zmqagents.conversations.turn import digest_of
 from zmqagents.runtime.durable.jobs import steps
 
@@ -39,21 +40,24 @@ class TurnJournal:
             name = f"{name[:32]!a:.80} {digest_of(name)}"
         return f"{name} @{self.revision}"
 
-    async def step(self, name: str, function: Callable[[], Awaitable[Any]], **options: bool) -> Any:
+    def stored_path(self, path: Path) -> tuple[str, ...]:
+        """The names of a step and of the enclosing ones in the journal, where the prefix is part of the first."""
+        first, *inner = map(self.stored_name, path[1:])
+        return (path[0] + first, *inner)
+
+    async def step(self, path: Path, function: Callable[[], Awaitable[Any]], **options: bool) -> Any:
         """Run or replay a step. The options are ``is_tool`` and ``is_ordered``, as for ``TurnContext.step``."""
         run: Any = steps.step if options["is_ordered"] else steps.unordered_step
         # A step is identified by its arguments, or else by a search of its closure, which leads to the whole history.
-        return await run(self.stored_name(name), partial(lambda _: function(), name))
+        return await run(self.stored_name(path[-1]), partial(lambda _: function(), path[-1]))
 
     def discard(self) -> None:
         """Store nothing of the running step, except the steps inside it."""
         steps.discard_step()
 
-    async def release(self, paths: Iterable[tuple[str, ...]]) -> None:
-        """Make these steps run again in the next attempt. Each path begins with the runtime's ``step_prefix``."""
-        steps.release_steps(
-            [(prefix + self.stored_name(first), *map(self.stored_name, inner)) for prefix, first, *inner in paths]
-        )
+    async def release(self, paths: Iterable[Path]) -> None:
+        """Make these steps run again in the next attempt."""
+        steps.release_steps([self.stored_path(path) for path in paths])
 
     def add_note(self, note: Any) -> None:
         """Store JSON data with the journal's next write."""
@@ -84,7 +88,7 @@ class FunctionJournal(TurnJournal):
         super().__init__(0)
         self._store_step = store_step
 
-    async def step(self, name: str, function: Callable[[], Awaitable[Any]], **options: bool) -> Any:
+    async def step(self, path: Path, function: Callable[[], Awaitable[Any]], **options: bool) -> Any:
         async def run() -> Any:
             discards: list[bool] = []
             previous = _discards.set(discards)
@@ -97,7 +101,7 @@ class FunctionJournal(TurnJournal):
             return record
 
         try:
-            return await self._store_step(name, run)
+            return await self._store_step(path[-1], run)
         except _DiscardedError:
             return None
 

@@ -18,11 +18,10 @@ from typing import Any, Literal
 
 from zmqagents.conversations.journal import TurnJournal
 from zmqagents.conversations.messages import Usage
+from zmqagents.conversations.recorded import Path, is_in
 from zmqagents.errors import PeerLost, StoreError
 from zmqagents.runtime.serialization.exceptions import match_as
 
-Path = tuple[str, ...]
-"""The runtime's ``step_prefix``, and then the names of the enclosing steps and of the step."""
 Unsettled = set[Path]
 Kind = Literal["model", "tool", "other"]
 
@@ -141,7 +140,7 @@ class Ledger:
         """A step has finished. It may have acted on the ``earlier`` ones, and on those inside it."""
 
         def remaining(paths: list[Path]) -> list[Path]:
-            return [one for one in paths if one not in earlier and (path is None or not _is_in(one, path))]
+            return [one for one in paths if one not in earlier and (path is None or not is_in(one, path))]
 
         self._error_results = remaining(self._error_results)
         if kind == "tool":
@@ -168,10 +167,10 @@ class Ledger:
             await self._journal.release(released)
 
     def _suspects_in(self, origin: Path) -> list[Path]:
-        suspects = [path for path in self._answers if _is_in(path, origin)]
+        suspects = [path for path in self._answers if is_in(path, origin)]
         # A replayed suspect, such as a graph's node, has hidden the model calls inside it.
         answers = (path for path, kind in self._kinds.items() if kind == "model" and path not in suspects)
-        return suspects + [path for path in answers if any(_is_in(path, outer) for outer in suspects)]
+        return suspects + [path for path in answers if any(is_in(path, outer) for outer in suspects)]
 
     def _wrapped_by(self, error: BaseException) -> Iterator[BaseException]:
         """The exceptions that frameworks have wrapped in this one. A tool's own ``raise ... from`` is no wrapper."""
@@ -181,10 +180,6 @@ class Ledger:
             return None if origin == "tool" else wrapper.__cause__
 
         return _chain_of(error, cause_of)
-
-
-def _is_in(path: Path, outer: Path) -> bool:
-    return path[: len(outer)] == outer
 
 
 def _chain_of(

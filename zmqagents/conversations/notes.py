@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Any
 
+from zmqagents.conversations.recorded import Path, RecordedSteps, text_of
 from zmqagents.runtime.serialization.failures import dump_failure, load_failure
 
 ORDER_S = 1.0  # how long a replayed step waits for one that ended before it, which changed code may never ask for
@@ -19,8 +20,8 @@ CANCELLED_S = 1.0  # added to the time after which a step was cancelled; if that
 
 
 @dataclass
-class TurnNotes:
-    """The notes of a turn and of the paused turns that it continues, by the path of the step or question."""
+class TurnNotes(RecordedSteps):
+    """The notes of a turn and of the paused turns that it continues, by the text of the path of a step or question."""
 
     steps: dict[str, Any] = field(default_factory=dict)
     answers: dict[str, Any] = field(default_factory=dict)
@@ -69,86 +70,93 @@ class TurnNotes:
         stored = {name: getattr(self, name) for name in self.__dataclass_fields__}
         ended = (*self.failures, *self.cancelled)  # a replay never asks for the steps inside these
         stored["order"] = [
-            path
-            for path in self.order
-            if self.has_outcome(path) and not any(path != outer and path.startswith(outer) for outer in ended)
+            key
+            for key in self.order
+            if self._has(key) and not any(key != outer and key.startswith(outer) for outer in ended)
         ]
         return stored
 
     # -- recording ---------------------------------------------------------------------------------------------
 
-    def add_result(self, path: str, record: Any, *, is_ordered: bool) -> None:
+    def add_result(self, path: Path, record: Any, *, is_ordered: bool) -> None:
         """The result replaces the notes of the steps inside."""
+        key = text_of(path)
         for notes in (self.steps, self.failures, self.cancelled, self._unhandled):
-            for inner in [known for known in notes if known.startswith(path)]:
+            for inner in [known for known in notes if known.startswith(key)]:
                 del notes[inner]
-        self.steps[path] = record
+        self.steps[key] = record
         if is_ordered:
-            self._add_to_order(path)
+            self._add_to_order(key)
 
-    def add_failure(self, path: str, failure: Exception | float) -> None:
+    def add_failure(self, path: Path, failure: Exception | float) -> None:
         """A step has raised, or was cancelled after so many seconds. It runs again unless the turn ``moves_on``."""
-        self._unhandled[path] = failure
-        self._add_to_order(path)
+        key = text_of(path)
+        self._unhandled[key] = failure
+        self._add_to_order(key)
 
-    def _add_to_order(self, path: str) -> None:
-        if path in self.order:
-            self.order.remove(path)
-        self.order.append(path)
+    def _add_to_order(self, key: str) -> None:
+        if key in self.order:
+            self.order.remove(key)
+        self.order.append(key)
 
     def moves_on(self) -> None:
         """A step or a question begins, and may depend on the failures so far."""
-        for path, failure in self._unhandled.items():
+        for key, failure in self._unhandled.items():
             if isinstance(failure, Exception):
-                self.failures[path] = dump_failure(failure)
+                self.failures[key] = dump_failure(failure)
             else:
-                self.cancelled[path] = failure
+                self.cancelled[key] = failure
         self._unhandled.clear()
 
     # -- replaying ---------------------------------------------------------------------------------------------
 
-    def has_steps_in(self, path: str) -> bool:
-        """Whether there are results inside this step."""
-        return any(known.startswith(path) for known in self.steps)
+    def has_steps_in(self, path: Path) -> bool:
+        """See RecordedSteps."""
+        key = text_of(path)
+        return any(known.startswith(key) for known in self.steps)
 
-    def has_outcome(self, path: str) -> bool:
-        """Whether ``replay`` can answer for this step."""
-        return path in self.steps or path in self.failures
+    def has_outcome(self, path: Path) -> bool:
+        """See RecordedSteps."""
+        return self._has(text_of(path))
 
-    async def replay(self, path: str) -> Any:
+    def _has(self, key: str) -> bool:
+        return key in self.steps or key in self.failures
+
+    async def replay(self, path: Path) -> Any:
         """Return the step's record or raise its failure, after those of the steps that had ended before it."""
-        while path in self._due and next(iter(self._due)) != path:
+        key = text_of(path)
+        while key in self._due and next(iter(self._due)) != key:
             try:
                 await asyncio.wait_for(self._advanced.wait(), ORDER_S)
             except asyncio.TimeoutError:
-                self._pass_all_before(path)
-        self._pass(path)
-        if path in self.failures:
-            raise load_failure(self.failures[path])
-        return self.steps[path]
+                self._pass_all_before(key)
+        self._pass(key)
+        if key in self.failures:
+            raise load_failure(self.failures[key])
+        return self.steps[key]
 
-    def _pass(self, path: str) -> None:
-        self._due.pop(path, None)
+    def _pass(self, key: str) -> None:
+        self._due.pop(key, None)
         self._advanced.set()
         self._advanced = asyncio.Event()
 
-    def _pass_all_before(self, path: str) -> None:
-        if path in self._due:  # else a later step has passed it over meanwhile
-            for skipped in list(takewhile(lambda due: due != path, self._due)):
+    def _pass_all_before(self, key: str) -> None:
+        if key in self._due:  # else a later step has passed it over meanwhile
+            for skipped in list(takewhile(lambda due: due != key, self._due)):
                 self._pass(skipped)
 
-    def forget_failure(self, path: str) -> None:
+    def forget_failure(self, path: Path) -> None:
         """The failure has ended an attempt, so its step runs again."""
-        self.failures.pop(path, None)
-        self._due.pop(path, None)
+        self.failures.pop(text_of(path), None)
+        self._due.pop(text_of(path), None)
 
-    def forget(self, path: str) -> None:
+    def forget(self, path: Path) -> None:
         """Make a step run again, however it has ended."""
-        self.steps.pop(path, None)
+        self.steps.pop(text_of(path), None)
         self.forget_failure(path)
 
-    async def wait_if_cancelled(self, path: str) -> None:
+    async def wait_if_cancelled(self, path: Path) -> None:
         """Give the agent the time to cancel a step as it did before."""
-        if path in self.cancelled:
-            await asyncio.sleep(self.cancelled[path] + CANCELLED_S)
-            del self.cancelled[path]
+        if (key := text_of(path)) in self.cancelled:
+            await asyncio.sleep(self.cancelled[key] + CANCELLED_S)
+            del self.cancelled[key]

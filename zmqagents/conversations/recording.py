@@ -14,9 +14,10 @@ from itertools import count
 from typing import Any, Generic, TypeVar
 
 from zmqagents.conversations.journal import TurnJournal
-from zmqagents.conversations.ledger import Kind, Ledger, Path, Unsettled
+from zmqagents.conversations.ledger import Kind, Ledger, Unsettled
 from zmqagents.conversations.messages import Usage
 from zmqagents.conversations.notes import TurnNotes
+from zmqagents.conversations.recorded import Path, text_of
 from zmqagents.conversations.step_names import StepNames
 from zmqagents.conversations.turn import TurnToken
 from zmqagents.errors import MessageTooLargeError, SerializationError
@@ -42,7 +43,7 @@ class StepScope:
     @property
     def path(self) -> str:
         """Its key in the notes."""
-        return _text_of(self.names)
+        return text_of(self.names)
 
     def decline(self, why: str | None) -> None:
         """See ``TurnContext.decline``."""
@@ -110,7 +111,7 @@ class Recording:
         self._notes.keys += self._ledger.keys
         self._names.restore(self._notes.keys)
         for names in self._ledger.fatal:
-            self._notes.forget_failure(_text_of(names))
+            self._notes.forget_failure(names)
         with self._token.sharing(_scope, self._root):
             return await work()
 
@@ -128,10 +129,10 @@ class Recording:
     def _outer_names(self) -> Path:
         return self.scope().names or (step_prefix.get()(),)
 
-    def number(self, name: str) -> tuple[str, str]:
-        """The path of the caller's step, and a numbered name in it for something that has no key."""
-        outer = _text_of(self._outer_names())
-        return outer, self._names.next(outer, name)
+    def number(self, name: str) -> Path:
+        """The path, within the caller's step, of something that has no key."""
+        outer = self._outer_names()
+        return (*outer, self._names.next(text_of(outer), name))
 
     def own_source(self, source: str) -> str:
         """Concurrent steps stream under different sources, so that a client can tell their texts apart."""
@@ -156,7 +157,7 @@ class Recording:
     def release_notes(self) -> None:
         """The turn has failed. Remove the outcomes that may have caused that, and that no tool has acted on."""
         for names in self._ledger.unsettled() | self._ledger.fatal:
-            self._notes.forget(_text_of(names))
+            self._notes.forget(names)
 
     def repeated(self) -> list[str]:
         """See ``StepNames.repeated``."""
@@ -167,10 +168,10 @@ class Recording:
     async def step(self, call: Call[T]) -> tuple[T, str | None]:
         """Return the call's result, and the reason if it could not be recorded."""
         outer, outer_names = self.scope(), self._outer_names()
-        async with self._names.using(_text_of(outer_names), call.name, call.key) as numbered:
+        async with self._names.using(text_of(outer_names), call.name, call.key) as numbered:
             scope = StepScope(self, outer, (*outer_names, numbered), call.kind)
             earlier = self._ledger.unsettled()
-            is_noted = self._notes.has_outcome(scope.path)
+            is_noted = self._notes.has_outcome(scope.names)
             record = await self._record_of(scope, call, is_noted=is_noted)
         result = call.results[0] if call.results else call.load(record)
         is_unfinished = scope.is_declined and scope.why_declined is None
@@ -185,21 +186,21 @@ class Recording:
         self._notes.moves_on()
         self.running.add(scope)
         try:
-            record = await (self._notes.replay(scope.path) if is_noted else self._store(scope, call))
+            record = await (self._notes.replay(scope.names) if is_noted else self._store(scope, call))
         except Exception as error:
             self._ledger.add_failure(scope.names, scope.kind, error)
             if not is_noted and not scope.is_declined and call.is_ordered:
-                self._notes.add_failure(scope.path, error)
+                self._notes.add_failure(scope.names, error)
             raise
         except asyncio.CancelledError:
             is_by_agent = not self._token.is_cancelled()  # as by a timeout
             if is_by_agent and not is_noted and not scope.is_declined and call.is_ordered:
-                self._notes.add_failure(scope.path, loop.time() - started_s)
+                self._notes.add_failure(scope.names, loop.time() - started_s)
             raise
         finally:
             self.running.remove(scope)
         if not is_noted and not scope.is_declined:
-            self._notes.add_result(scope.path, record, is_ordered=call.is_ordered)
+            self._notes.add_result(scope.names, record, is_ordered=call.is_ordered)
         return record
 
     def _account_for(self, scope: StepScope, call: Call[T], result: T, earlier: Unsettled, *, is_noted: bool) -> None:
@@ -221,15 +222,15 @@ class Recording:
             self._ledger.add_error_result(scope.names)
 
     async def _store(self, scope: StepScope, call: Call[Any]) -> Any:
-        await self._notes.wait_if_cancelled(scope.path)
-        if self.is_catching_up and not self._notes.has_steps_in(scope.path):
+        await self._notes.wait_if_cancelled(scope.names)
+        if self.is_catching_up and not self._notes.has_steps_in(scope.names):
             self.is_catching_up = False
         if self._journal is None:
             return await self._perform(scope, call)
         self._ledger.begin()
         try:
             return await self._journal.step(
-                scope.names[-1],
+                scope.names,
                 lambda: self._perform(scope, call),
                 is_tool=scope.kind == "tool",
                 is_ordered=call.is_ordered,
@@ -269,7 +270,3 @@ class Recording:
         is_evident = scope.kind == "model" and scope.outer is self._root
         self._ledger.set_kind(scope.names, scope.final_kind(), is_evident=is_evident)
         return record
-
-
-def _text_of(path: Path) -> str:
-    return "".join([*path[:1], *(f"{name}/" for name in path[1:])])

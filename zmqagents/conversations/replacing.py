@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from zmqagents.conversations import answering, stopping
+from zmqagents.conversations import answering
 from zmqagents.conversations.approvers import Approvers
+from zmqagents.conversations.stored_steps import StoredSteps
 from zmqagents.conversations.transcript import Transcript
 from zmqagents.errors import JobNotFoundError, ReplaceRefusedError
 from zmqagents.runtime.runtime import ZmqAgentRuntime
@@ -34,7 +35,7 @@ async def check_replaceable(
         raise _not_the_last(turn_id)
     if turns and status.updated is not None and datetime.fromisoformat(turns[-1]["finished"]) > status.updated:
         raise _not_the_last(turn_id)
-    if not force and (await stopping.StoredSteps.of(runtime, job)).has_finished_tools:
+    if not force and StoredSteps(await runtime._journal_of(job)).has_finished_tools:  # noqa: SLF001
         raise _needs_force(turn_id)
     return False
 

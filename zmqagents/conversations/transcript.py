@@ -17,7 +17,7 @@ from zmqagents.conversations import history
 from zmqagents.conversations.differences import restore
 from zmqagents.conversations.history import StateFiles, StoredTurn
 from zmqagents.conversations.phases import ConversationPhase, FailedCall, Idle, Move, load_phase, next_phase
-from zmqagents.errors import JobConflictError, ReplaceRefusedError, SerializationError
+from zmqagents.errors import ReplaceRefusedError, SerializationError
 from zmqagents.runtime.serialization.state import FrozenState, JsonList, encode_state
 
 TRANSCRIPT_KEY = "conversation"
@@ -226,11 +226,6 @@ def summary_of(encoded_state: bytes) -> tuple[str, str]:
     first = next((turn.input.text for turn in reversed(turns) if turn.input.text and not turn.cancelled), "")
     title = " ".join(first[: 4 * MAX_TITLE_CHARS].split())[:MAX_TITLE_CHARS]
     return turns[0].finished if turns else "", title.encode(errors="replace").decode()
-
-
-def conflict(turn_id: str) -> JobConflictError:
-    """The error for an id that was used for another request."""
-    return JobConflictError(f"turn {turn_id!r} exists with another message: use another turn_id")
 
 
 class RecentTurns:

@@ -1,0 +1,83 @@
+"""The steps of a job that has failed or was cancelled, as a call or another job replays them."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Any
+
+from zmqagents.conversations.journal import TurnJournal
+from zmqagents.conversations.recorded import Path, RecordedSteps, is_in
+from zmqagents.runtime.durable.execution.outcomes import StoredJournal
+
+_REVISION = re.compile(r" @(\d+)$")
+
+
+class StoredSteps(TurnJournal, RecordedSteps):
+    """Stands in for a journal, but stores nothing: a stored step ends as it did, and any other runs."""
+
+    # ruff: noqa: ARG002, D102
+
+    def __init__(self, stored: StoredJournal | None) -> None:
+        self._stored = stored
+        self._notes = [] if stored is None else [note for note in stored.notes if isinstance(note, dict)]
+        steps = {tuple(name for name, _ in step.path): step for step in ([] if stored is None else stored.steps)}
+        # If a call has overtaken a retry, there are records for several revisions, and the latest attempt's count.
+        revisions = [int(found[1]) for path in steps if (found := _REVISION.search(path[0]))]
+        revision = max([*revisions, *(note.get("revision", 0) for note in self._notes)], default=0)
+        super().__init__(revision, next((note["answered"] for note in self._notes if note.get("answered")), None))
+        self._steps = {path: step for path, step in steps.items() if path[0].endswith(f" @{self.revision}")}
+        self._ended = ended = {path for path, step in self._steps.items() if step.outcome != "abandoned"}
+        self._unasked = {path for path in ended if not any(path[:depth] in ended for depth in range(1, len(path)))}
+        """The outermost steps that have ended, until the replay passes them."""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the job has recorded no progress."""
+        return not self._steps and not any("entry" in note for note in self._notes)
+
+    @property
+    def has_finished_tools(self) -> bool:
+        """Whether a tool has finished. Release 0.3.0 doesn't note that, so any step of its may be one."""
+        is_noted = any(note.get("is_legacy") is False for note in self._notes)
+        return any("has_tools" in note for note in self._notes) if is_noted else bool(self._steps)
+
+    # -- RecordedSteps -------------------------------------------------------------------------------------------------
+
+    def has_outcome(self, path: Path) -> bool:
+        return self.stored_path(path) in self._ended
+
+    def has_steps_in(self, path: Path) -> bool:
+        outer = self.stored_path(path)
+        return any(is_in(other, outer) for other in self._unasked)
+
+    async def replay(self, path: Path) -> Any:
+        assert self._stored is not None  # noqa: S101 - without a journal no step has an outcome
+        stored_path = self.stored_path(path)
+        self._unasked.discard(stored_path)
+        return self._stored.replay(self._steps[stored_path])
+
+    def _pass(self, path: Path) -> None:
+        """The replay won't enter this step."""
+        outer = self.stored_path(path)
+        self._unasked = {other for other in self._unasked if not is_in(other, outer)}
+
+    # -- TurnJournal ---------------------------------------------------------------------------------------------------
+
+    async def step(self, path: Path, function: Callable[[], Awaitable[Any]], **options: bool) -> Any:
+        return await (self.replay(path) if self.has_outcome(path) else function())
+
+    def discard(self) -> None:
+        """Nothing is stored anyway."""
+
+    async def release(self, paths: Iterable[Path]) -> None:
+        """There is no next attempt."""
+
+    def add_note(self, note: Any) -> None:
+        """Nothing is stored."""
+
+    async def notes(self) -> list[Any]:
+        return self._notes
+
+    async def may_be_legacy(self) -> bool:
+        return bool(self._steps) and not self._notes
