@@ -9,7 +9,7 @@ from langchain_core.messages import AIMessage
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 from pydantic import BaseModel
 
-from zmqagents.conversations.blocks import BLOCK_ITEMS, blocks_of
+from zmqagents.conversations.history.blocks import BLOCK_ITEMS, blocks_of
 from zmqagents.langgraph.blobs import Blob
 
 SERDE = JsonPlusSerializer()

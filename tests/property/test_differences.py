@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from zmqagents.conversations.differences import difference, restore
+from zmqagents.conversations.history.differences import difference, restore
 
 TEXTS = st.lists(st.sampled_from(["a" * 200, "b" * 300, "c", "d" * 256]), max_size=8).map("".join)
 VALUES = st.recursive(

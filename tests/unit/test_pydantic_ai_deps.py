@@ -16,8 +16,8 @@ from pydantic_ai import Agent
 from pydantic_ai.models.test import TestModel as AutomaticModel
 
 import zmqagents.pydantic_ai  # noqa: F401 - declares the framework's agents to be opaque
-from zmqagents.conversations.deps import DepsWatcher
-from zmqagents.conversations.values import pack, unpack
+from zmqagents.conversations.replay.deps import DepsWatcher
+from zmqagents.conversations.replay.values import pack, unpack
 
 
 class Colour(enum.Enum):

@@ -30,8 +30,8 @@ from zmqagents.agent_framework.wire import (  # noqa: F401
     FrameworkUpdate,
     agent_type,
 )
+from zmqagents.conversations.client.handles import TurnJob
 from zmqagents.conversations.context import ask
-from zmqagents.conversations.handles import TurnJob
 from zmqagents.conversations.turn import Turn, current_turn
 
 __all__ = ["RemoteAgent", "Turn", "TurnJob", "ask", "current_turn", "host"]

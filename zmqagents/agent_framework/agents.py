@@ -26,13 +26,14 @@ from zmqagents.agent_framework.wire import (
     to_dict,
 )
 from zmqagents.config import Concurrency
-from zmqagents.conversations import hosting
 from zmqagents.conversations.adapter import TurnResult
 from zmqagents.conversations.admission import NativeTurn, TurnRequest
-from zmqagents.conversations.agent import DEFAULT_MAX_HISTORY, ConversationAgent
-from zmqagents.conversations.base import HostedAgent, has_reader, is_job
 from zmqagents.conversations.context import TurnContext
-from zmqagents.conversations.hosting import HostOptions, check_per_agent, lenient, limited, register
+from zmqagents.conversations.hosting import registration
+from zmqagents.conversations.hosting.agent import DEFAULT_MAX_HISTORY, ConversationAgent
+from zmqagents.conversations.hosting.base import HostedAgent, has_reader, is_job
+from zmqagents.conversations.hosting.registration import HostOptions, check_per_agent, lenient, limited, register
+from zmqagents.conversations.hosting.source import AgentSource
 from zmqagents.conversations.messages import (
     ConversationDismissal,
     ConversationQuery,
@@ -45,7 +46,6 @@ from zmqagents.conversations.messages import (
     dump,
 )
 from zmqagents.conversations.objects import copied
-from zmqagents.conversations.source import AgentSource
 from zmqagents.conversations.turn import Turn, TurnToken, agent_type, conversation_type, digest_of
 from zmqagents.errors import NotApproverError
 from zmqagents.runtime.activations.persistence import Migrate
@@ -104,7 +104,7 @@ async def host(
         ConfigError: An option is invalid.
     """
     check_per_agent(per_agent)
-    await hosting.host(
+    await registration.host(
         runtime,
         agent,
         adapter=lenient(FrameworkAdapter),

@@ -37,7 +37,7 @@ from zmqagents.agent_framework.wire import (
     response_of,
     to_dict,
 )
-from zmqagents.conversations.handles import TurnJob, check_runtime
+from zmqagents.conversations.client.handles import TurnJob, check_runtime
 from zmqagents.conversations.objects import copied
 from zmqagents.conversations.turn import agent_type, check_turn_id, conversation_type
 from zmqagents.runtime.durable.jobs.client import Retry

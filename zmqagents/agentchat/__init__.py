@@ -24,8 +24,8 @@ from zmqagents.agentchat.compat import Participant, control  # noqa: F401
 from zmqagents.agentchat.remote import RemoteAgent
 from zmqagents.agentchat.seat import Seat  # noqa: F401
 from zmqagents.agentchat.wire import ChatControl, ChatTurn, ChatTurnAnswer, ChatTurnPart, Written  # noqa: F401
+from zmqagents.conversations.client.handles import TurnJob
 from zmqagents.conversations.context import ask
-from zmqagents.conversations.handles import TurnJob
 from zmqagents.conversations.turn import Turn, current_turn
 
 __all__ = ["RemoteAgent", "Turn", "TurnJob", "ask", "current_turn", "host"]

@@ -15,15 +15,15 @@ from zmqagents.agentchat.compat import ChatToken, Participant
 from zmqagents.agentchat.remote import forgotten
 from zmqagents.agentchat.seat import Seat, persistable
 from zmqagents.agentchat.wire import ChatControl, ChatTask, ChatTurn, ChatTurnAnswer, ChatTurnPart, Written, read, write
-from zmqagents.conversations import hosting
 from zmqagents.conversations.adapter import TurnResult
 from zmqagents.conversations.admission import NativeTurn, TurnRequest
-from zmqagents.conversations.agent import DEFAULT_MAX_HISTORY, ConversationAgent
 from zmqagents.conversations.context import TurnContext
-from zmqagents.conversations.hosting import HostOptions, check_per_agent, lenient, register
+from zmqagents.conversations.history.transcript import RecentTurns
+from zmqagents.conversations.hosting import registration
+from zmqagents.conversations.hosting.agent import DEFAULT_MAX_HISTORY, ConversationAgent
+from zmqagents.conversations.hosting.registration import HostOptions, check_per_agent, lenient, register
+from zmqagents.conversations.hosting.source import AgentSource
 from zmqagents.conversations.messages import TurnInput, dump
-from zmqagents.conversations.source import AgentSource
-from zmqagents.conversations.transcript import RecentTurns
 from zmqagents.runtime.activations.persistence import Migrate
 from zmqagents.runtime.calls.streaming import send_part
 from zmqagents.runtime.limits.concurrency import interleave
@@ -71,7 +71,7 @@ async def host(
         ConfigError: An option is invalid.
     """
     check_per_agent(per_agent)
-    await hosting.host(
+    await registration.host(
         runtime,
         agent,
         adapter=lenient(AgentChatAdapter),

@@ -22,7 +22,7 @@ from autogen_core import AgentId, CancellationToken
 from typing_extensions import Self
 
 from zmqagents.agentchat.wire import RESPONSE_SERIALIZERS, ChatControl, ChatTask, ChatTurn, ChatTurnAnswer, read, write
-from zmqagents.conversations.handles import TurnJob, check_runtime
+from zmqagents.conversations.client.handles import TurnJob, check_runtime
 from zmqagents.conversations.objects import copied
 from zmqagents.conversations.turn import check_turn_id
 from zmqagents.errors import StateError

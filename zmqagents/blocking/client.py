@@ -17,7 +17,7 @@ from zmqagents.blocking.conversations import BlockingConversation
 from zmqagents.blocking.handles import BlockingJob, BlockingStream, iterate
 from zmqagents.blocking.runtime_thread import CLOSED, RuntimeThread
 from zmqagents.config import Settings, make_config, new_instance_id
-from zmqagents.conversations.client import Conversation
+from zmqagents.conversations.client.conversation import Conversation
 from zmqagents.errors import RuntimeNotStartedError
 from zmqagents.runtime.context import User
 from zmqagents.runtime.durable.jobs.client import Retry

@@ -7,7 +7,7 @@ from typing import Any, TypeVar
 
 from zmqagents.blocking.handles import iterate
 from zmqagents.blocking.runtime_thread import RuntimeThread
-from zmqagents.conversations.client import Conversation, SubmittedTurn
+from zmqagents.conversations.client.conversation import Conversation, SubmittedTurn
 from zmqagents.conversations.messages import File, HistoryEntry, InputRequest, TurnResponse
 from zmqagents.runtime.context import User
 from zmqagents.runtime.durable.jobs.client import Retry

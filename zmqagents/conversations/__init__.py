@@ -10,9 +10,9 @@ In any other, which needs no framework::
 """
 
 from zmqagents.conversations.adapter import Adapter, Resource, TurnResult
-from zmqagents.conversations.client import Conversation, SubmittedTurn
+from zmqagents.conversations.client.conversation import Conversation, SubmittedTurn
 from zmqagents.conversations.context import OpenStep, TurnContext, ask, current_context
-from zmqagents.conversations.hosting import host
+from zmqagents.conversations.hosting.registration import host
 from zmqagents.conversations.messages import (
     CustomEvent,
     Decision,

@@ -14,9 +14,11 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any, TypeAlias
 
-from zmqagents.conversations import history
 from zmqagents.conversations.adapter import TurnResult
 from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.history import stored_turns
+from zmqagents.conversations.history.phases import ConversationPhase, Idle, Paused
+from zmqagents.conversations.history.transcript import Transcript
 from zmqagents.conversations.messages import (
     ConversationTurn,
     Decision,
@@ -28,10 +30,8 @@ from zmqagents.conversations.messages import (
     dump,
     load,
 )
-from zmqagents.conversations.notes import TurnNotes
-from zmqagents.conversations.phases import ConversationPhase, Idle, Paused
+from zmqagents.conversations.replay.notes import TurnNotes
 from zmqagents.conversations.tool_errors import ToolErrors
-from zmqagents.conversations.transcript import Transcript
 from zmqagents.conversations.turn import digest_of
 from zmqagents.errors import (
     InputRequiredError,
@@ -139,7 +139,7 @@ class Tally:
 class EarlierWork:
     """What earlier turns and attempts have left that bears on a request."""
 
-    finished: history.StoredTurn | None = None
+    finished: stored_turns.StoredTurn | None = None
     """The turn with its id, with all contents."""
     cached: tuple[str, Any] | None = None
     """The digest and the response that ``RecentTurns`` has for its id."""
@@ -288,7 +288,7 @@ def _repeat(request: TurnRequest, earlier: EarlierWork) -> RepeatResponse | Refu
         return None
     # Two messages of a framework can have the same text, which is all that the history has of them.
     is_other_native = native is not None and known.get("native", native.digest) != native.digest
-    if is_other_native or not history.is_same_request(known, request.input, request.extras):
+    if is_other_native or not stored_turns.is_same_request(known, request.input, request.extras):
         return RefuseTurn(conflict(request.id))
     if known.get("stopped"):
         return RefuseTurn(JobCancelledError(f"turn {request.id!r} was stopped and kept: continue with a new turn"))

@@ -22,8 +22,6 @@ from autogen_core import CancellationToken
 
 from zmqagents._awaiting import must_be_awaited
 from zmqagents._tasks import create_task
-from zmqagents.conversations.journal import FunctionJournal, StoreStep, TurnJournal
-from zmqagents.conversations.ledger import Ledger
 from zmqagents.conversations.messages import (
     CustomEvent,
     Decision,
@@ -36,9 +34,11 @@ from zmqagents.conversations.messages import (
     Usage,
     to_json,
 )
-from zmqagents.conversations.notes import TurnNotes
-from zmqagents.conversations.recorded import text_of
-from zmqagents.conversations.recording import Call, Recording
+from zmqagents.conversations.replay.journal import FunctionJournal, StoreStep, TurnJournal
+from zmqagents.conversations.replay.ledger import Ledger
+from zmqagents.conversations.replay.notes import TurnNotes
+from zmqagents.conversations.replay.recorded import text_of
+from zmqagents.conversations.replay.recording import Call, Recording
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.turn import Turn, TurnToken, digest_of
 from zmqagents.runtime.durable.jobs.steps import allow_waits

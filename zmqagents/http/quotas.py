@@ -19,7 +19,7 @@ from weakref import WeakValueDictionary
 from autogen_core import AgentId
 
 from zmqagents.conversations import Conversation
-from zmqagents.conversations.handles import is_hosted
+from zmqagents.conversations.client.handles import is_hosted
 from zmqagents.errors import JobNotFoundError, StateError, UnsupportedError
 from zmqagents.http.access import user_key
 from zmqagents.http.jobs import UNFINISHED

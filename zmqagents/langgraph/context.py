@@ -11,8 +11,8 @@ from typing import Any
 from langchain_core.runnables import Runnable
 from pydantic import BaseModel
 
-from zmqagents.conversations.deps import DepsWatcher
-from zmqagents.conversations.values import add_services
+from zmqagents.conversations.replay.deps import DepsWatcher
+from zmqagents.conversations.replay.values import add_services
 from zmqagents.langgraph.entries import Entry
 from zmqagents.langgraph.tasks import Graph, Task
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeAlias
 from langgraph.checkpoint.serde.base import SerializerProtocol
 from langgraph.checkpoint.serde.jsonplus import JsonPlusSerializer
 
-from zmqagents.conversations.blocks import BLOCK_ITEMS, Block, blocks_of
+from zmqagents.conversations.history.blocks import BLOCK_ITEMS, Block, blocks_of
 
 KIND = "msgpack"
 

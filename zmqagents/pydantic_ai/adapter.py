@@ -33,9 +33,9 @@ from zmqagents.conversations import (
     TurnResponse,
     TurnResult,
 )
-from zmqagents.conversations.blocks import Block, blocks_of
+from zmqagents.conversations.history.blocks import Block, blocks_of
 from zmqagents.conversations.messages import to_json
-from zmqagents.conversations.values import Packed, pack, unpack
+from zmqagents.conversations.replay.values import Packed, pack, unpack
 from zmqagents.pydantic_ai.approvals import requests_of, results_of
 from zmqagents.pydantic_ai.approvers import why_unguarded
 from zmqagents.pydantic_ai.compat import has_output_validators

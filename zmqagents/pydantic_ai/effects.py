@@ -20,8 +20,8 @@ from pydantic_ai import RunContext, RunUsage
 from pydantic_ai.exceptions import ToolRetryError
 from pydantic_ai.messages import AgentStreamEvent
 
-from zmqagents.conversations.deps import DepsWatcher
-from zmqagents.conversations.values import pack, unpack
+from zmqagents.conversations.replay.deps import DepsWatcher
+from zmqagents.conversations.replay.values import pack, unpack
 from zmqagents.pydantic_ai.compat import PendingMessage, publish
 
 _CONFIG = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")

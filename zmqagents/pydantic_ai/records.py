@@ -13,7 +13,7 @@ from pydantic_ai.exceptions import SkipToolExecution, ToolFailed, ToolFailedErro
 from pydantic_ai.messages import ModelMessage, ModelMessagesTypeAdapter, ModelRequest, ToolReturn
 from pydantic_core import PydanticCustomError
 
-from zmqagents.conversations.values import Packed, unpack
+from zmqagents.conversations.replay.values import Packed, unpack
 
 SIGNALS = (
     ModelRetry,

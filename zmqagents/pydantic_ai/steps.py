@@ -30,8 +30,8 @@ from pydantic_ai.tool_manager import ToolManager
 from pydantic_ai.toolsets import AbstractToolset
 
 from zmqagents.conversations import TextDelta, ToolCall, ToolResult, TurnContext, current_context
-from zmqagents.conversations.deps import DepsWatcher
-from zmqagents.conversations.values import add_services, fields_of, pack, unpack
+from zmqagents.conversations.replay.deps import DepsWatcher
+from zmqagents.conversations.replay.values import add_services, fields_of, pack, unpack
 from zmqagents.errors import ConfigError
 from zmqagents.pydantic_ai import delegates, effects
 from zmqagents.pydantic_ai.approvals import ask_for

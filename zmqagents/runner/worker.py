@@ -55,7 +55,7 @@ async def serve(
 
 
 def _inventory_of(runtime: ZmqAgentRuntime) -> Inventory:
-    from zmqagents.conversations.agent import ConversationAgent  # noqa: PLC0415 - other workers may never need them
+    from zmqagents.conversations.hosting.agent import ConversationAgent  # noqa: PLC0415 - other workers may never need them
     from zmqagents.conversations.turn import agent_type, conversation_type  # noqa: PLC0415
 
     classes = runtime._registry.catalog.factories.classes.values()  # noqa: SLF001 - not part of the public interface

@@ -20,7 +20,7 @@ from tests.integration.conversations.plain import echo
 from tests.internals import lifecycle_of, registry_of
 from zmqagents.agentchat.wire import ChatControl
 from zmqagents.conversations import Conversation, host
-from zmqagents.conversations.captured import Captures
+from zmqagents.conversations.hosting.captured import Captures
 from zmqagents.errors import ConfigError
 from zmqagents.runtime.activations import eviction
 

@@ -103,7 +103,7 @@ async def test_step_that_timed_out_does_not_run_again(script):
 
 
 async def test_steps_inside_a_failed_one_do_not_hold_up_the_replay(script, monkeypatch):
-    monkeypatch.setattr("zmqagents.conversations.notes.ORDER_S", 3_600)
+    monkeypatch.setattr("zmqagents.conversations.replay.notes.ORDER_S", 3_600)
 
     async def respond(turn):
         async def delegate():

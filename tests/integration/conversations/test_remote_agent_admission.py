@@ -8,7 +8,7 @@ from autogen_core import AgentId, AgentInstantiationContext, SingleThreadedAgent
 
 from zmqagents import InputRequiredError, JobConflictError, agentchat
 from zmqagents.conversations import Conversation, ask
-from zmqagents.conversations.transcript import MAX_RECENT
+from zmqagents.conversations.history.transcript import MAX_RECENT
 
 pytestmark = pytest.mark.integration
 

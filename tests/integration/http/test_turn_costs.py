@@ -17,7 +17,8 @@ from tests.integration.clusters import within
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from tests.integration.http.servers import all_events
 from tests.internals import registry_of
-from zmqagents.conversations import TextDelta, ask, blocks, host
+from zmqagents.conversations import TextDelta, ask, host
+from zmqagents.conversations.history import blocks
 from zmqagents.http.access import user_key
 from zmqagents.runtime.activations import state_manager
 from zmqagents.runtime.calls.client import RpcClient

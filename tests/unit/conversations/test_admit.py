@@ -15,8 +15,8 @@ from zmqagents.conversations.admission import (
     TurnRequest,
     admit,
 )
-from zmqagents.conversations.phases import Asking, Paused
-from zmqagents.conversations.transcript import Transcript
+from zmqagents.conversations.history.phases import Asking, Paused
+from zmqagents.conversations.history.transcript import Transcript
 from zmqagents.errors import InputRequiredError, InvalidAnswerError, JobCancelledError, JobConflictError, JobError
 
 ANN = User("ann")

@@ -5,8 +5,8 @@ import json
 import pytest
 
 from zmqagents import User
-from zmqagents.conversations.phases import LIFE_CYCLE, Asking, Idle, Move, Paused, load_phase, next_phase
-from zmqagents.conversations.transcript import Transcript
+from zmqagents.conversations.history.phases import LIFE_CYCLE, Asking, Idle, Move, Paused, load_phase, next_phase
+from zmqagents.conversations.history.transcript import Transcript
 
 IDS = {"public": "own"}
 BEFORE = {"agent": ["earlier"]}

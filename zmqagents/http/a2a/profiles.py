@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from zmqagents.conversations import Conversation
 from zmqagents.conversations.adapter import ANY_MEDIA_TYPE
-from zmqagents.conversations.handles import query
+from zmqagents.conversations.client.handles import query
 from zmqagents.conversations.messages import ConversationQuery
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 

@@ -318,7 +318,7 @@ class _TurnFlags(Struct):
 
 
 class _Transcript(Struct):
-    """What this needs of ``conversations/transcript.py``, for a reader that has no agent's class."""
+    """What this needs of ``conversations/history/transcript.py``, for a reader that has no agent's class."""
 
     waiting: msgspec.Raw
     latest_turns: list[msgspec.Raw]

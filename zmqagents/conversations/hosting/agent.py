@@ -20,7 +20,7 @@ from typing import Any, ClassVar, cast
 from autogen_core import AgentInstantiationContext, MessageContext, rpc
 
 from zmqagents._platform import environment
-from zmqagents.conversations import admission, answering, history
+from zmqagents.conversations import admission
 from zmqagents.conversations.adapter import Adapter, TurnResult
 from zmqagents.conversations.admission import (
     CollectAnswers,
@@ -34,12 +34,26 @@ from zmqagents.conversations.admission import (
     TurnRequest,
     TurnStart,
 )
-from zmqagents.conversations.approvers import Approvers
-from zmqagents.conversations.base import HostedAgent, Hosting, Outcome, has_reader, is_job, send_text, send_turn_part
 from zmqagents.conversations.context import PausedError, TurnContext
-from zmqagents.conversations.differences import difference
-from zmqagents.conversations.history import StateFiles
-from zmqagents.conversations.journal import TurnJournal, is_overtaken
+from zmqagents.conversations.history import stored_turns
+from zmqagents.conversations.history.differences import difference
+from zmqagents.conversations.history.phases import Idle, Move, Paused
+from zmqagents.conversations.history.stored_turns import StateFiles
+from zmqagents.conversations.history.transcript import TRANSCRIPT_KEY, RecentTurns, Transcript, fitted, summary_of
+from zmqagents.conversations.hosting import answering
+from zmqagents.conversations.hosting.approvers import Approvers
+from zmqagents.conversations.hosting.base import (
+    HostedAgent,
+    Hosting,
+    Outcome,
+    has_reader,
+    is_job,
+    send_text,
+    send_turn_part,
+)
+from zmqagents.conversations.hosting.replacing import check_replaceable
+from zmqagents.conversations.hosting.source import AgentSource
+from zmqagents.conversations.hosting.stopping import StoppedReplay, StoppedTurn
 from zmqagents.conversations.messages import (
     FRONTEND_TOOLS,
     ConversationDismissal,
@@ -57,15 +71,11 @@ from zmqagents.conversations.messages import (
     load,
     to_json,
 )
-from zmqagents.conversations.notes import TurnNotes
 from zmqagents.conversations.objects import copied
 from zmqagents.conversations.order import UNFINISHED, TurnOrder
-from zmqagents.conversations.phases import Idle, Move, Paused
-from zmqagents.conversations.replacing import check_replaceable
-from zmqagents.conversations.source import AgentSource
-from zmqagents.conversations.stopping import StoppedReplay, StoppedTurn
+from zmqagents.conversations.replay.journal import TurnJournal, is_overtaken
+from zmqagents.conversations.replay.notes import TurnNotes
 from zmqagents.conversations.tool_errors import ToolErrors
-from zmqagents.conversations.transcript import TRANSCRIPT_KEY, RecentTurns, Transcript, fitted, summary_of
 from zmqagents.conversations.turn import Turn, TurnToken
 from zmqagents.errors import (
     InputRequiredError,
@@ -457,7 +467,7 @@ class ConversationAgent(HostedAgent, Evictable):
         turn = _stored_turn(request, turn_id, given, response, flags)
         if any(one.approvers is not None for one in requests):
             members["asked"] = response["requests"]
-        may_share = turn["bytes"] >= history.LARGE_BYTES and self._all_hosts_are_current()
+        may_share = turn["bytes"] >= stored_turns.LARGE_BYTES and self._all_hosts_are_current()
         undo = None if requests else self._undo(start, result.state, start.phase.turns + 1)
         appended = start.transcript.appended(turn, self._max_history, may_share=may_share)
         transcript = appended.moved(move, undo=undo, **members)
@@ -635,14 +645,14 @@ class ConversationAgent(HostedAgent, Evictable):
 
 def _stored_turn(
     request: TurnRequest, turn_id: str, given: dict[str, Any], response: dict[str, Any], flags: Mapping[str, bool]
-) -> history.StoredTurn:
+) -> stored_turns.StoredTurn:
     """What the history has of a turn that ends now. ``given`` is its admitted input."""
     finished = time_of(environment.current.wall_us() // 1_000).isoformat(timespec="milliseconds")
     turn: dict[str, Any] = {"id": turn_id, "finished": finished, "input": given, "response": response}
     turn |= {name: True for name, is_set in flags.items() if is_set}
     if request.extras or given != request.input:
-        turn["digest"] = history.request_digest(request.input, request.extras)
+        turn["digest"] = stored_turns.request_digest(request.input, request.extras)
     if request.native is not None and request.id:
         turn["native"] = request.native.digest
-    turn["bytes"] = history.size_of(turn)
+    turn["bytes"] = stored_turns.size_of(turn)
     return turn

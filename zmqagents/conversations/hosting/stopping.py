@@ -24,10 +24,10 @@ from autogen_core import CancellationToken
 from zmqagents._tasks import create_task
 from zmqagents.conversations.adapter import Adapter
 from zmqagents.conversations.context import TurnContext
-from zmqagents.conversations.journal import TurnJournal
 from zmqagents.conversations.messages import Usage
-from zmqagents.conversations.recorded import Path, RecordedSteps
-from zmqagents.conversations.stored_steps import StoredSteps
+from zmqagents.conversations.replay.journal import TurnJournal
+from zmqagents.conversations.replay.recorded import Path, RecordedSteps
+from zmqagents.conversations.replay.stored_steps import StoredSteps
 from zmqagents.conversations.turn import Turn
 from zmqagents.runtime.durable.execution.outcomes import StoredJournal
 

@@ -12,8 +12,8 @@ from pydantic_core import to_jsonable_python
 
 from zmqagents._platform import environment
 from zmqagents.conversations.admission import TurnRequest, checked_input, conflict, needs_upgrade
-from zmqagents.conversations.handles import TurnHandle, answering_job, check_can_keep, is_hosted, query
-from zmqagents.conversations.history import entries_of, is_same_request
+from zmqagents.conversations.client.handles import TurnHandle, answering_job, check_can_keep, is_hosted, query
+from zmqagents.conversations.history.stored_turns import entries_of, is_same_request
 from zmqagents.conversations.messages import (
     RESPONSE_SERIALIZERS,
     ConversationDismissal,

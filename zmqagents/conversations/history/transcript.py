@@ -13,10 +13,10 @@ from typing import Any
 
 import msgspec
 
-from zmqagents.conversations import history
-from zmqagents.conversations.differences import restore
-from zmqagents.conversations.history import StateFiles, StoredTurn
-from zmqagents.conversations.phases import ConversationPhase, FailedCall, Idle, Move, load_phase, next_phase
+from zmqagents.conversations.history import stored_turns
+from zmqagents.conversations.history.differences import restore
+from zmqagents.conversations.history.phases import ConversationPhase, FailedCall, Idle, Move, load_phase, next_phase
+from zmqagents.conversations.history.stored_turns import StateFiles, StoredTurn
 from zmqagents.errors import ReplaceRefusedError, SerializationError
 from zmqagents.runtime.serialization.state import FrozenState, JsonList, encode_state
 
@@ -66,12 +66,12 @@ class Transcript:
         """A finished turn with all its contents, unless it has left the history."""
         for index in reversed(range(len(self.turns))):
             if self.turns[index]["id"] == turn_id:
-                return history.expanded(self.turns[index:], StateFiles(state), count=1)[0]
+                return stored_turns.expanded(self.turns[index:], StateFiles(state), count=1)[0]
         return None
 
     def latest(self, count: int, state: Mapping[str, Any]) -> list[StoredTurn]:
         """The latest turns with all their contents, oldest first."""
-        return history.expanded(self.turns[-count:], StateFiles(state)) if count else []
+        return stored_turns.expanded(self.turns[-count:], StateFiles(state)) if count else []
 
     # -- the last exchange ---------------------------------------------------------------------------------------------
 
@@ -107,7 +107,7 @@ class Transcript:
         """With another finished turn in its history. A move has to follow."""
         turns = self.turns
         if may_share and "output" in turn["response"]:
-            turns = history.with_shared_output(turns, turn["response"]["output"])
+            turns = stored_turns.with_shared_output(turns, turn["response"]["output"])
         turns = [*turns, turn]
         if len(turns) > max_turns + max_turns // 10:  # in batches, since this changes another chunk
             del turns[:-max_turns]
@@ -145,7 +145,7 @@ class Transcript:
     def following(self, old: StateFiles, new: StateFiles, *, may_share: bool) -> Transcript:
         """After the agent's state has changed, with the files that it has gained or lost."""
         turns = [
-            history.with_files_in(turn, old, new, may_share=may_share)
+            stored_turns.with_files_in(turn, old, new, may_share=may_share)
             if "files" in turn["input"] or "files" in turn["response"]
             else turn
             for turn in self.turns
@@ -158,11 +158,11 @@ class Transcript:
         if total_bytes <= max_bytes:
             return self
         excess_bytes = total_bytes - max_bytes + max_bytes // 10  # in batches, as above
-        return replace(self, turns=history.truncated(self.turns, excess_bytes, state, is_forced=False))
+        return replace(self, turns=stored_turns.truncated(self.turns, excess_bytes, state, is_forced=False))
 
     def reduced(self, excess_bytes: int, state: StateFiles) -> Transcript | None:
         """Smaller, for a conversation that is over the size limit of states; None if nothing is left to drop."""
-        turns = history.truncated(self.turns, excess_bytes, state, is_forced=True)
+        turns = stored_turns.truncated(self.turns, excess_bytes, state, is_forced=True)
         if turns != self.turns:
             return replace(self, turns=turns)
         return None if self.undo is None else replace(self, undo=None)

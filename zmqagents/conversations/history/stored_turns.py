@@ -27,7 +27,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import cached_property
 from typing import Any, TypeAlias
 
-from zmqagents.conversations.differences import difference, restore
+from zmqagents.conversations.history.differences import difference, restore
 from zmqagents.conversations.messages import HistoryEntry, load
 
 StoredTurn: TypeAlias = dict[str, Any]

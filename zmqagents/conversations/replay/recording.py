@@ -13,12 +13,12 @@ from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, Generic, TypeVar
 
-from zmqagents.conversations.journal import TurnJournal
-from zmqagents.conversations.ledger import Kind, Ledger, Unsettled
 from zmqagents.conversations.messages import Usage
-from zmqagents.conversations.notes import TurnNotes
-from zmqagents.conversations.recorded import Path, text_of
-from zmqagents.conversations.step_names import StepNames
+from zmqagents.conversations.replay.journal import TurnJournal
+from zmqagents.conversations.replay.ledger import Kind, Ledger, Unsettled
+from zmqagents.conversations.replay.notes import TurnNotes
+from zmqagents.conversations.replay.recorded import Path, text_of
+from zmqagents.conversations.replay.step_names import StepNames
 from zmqagents.conversations.turn import TurnToken
 from zmqagents.errors import MessageTooLargeError, SerializationError
 from zmqagents.runtime.events.storage import step_prefix

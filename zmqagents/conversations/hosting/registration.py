@@ -17,13 +17,13 @@ from autogen_core import Agent, AgentId
 from zmqagents._logging import protect_loggers
 from zmqagents.config import Concurrency, check_number
 from zmqagents.conversations.adapter import Adapter
-from zmqagents.conversations.agent import DEFAULT_MAX_HISTORY, ConversationAgent
-from zmqagents.conversations.base import Hosting, OptionsOf
-from zmqagents.conversations.history import StateFiles
+from zmqagents.conversations.history.phases import Idle
+from zmqagents.conversations.history.stored_turns import StateFiles
+from zmqagents.conversations.history.transcript import TRANSCRIPT_KEY, Transcript
+from zmqagents.conversations.hosting.agent import DEFAULT_MAX_HISTORY, ConversationAgent
+from zmqagents.conversations.hosting.base import Hosting, OptionsOf
+from zmqagents.conversations.hosting.source import AgentSource
 from zmqagents.conversations.objects import call_factory
-from zmqagents.conversations.phases import Idle
-from zmqagents.conversations.source import AgentSource
-from zmqagents.conversations.transcript import TRANSCRIPT_KEY, Transcript
 from zmqagents.conversations.turn import agent_type
 from zmqagents.errors import ConfigError
 from zmqagents.runtime.activations.persistence import Migrate, persistent

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Any
 
-from zmqagents.conversations.recorded import Path, RecordedSteps, text_of
+from zmqagents.conversations.replay.recorded import Path, RecordedSteps, text_of
 from zmqagents.runtime.serialization.failures import dump_failure, load_failure
 
 ORDER_S = 1.0  # how long a replayed step waits for one that ended before it, which changed code may never ask for

@@ -10,8 +10,8 @@ from autogen_core import MessageContext, RoutedAgent
 from autogen_core.exceptions import CantHandleException
 
 from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.hosting.stopping import StoppedTurns
 from zmqagents.conversations.messages import ConversationPart, TextDelta, TurnPart
-from zmqagents.conversations.stopping import StoppedTurns
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.errors import JobFinishedError
 from zmqagents.runtime.calls.streaming import send_part

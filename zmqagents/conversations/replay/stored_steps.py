@@ -6,8 +6,8 @@ import re
 from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
-from zmqagents.conversations.journal import TurnJournal
-from zmqagents.conversations.recorded import Path, RecordedSteps, is_in
+from zmqagents.conversations.replay.journal import TurnJournal
+from zmqagents.conversations.replay.recorded import Path, RecordedSteps, is_in
 from zmqagents.runtime.durable.execution.outcomes import StoredJournal
 
 _REVISION = re.compile(r" @(\d+)$")

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from zmqagents.conversations import answering
-from zmqagents.conversations.approvers import Approvers
-from zmqagents.conversations.stored_steps import StoredSteps
-from zmqagents.conversations.transcript import Transcript
+from zmqagents.conversations.history.transcript import Transcript
+from zmqagents.conversations.hosting import answering
+from zmqagents.conversations.hosting.approvers import Approvers
+from zmqagents.conversations.replay.stored_steps import StoredSteps
 from zmqagents.errors import JobNotFoundError, ReplaceRefusedError
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 

@@ -19,12 +19,12 @@ from autogen_core import AgentId, AgentRuntime
 
 from zmqagents.conversations.admission import FailedAnswer, TurnStart
 from zmqagents.conversations.context import TurnContext
-from zmqagents.conversations.journal import TurnJournal
+from zmqagents.conversations.history.phases import ConversationPhase, Idle
+from zmqagents.conversations.history.transcript import Transcript
+from zmqagents.conversations.hosting.stopping import WatchedJournal
 from zmqagents.conversations.messages import ConversationTurn, ExtendedConversationTurn, TurnInput, dump, load
-from zmqagents.conversations.phases import ConversationPhase, Idle
-from zmqagents.conversations.stopping import WatchedJournal
-from zmqagents.conversations.stored_steps import StoredSteps
-from zmqagents.conversations.transcript import Transcript
+from zmqagents.conversations.replay.journal import TurnJournal
+from zmqagents.conversations.replay.stored_steps import StoredSteps
 from zmqagents.errors import InvalidAnswerError, JobNotFoundError, StateError, StateStoreError
 from zmqagents.runtime.durable.jobs import steps
 from zmqagents.runtime.durable.store.message import JobState

@@ -16,9 +16,9 @@ from autogen_core import AgentId, AgentRuntime
 from msgspec import structs
 
 from zmqagents.conversations.admission import Tally, TurnStart, checked_answers, editable_requests, waits_for_answers
+from zmqagents.conversations.history.phases import Paused
+from zmqagents.conversations.history.transcript import Transcript
 from zmqagents.conversations.messages import Decision, InputRequest, TurnInput, load
-from zmqagents.conversations.phases import Paused
-from zmqagents.conversations.transcript import Transcript
 from zmqagents.errors import InvalidAnswerError, StateError, StateStoreError, StoreError
 from zmqagents.runtime.context import current_user
 from zmqagents.runtime.durable.jobs.handle import time_of

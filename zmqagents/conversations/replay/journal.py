@@ -7,7 +7,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
-from zmqagents.conversations.recorded import Path
+from zmqagents.conversations.replay.recorded import Path
 from zmqagents.conversations.turn import digest_of
 from zmqagents.runtime.durable.jobs import steps
 

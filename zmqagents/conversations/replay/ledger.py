@@ -16,9 +16,9 @@ import asyncio
 from collections.abc import Callable, Iterator
 from typing import Any, Literal
 
-from zmqagents.conversations.journal import TurnJournal
 from zmqagents.conversations.messages import Usage
-from zmqagents.conversations.recorded import Path, is_in
+from zmqagents.conversations.replay.journal import TurnJournal
+from zmqagents.conversations.replay.recorded import Path, is_in
 from zmqagents.errors import PeerLost, StoreError
 from zmqagents.runtime.serialization.exceptions import match_as
 

@@ -12,7 +12,7 @@ from typing import Any
 from weakref import finalize
 
 from zmqagents.conversations.adapter import Adapter
-from zmqagents.conversations.captured import Captures
+from zmqagents.conversations.hosting.captured import Captures
 from zmqagents.conversations.objects import call_factory
 
 logger = logging.getLogger("zmqagents")

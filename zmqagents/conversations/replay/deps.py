@@ -17,8 +17,8 @@ from functools import cached_property
 from typing import Any
 
 from zmqagents._platform import environment
+from zmqagents.conversations.replay.values import Packed, fields_of, is_record, pack, unpack
 from zmqagents.conversations.turn import digest_of
-from zmqagents.conversations.values import Packed, fields_of, is_record, pack, unpack
 
 logger = logging.getLogger("zmqagents")
 

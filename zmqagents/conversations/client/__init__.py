@@ -1,0 +1,1 @@
+"""The calling side: a conversation, and the handles of its turns."""
