@@ -39,7 +39,7 @@ from autogen_core import CancellationToken
 
 from zmqagents.agent_framework.streams import Asked, StreamedAgent, as_stream
 from zmqagents.agentchat.compat import ChatToken
-from zmqagents.agentchat.seat import History, Seat
+from zmqagents.agentchat.seat import ChatSnapshot, Seat
 
 
 class WorkflowParticipant(StreamedAgent):
@@ -69,7 +69,7 @@ class WorkflowParticipant(StreamedAgent):
         state = {} if asked.session is None else asked.session.state
         key, token, is_streamed = f"agentchat/{self.name}", ChatToken(), False
         async with self._turn:  # two runs of one session must not start from the same history
-            history = History(state.get(key), state.get(f"{key}/inner"))
+            history = ChatSnapshot(state.get(key), state.get(f"{key}/inner"))
             async with (
                 self._seat.taken_by(history, token),
                 aclosing(self._agent.on_messages_stream(inputs, token)) as messages,

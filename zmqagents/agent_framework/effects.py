@@ -75,7 +75,7 @@ class Holder:
         (self.value if isinstance(self.value, dict) else getattr(self.value, "__dict__", {})).pop(name, None)
 
 
-class Effects:
+class StepEffects:
     """Of one step. Create it before the step, also in a replay."""
 
     def __init__(self, turn: TurnContext, session: AgentSession | None, holders: Mapping[str, Holder]) -> None:

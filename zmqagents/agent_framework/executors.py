@@ -18,7 +18,7 @@ from typing import Any
 from agent_framework import Executor, FunctionExecutor, Workflow, WorkflowAgent, WorkflowContext, WorkflowEvent
 
 from zmqagents.agent_framework import checkpoints
-from zmqagents.agent_framework.effects import Effects, Holder
+from zmqagents.agent_framework.effects import Holder, StepEffects
 from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.objects import setting
 from zmqagents.conversations.private_names import require_names
@@ -70,7 +70,7 @@ async def _handler_step(
 ) -> None:
     has_checkpoint = type(executor).on_checkpoint_save is not Executor.on_checkpoint_save
     attributes = Holder(executor, lambda name, _: name not in _FRAMEWORKS_OWN)
-    effects = Effects(turn, None, {} if has_checkpoint else {f"executor{path.get()}": attributes})
+    effects = StepEffects(turn, None, {} if has_checkpoint else {f"executor{path.get()}": attributes})
     log = _ContextLog()
     has_run = False
     errors: list[Exception] = []

@@ -30,7 +30,7 @@ from agent_framework.exceptions import UserInputRequiredException
 
 from zmqagents.agent_framework import checkpoints, executors, guardrails
 from zmqagents.agent_framework.contents import agents_in_tool, workflows_with_history
-from zmqagents.agent_framework.effects import Effects, Holder, is_data
+from zmqagents.agent_framework.effects import Holder, StepEffects, is_data
 from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.messages import ToolCall, ToolResult, Usage
@@ -237,7 +237,7 @@ class _ToolCall:
         self._options = options
         self._tool = options["tool_map"].get(call.name)
         self._workflows = [one for agent in agents_in_tool(self._tool) for one in workflows_with_history(agent)]
-        self._effects = Effects(turn, options["invocation_session"], dict(self._holders()))
+        self._effects = StepEffects(turn, options["invocation_session"], dict(self._holders()))
         self._result: Content | None = None
         self._is_last = False
 

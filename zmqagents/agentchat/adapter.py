@@ -27,7 +27,7 @@ from zmqagents.agentchat import gaps, steps
 from zmqagents.agentchat.compat import Participant, is_shipped, resources_of, speaker
 from zmqagents.agentchat.images import file_of, image_of
 from zmqagents.agentchat.remote import RemoteAgent
-from zmqagents.agentchat.seat import History, Seat
+from zmqagents.agentchat.seat import ChatSnapshot, Seat
 from zmqagents.conversations.adapter import Adapter, Resource, TurnResult
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.messages import (
@@ -56,7 +56,7 @@ class AgentChatAdapter(Adapter[Participant]):
     def __init__(self, agent: Participant | Seat, *, is_shared: bool = False) -> None:
         self.seat = agent if isinstance(agent, Seat) else Seat(agent, is_shared=is_shared)
         super().__init__(self.seat.agent)
-        self.history = History()
+        self.history = ChatSnapshot()
 
     @classmethod
     def _create(cls, agent: Any, *, is_shared: bool) -> AgentChatAdapter:
@@ -88,17 +88,17 @@ class AgentChatAdapter(Adapter[Participant]):
         """See Adapter."""
         return self.seat.is_shared or await self.seat.has_stopped()
 
-    def history_of(self, state: Mapping[str, Any] | None) -> History:
+    def history_of(self, state: Mapping[str, Any] | None) -> ChatSnapshot:
         """The same object for as long as the agent has this state."""
         history = self.history
         if history.state is not (None if state is None else state["agent"]):
-            self.history = History() if state is None else History(state["agent"], state.get("inner"))
+            self.history = ChatSnapshot() if state is None else ChatSnapshot(state["agent"], state.get("inner"))
             self.history.is_paused = history.is_paused
         return self.history
 
     async def initial_state(self) -> Mapping[str, Any]:
         """The agent's state before its first turn."""
-        return await self.seat.state_of(History())
+        return await self.seat.state_of(ChatSnapshot())
 
     async def using(
         self, state: Mapping[str, Any] | None, token: Any, work: Callable[[Participant], Awaitable[T]]

@@ -25,7 +25,7 @@ from zmqagents.runtime.limits.pool import UNKNOWN
 _borrowed: ContextVar[frozenset[int]] = ContextVar("zmqagents_borrowed", default=frozenset())
 
 
-class History:
+class ChatSnapshot:
     """A conversation as of its last successful turn."""
 
     def __init__(self, state: Mapping[str, Any] | None = None, inner: Mapping[str, Any] | None = None) -> None:
@@ -56,18 +56,18 @@ class Seat:
             for client in models.clients_of(inner):
                 models.record_calls_of(client)
 
-    def has(self, chat: History) -> bool:
+    def has(self, chat: ChatSnapshot) -> bool:
         """Whether the agent has the history of that conversation."""
         return all(one.occupancy.conversation is chat and one.occupancy.aborted is None for one in self.members.held)
 
-    def leave(self, chat: History) -> None:
+    def leave(self, chat: ChatSnapshot) -> None:
         """The conversation has ended here, or its history was replaced."""
         for member in self.members.held:
             if member.occupancy.conversation is chat:
                 member.occupancy.conversation = None
 
     @asynccontextmanager
-    async def taken_by(self, chat: History, token: ChatToken | None = None) -> AsyncIterator[Participant]:
+    async def taken_by(self, chat: ChatSnapshot, token: ChatToken | None = None) -> AsyncIterator[Participant]:
         """The agent, with that history, which is updated if the block succeeds. If it fails, ``token`` is cancelled.
 
         Raises RuntimeError if the agent waits for the caller, or still runs an aborted turn.
@@ -99,7 +99,7 @@ class Seat:
             if member.occupancy.initial is None:
                 member.occupancy.initial = await member.save()
 
-    async def state_of(self, chat: History) -> Mapping[str, Any]:
+    async def state_of(self, chat: ChatSnapshot) -> Mapping[str, Any]:
         """The agent's state in that conversation, without the changes of a running turn."""
         occupancy = self.members.held[-1].occupancy
         if chat.state is None and occupancy.initial is None:
@@ -107,7 +107,7 @@ class Seat:
                 pass
         return (occupancy.initial if chat.state is None else chat.state) or {}
 
-    async def control(self, chat: History, action: str, token: CancellationToken) -> None:
+    async def control(self, chat: ChatSnapshot, action: str, token: CancellationToken) -> None:
         """Reset, pause or resume the agent, which must have that conversation."""
         await control(self.agent, action, token)
         chat.is_paused = self.members.held[-1].occupancy.is_paused = action == "pause"
@@ -116,7 +116,7 @@ class Seat:
         """Wait a bounded time for aborted turns to stop, and return whether they have."""
         return all([await token.wait_stopped() for token in _aborted(self.members.held)])
 
-    async def _load(self, chat: History) -> None:
+    async def _load(self, chat: ChatSnapshot) -> None:
         held = self.members.held
         await _repair(held)
         root = held[-1].occupancy
@@ -133,7 +133,7 @@ class Seat:
 class _Lease:
     """A running turn's view of the agents inside tools."""
 
-    def __init__(self, members: Members, chat: History) -> None:
+    def __init__(self, members: Members, chat: ChatSnapshot) -> None:
         self._members = members
         self.agents = list(members.agents.values())
         self._held = set(members.held)

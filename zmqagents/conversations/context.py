@@ -38,7 +38,7 @@ from zmqagents.conversations.replay.journal import FunctionJournal, StoreStep, T
 from zmqagents.conversations.replay.ledger import Ledger
 from zmqagents.conversations.replay.notes import TurnNotes
 from zmqagents.conversations.replay.recorded import text_of
-from zmqagents.conversations.replay.recording import Call, Recording
+from zmqagents.conversations.replay.recording import Recording, StepArguments
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.turn import Turn, TurnToken, digest_of
 from zmqagents.runtime.durable.jobs.steps import allow_waits
@@ -232,7 +232,7 @@ class TurnContext:
         """
         if self._is_outlived():
             return await function()
-        call = Call(name, function, dump, load, usage, key, is_tool, is_failure, is_ordered)
+        call = StepArguments(name, function, dump, load, usage, key, is_tool, is_failure, is_ordered)
         if self._is_on_loop():
             result, why_unrecorded = await self._recording.step(call)
         else:

@@ -59,7 +59,7 @@ class AnswerAction(_Action, tag="answer"):
 Action: TypeAlias = ChangeAction | SignalAction | AnswerAction
 
 
-class Actions:
+class StoreActions:
     """Performs actions on the dashboard's own store: hosts only read for it."""
 
     def __init__(self, open_store: StoreOpener, log: Callable[[str], None]) -> None:

@@ -31,7 +31,7 @@ from zmqagents._secrets import redacted
 from zmqagents._text import MAX_TEXT_CHARS, printable
 from zmqagents.admin.inspection import ClusterInspector
 from zmqagents.admin.raw import DEFAULT
-from zmqagents.dashboard.actions import Action, Actions
+from zmqagents.dashboard.actions import Action, StoreActions
 from zmqagents.dashboard.feed import SampleFeed
 from zmqagents.errors import ConfigError, StoreError, ZmqAgentsError
 from zmqagents.runtime.inspection.reports import Inspection, ListRequest, RequestSummary
@@ -150,7 +150,7 @@ class Dashboard:
         mimetypes.add_type("text/javascript", ".js")  # the Windows registry may say text/plain, which browsers refuse
         self.inspector = ClusterInspector(runtime, open_store, payload_chars=MAX_PAYLOAD_CHARS if show_payloads else 0)
         self._feed = SampleFeed(runtime, runtime.config.cluster, allows_actions=allow_actions)
-        self._actions = Actions(open_store, log)
+        self._actions = StoreActions(open_store, log)
         self._shows_requests = show_payloads or allow_actions
         self.app = Starlette(
             routes=[

@@ -14,7 +14,7 @@ from zmqagents.runtime.activations.placement import placement
 MAX_REGISTERED = 10_000  # types, and subscriptions; a record of the cluster holds 40,000
 
 
-class Client:
+class GatewayClient:
     """The worker with one client-id, connected or not."""
 
     def __init__(self, identity: str, now_s: float) -> None:

@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError
 from zmqagents._logging import get_logger
 from zmqagents._tasks import create_task
 from zmqagents.config import Settings
-from zmqagents.gateway.client import Client
+from zmqagents.gateway.client import GatewayClient
 from zmqagents.gateway.payloads import DOTNET_READS, PYTHON_READS
 from zmqagents.gateway.runtime import OpaqueRuntime
 from zmqagents.gateway.send_queue import SendQueue
@@ -48,8 +48,8 @@ class Service:
         """``member`` are the settings with which workers join the cluster."""
         self._settings = settings
         self._member = member
-        self._clients: dict[str, Client] = {}
-        self._ends: dict[Client, asyncio.Future[Reason]] = {}
+        self._clients: dict[str, GatewayClient] = {}
+        self._ends: dict[GatewayClient, asyncio.Future[Reason]] = {}
         """One per connection; setting it ends the connection."""
         self._hosts: dict[str, GrpcWorker] = {}
         """Connected workers by the agent types that they have registered."""
@@ -88,7 +88,7 @@ class Service:
 
     # -- authentication ----------------------------------------------------------------------------------------
 
-    async def _client(self, context: Context) -> Client:
+    async def _client(self, context: Context) -> GatewayClient:
         """The calling worker. Aborts the call if it is unauthenticated, or has no client-id."""
         metadata = _metadata(context)
         token = self._settings.token
@@ -105,7 +105,7 @@ class Service:
         if client is None:
             if len(self._clients) >= MAX_CLIENTS:
                 await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "this gateway has too many workers")
-            client = self._clients[identity] = Client(identity, asyncio.get_running_loop().time())
+            client = self._clients[identity] = GatewayClient(identity, asyncio.get_running_loop().time())
         return client
 
     def _forget_disconnected(self) -> None:
@@ -145,7 +145,7 @@ class Service:
             await context.abort(*end.result())
 
     async def _serve(
-        self, client: Client, messages: AsyncIterator[bytes], context: Context, end: asyncio.Future[Reason]
+        self, client: GatewayClient, messages: AsyncIterator[bytes], context: Context, end: asyncio.Future[Reason]
     ) -> None:
         """Let the worker be a member of the cluster, until it disconnects or ``end`` is set."""
         worker = self._create_worker(client.identity, context)
@@ -234,7 +234,7 @@ class Service:
         client = await self._client(context)
         return pb2.GetSubscriptionsResponse(subscriptions=map(_write_subscription, client.subscriptions.values()))
 
-    def _owner(self, agent_type: str, client: Client) -> Client | None:
+    def _owner(self, agent_type: str, client: GatewayClient) -> GatewayClient | None:
         """The connected worker, other than this one, that has registered the type."""
         return next((other for other in self._ends if other is not client and agent_type in other.types), None)
 

@@ -24,7 +24,7 @@ _ARRAY_32 = b"\xdd"
 _FIXED_ARRAY = 0x90  # plus the length, up to 15
 
 
-class Packed(NamedTuple):
+class PackedItems(NamedTuple):
     """The items of a block as MessagePack, without a header."""
 
     content: bytes
@@ -32,7 +32,7 @@ class Packed(NamedTuple):
     """Whether the items were loaded from it, rather than it was made from them."""
 
 
-Blocks: TypeAlias = Sequence[Block[Packed]]
+Blocks: TypeAlias = Sequence[Block[PackedItems]]
 
 
 def is_long_list(value: Any, serde: SerializerProtocol) -> bool:
@@ -43,11 +43,11 @@ def is_long_list(value: Any, serde: SerializerProtocol) -> bool:
 def packed(items: list[Any], earlier: Blocks, serde: SerializerProtocol) -> Blocks:
     """Raises what the serializer does, or ValueError if it falls back to another format."""
 
-    def serialize(own: list[Any]) -> Packed:
+    def serialize(own: list[Any]) -> PackedItems:
         kind, content = serde.dumps_typed(own)
         if kind != KIND:
             raise ValueError(f"the serializer has written {kind}")
-        return Packed(content[len(_header(len(own))) :], is_loaded=False)
+        return PackedItems(content[len(_header(len(own))) :], is_loaded=False)
 
     return blocks_of(items, earlier, serialize)
 
@@ -58,12 +58,12 @@ def content_of(blocks: Blocks) -> bytes:
     return b"".join([_header(count), *(block.form.content for block in blocks)])
 
 
-def as_loaded(items: list[Any], content: bytes) -> Block[Packed]:
+def as_loaded(items: list[Any], content: bytes) -> Block[PackedItems]:
     """The block of a list that has just been loaded from this content."""
-    return Block(list(items), lambda _: Packed(content[len(_header(len(items))) :], is_loaded=True))
+    return Block(list(items), lambda _: PackedItems(content[len(_header(len(items))) :], is_loaded=True))
 
 
-def reloaded(blocks: Iterable[Block[Packed]], serde: SerializerProtocol) -> Blocks:
+def reloaded(blocks: Iterable[Block[PackedItems]], serde: SerializerProtocol) -> Blocks:
     """The blocks of an earlier turn, with the items that loading them would give."""
     result = []
     for block in blocks:

@@ -29,7 +29,7 @@ from zmqagents.langgraph import internals
 from zmqagents.langgraph.blobs import Blob, Stored
 from zmqagents.langgraph.entries import Entry
 from zmqagents.langgraph.recorder import Recorder
-from zmqagents.langgraph.saver import DELTA_CHANNELS, Place, Record, TurnSaver
+from zmqagents.langgraph.saver import DELTA_CHANNELS, CheckpointRecord, Place, TurnSaver
 
 logger = logging.getLogger("zmqagents")
 
@@ -90,7 +90,7 @@ class LoggingSaver(TurnSaver):
         place, stored = Place(*entry["place"]), entry["record"]
         sources = self._sources(place, stored.get("parent") or stored["id"], entry["enclosing"])
         known = {blob.key: blob for blob in sources}
-        record = Record.restored(stored, known)
+        record = CheckpointRecord.restored(stored, known)
         _assign_keys(record)
         super()._put_record(place, record)
         self._prune(place, record)
@@ -164,7 +164,7 @@ class LoggingSaver(TurnSaver):
         with self._lock:
             result = super().put(config, checkpoint, metadata, new_versions)
             stored = self._places[place][checkpoint["id"]]
-            record = Record(stored.id, stored.parent, stored.checkpoint, stored.metadata, stored.values)
+            record = CheckpointRecord(stored.id, stored.parent, stored.checkpoint, stored.metadata, stored.values)
             self._log_undecided(config, record, new_versions)
             if (entry := self._entry_of(config, record, [record.parent])) is not None:
                 self._recorder.log(entry | {"last_step": self._last_steps.get(place)})
@@ -187,14 +187,16 @@ class LoggingSaver(TurnSaver):
             stored = self._places[place][checkpoint_id]
             own = [write for write in stored.writes if write.task == task_id and write.channel in channels]
             memories = self._memories_of(place, task_id)
-            entry = self._entry_of(config, Record(checkpoint_id, writes=own), [checkpoint_id, *memories])
+            entry = self._entry_of(config, CheckpointRecord(checkpoint_id, writes=own), [checkpoint_id, *memories])
             if entry is not None:
                 untracked = _stored_values(self._dropped_by(stored, task_id, task_path, channels), self.serde)
                 entry |= {"task_id": task_id, "memories": memories, "untracked": untracked}
             self._recorder.commit(task_id, entry)
             self._drop_subgraphs(place, task_id)
 
-    def _entry_of(self, config: RunnableConfig, record: Record, needs: Iterable[str | None]) -> dict[str, Any] | None:
+    def _entry_of(
+        self, config: RunnableConfig, record: CheckpointRecord, needs: Iterable[str | None]
+    ) -> dict[str, Any] | None:
         """None if it can't be logged, or if one of the checkpoints that it needs wasn't."""
         place, enclosing = Place.of(config), _enclosing(config)
         named = [*record.values.items(), *((write.channel, write.value) for write in record.writes)]
@@ -230,7 +232,7 @@ class LoggingSaver(TurnSaver):
 
     # -- untracked values --------------------------------------------------------------------------------------
 
-    def _dropped_by(self, record: Record, task_id: str, task_path: str, written: set[str]) -> dict[str, Any]:
+    def _dropped_by(self, record: CheckpointRecord, task_id: str, task_path: str, written: set[str]) -> dict[str, Any]:
         """What a task has returned, but LangGraph has not passed to the checkpointer.
 
         LangGraph writes each key of a dictionary that is a channel, so these are untracked or no channels at all. Of an
@@ -250,7 +252,7 @@ class LoggingSaver(TurnSaver):
                 self._undecided.setdefault(record.id, []).append((task_id, update))
         return dropped
 
-    def _log_undecided(self, config: RunnableConfig, record: Record, changed: Iterable[str]) -> None:
+    def _log_undecided(self, config: RunnableConfig, record: CheckpointRecord, changed: Iterable[str]) -> None:
         """A channel is untracked if it has changed without a write or a value that the checkpointer has seen."""
         updates = self._undecided.pop(record.parent or "", [])
         if not updates or record.parent is None:
@@ -261,12 +263,12 @@ class LoggingSaver(TurnSaver):
             given = self.loaded(update) if isinstance(update, Blob) else update
             values = given if isinstance(given, dict) else getattr(given, "__dict__", {})
             dropped = _stored_values({key: values[key] for key in untracked if key in values}, self.serde)
-            if dropped and (entry := self._entry_of(config, Record(parent.id), [parent.id])) is not None:
+            if dropped and (entry := self._entry_of(config, CheckpointRecord(parent.id), [parent.id])) is not None:
                 self._recorder.log(entry | {"task_id": task_id, "memories": [], "untracked": dropped})
 
     # -- pruning -----------------------------------------------------------------------------------------------
 
-    def _prune(self, place: Place, record: Record) -> None:
+    def _prune(self, place: Place, record: CheckpointRecord) -> None:
         """Of a new checkpoint's parent, only the history of a ``DeltaChannel`` is ever read again."""
         records = self._places[place]
         if record.parent in records:
@@ -279,7 +281,7 @@ class LoggingSaver(TurnSaver):
                 del self._places[inner]
 
 
-def _with_handlers_merged(writes: list[tuple[str, str, Any]], record: Record) -> list[tuple[str, str, Any]]:
+def _with_handlers_merged(writes: list[tuple[str, str, Any]], record: CheckpointRecord) -> list[tuple[str, str, Any]]:
     """Make the writes of each finished error handler those of its failed task, whose path starts the handler's."""
     failed = {write.path: write.task for write in record.writes if write.channel == internals.HANDLED_ERROR}
     owners = {
@@ -299,7 +301,7 @@ def _enclosing(config: RunnableConfig) -> dict[str, str]:
     return dict(config["configurable"].get(internals.CHECKPOINT_MAP, {}))
 
 
-def _assign_keys(record: Record) -> None:
+def _assign_keys(record: CheckpointRecord) -> None:
     for channel, blob in record.values.items():
         blob.key = f"{record.id} {channel}"
     for write in record.writes:

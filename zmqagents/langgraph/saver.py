@@ -55,7 +55,7 @@ class Place(NamedTuple):
         return {"configurable": location}
 
 
-class Write(NamedTuple):
+class TaskWrite(NamedTuple):
     """A pending write of a task."""
 
     path: str
@@ -66,7 +66,7 @@ class Write(NamedTuple):
 
 
 @dataclass
-class Record:
+class CheckpointRecord:
     """A checkpoint with its pending writes, which may arrive before it."""
 
     id: str
@@ -75,10 +75,10 @@ class Record:
     """Without its values."""
     metadata: Blob | None = None
     values: dict[str, Blob] = field(default_factory=dict)
-    writes: list[Write] = field(default_factory=list)
+    writes: list[TaskWrite] = field(default_factory=list)
 
     @classmethod
-    def restored(cls, stored: Mapping[str, Any], known: Mapping[str, Blob]) -> Record:
+    def restored(cls, stored: Mapping[str, Any], known: Mapping[str, Blob]) -> CheckpointRecord:
         """The inverse of ``stored``."""
         record = cls(stored["id"], stored.get("parent"))
         if "checkpoint" in stored:
@@ -87,7 +87,7 @@ class Record:
             record.values = {channel: Blob.restored(value, known) for channel, value in stored["values"].items()}
         for write in stored["writes"]:
             value = Blob.restored(write["value"], known)
-            record.writes.append(Write(write["path"], write["task"], write["index"], write["channel"], value))
+            record.writes.append(TaskWrite(write["path"], write["task"], write["index"], write["channel"], value))
         return record
 
     def stored(self, store: Callable[[Blob], Stored]) -> dict[str, Any]:
@@ -108,7 +108,7 @@ class Record:
         """Its values, and those of its writes."""
         return [*self.values.values(), *(write.value for write in self.writes)]
 
-    def reduced_to(self, channels: Iterable[str]) -> Record:
+    def reduced_to(self, channels: Iterable[str]) -> CheckpointRecord:
         """A copy with the values and writes of only these channels."""
         values = {channel: value for channel, value in self.values.items() if channel in channels}
         return replace(self, values=values, writes=[write for write in self.writes if write.channel in channels])
@@ -125,7 +125,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
         super().__init__(serde=serde)
         self.files: dict[str, Blob] = {}
         """The conversation's files, by key. The state holds each once, beside the checkpoints."""
-        self._places: dict[Place, dict[str, Record]] = {}
+        self._places: dict[Place, dict[str, CheckpointRecord]] = {}
         self._lock = threading.RLock()
 
     # -- the conversation's state ------------------------------------------------------------------------------
@@ -148,7 +148,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
         for key, encoded in state.get("files", {}).items():
             self.files[key] = Blob("file", encoded.encode(), key)
         for namespace, stored in state.get("checkpoints", {}).items():
-            records = [Record.restored(record, self.files) for record in stored]
+            records = [CheckpointRecord.restored(record, self.files) for record in stored]
             self._places[Place(thread_id, namespace)] = {record.id: record for record in records}
 
     def long_lists(self, thread_id: str) -> LongLists:
@@ -182,12 +182,12 @@ class TurnSaver(BaseCheckpointSaver[int]):
         files = {key: self.files[key].content.decode() for key in used}
         return {"checkpoints": snapshot, "files": files} if files else {"checkpoints": snapshot}
 
-    def latest(self, place: Place) -> Record | None:
+    def latest(self, place: Place) -> CheckpointRecord | None:
         """By position. Ids are timestamps, and the previous turn may have run on a host whose clock is ahead."""
         with self._lock:
             return next((one for one in reversed(self._places.get(place, {}).values()) if one.checkpoint), None)
 
-    def needed(self, place: Place) -> builtins.list[Record]:
+    def needed(self, place: Place) -> builtins.list[CheckpointRecord]:
         """The latest record, after the ancestors whose writes make up the values of its ``DeltaChannel``s."""
         if (latest := self.latest(place)) is None:
             return []
@@ -206,7 +206,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
         """The value of a blob."""
         return None if blob is None else blob.load(self.serde)
 
-    def replace_values(self, record: Record, removed: Iterable[str], added: Mapping[str, Any]) -> None:
+    def replace_values(self, record: CheckpointRecord, removed: Iterable[str], added: Mapping[str, Any]) -> None:
         """Change a checkpoint. LangGraph saves only the channels that have a version."""
         checkpoint, gone = self.loaded(record.checkpoint), set(removed) - added.keys()
         versions = dict.fromkeys(added, 1) | checkpoint["channel_versions"]
@@ -223,7 +223,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
         record = self._places.get(place, {}).get(checkpoint_id) if checkpoint_id else self.latest(place)
         return None if record is None or record.checkpoint is None else self._tuple(place, record)
 
-    def _tuple(self, place: Place, record: Record) -> CheckpointTuple:
+    def _tuple(self, place: Place, record: CheckpointRecord) -> CheckpointTuple:
         with self._lock:
             values = {channel: blob.load_channel(self.serde) for channel, blob in record.values.items()}
         writes = sorted(record.writes, key=lambda write: (write.path, write.task, write.position))
@@ -269,7 +269,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
         parent = self._places.get(Place.of(config), {}).get(parent_id)
         earlier = {} if parent is None else parent.values
         values = checkpoint["channel_values"]
-        record = Record(
+        record = CheckpointRecord(
             checkpoint["id"],
             parent_id,
             Blob.of({**checkpoint, "channel_values": {}}, self.serde),
@@ -285,16 +285,16 @@ class TurnSaver(BaseCheckpointSaver[int]):
     ) -> None:
         """Store a task's writes."""
         added = [
-            Write(task_path, task_id, WRITES_IDX_MAP.get(channel, position), channel, Blob.of(value, self.serde))
+            TaskWrite(task_path, task_id, WRITES_IDX_MAP.get(channel, position), channel, Blob.of(value, self.serde))
             for position, (channel, value) in enumerate(writes)
         ]
         with self._lock:
-            self._put_record(Place.of(config), Record(config["configurable"]["checkpoint_id"], writes=added))
+            self._put_record(Place.of(config), CheckpointRecord(config["configurable"]["checkpoint_id"], writes=added))
 
-    def _put_record(self, place: Place, added: Record) -> None:
+    def _put_record(self, place: Place, added: CheckpointRecord) -> None:
         """Add a checkpoint or writes. Of a task's earlier writes, only errors and interrupts are overwritten."""
         records = self._places.setdefault(place, {})
-        known = records.get(added.id, Record(added.id))
+        known = records.get(added.id, CheckpointRecord(added.id))
         writes = {(write.task, write.position): write for write in known.writes}
         for write in added.writes:
             if write.position < 0 or (write.task, write.position) not in writes:

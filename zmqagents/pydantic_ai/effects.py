@@ -39,11 +39,11 @@ _NOT_REPLAYED = ("cancel", "in_flight")
 
 
 @dataclass
-class Effects:
+class RunEffects:
     """What one running call has done to its run."""
 
     ctx: RunContext[Any]
-    outer: Effects | None
+    outer: RunEffects | None
     """Of the tool that has started this call's run."""
     calls: list[list[Any]] = field(default_factory=list)
     """Of the context's methods: the name, the arguments, and the keyword arguments or an event's class."""
@@ -60,7 +60,7 @@ class Effects:
         return {name: value for name, value in members.items() if value}
 
 
-_running: ContextVar[Effects | None] = ContextVar("zmqagents_pydantic_ai_effects", default=None)
+_running: ContextVar[RunEffects | None] = ContextVar("zmqagents_pydantic_ai_effects", default=None)
 _usage_observers: Counter[int] = Counter()
 
 
@@ -70,9 +70,9 @@ def is_in_call() -> bool:
 
 
 @contextmanager
-def observing(ctx: RunContext[Any], watcher: DepsWatcher) -> Iterator[Effects]:
+def observing(ctx: RunContext[Any], watcher: DepsWatcher) -> Iterator[RunEffects]:
     """Collect the effects of the block. They are complete unless it raises."""
-    effects, messages = Effects(ctx, _running.get()), list(ctx.messages)
+    effects, messages = RunEffects(ctx, _running.get()), list(ctx.messages)
     previous = _running.set(effects)
     watcher.begin()
     try:
@@ -90,7 +90,7 @@ def observing(ctx: RunContext[Any], watcher: DepsWatcher) -> Iterator[Effects]:
 
 
 async def replay(stored: dict[str, Any], ctx: RunContext[Any], watcher: DepsWatcher) -> None:
-    """Apply what ``Effects.stored`` has returned."""
+    """Apply what ``RunEffects.stored`` has returned."""
     if "usage" in stored or "details" in stored:
         ctx.usage.incr(_usage_of(unpack(stored.get("usage")) or {}, stored.get("details", {})))
     watcher.apply(stored.get("changes", []))  # afterwards, so that a usage that is also in `deps` counts once
@@ -117,7 +117,7 @@ def _usage_of(numbers: dict[str, Any], details: dict[str, int]) -> RunUsage:
 # -- the context -------------------------------------------------------------------------------------------------------
 
 
-def _effects_on(ctx: RunContext[Any], name: str) -> Effects | None:
+def _effects_on(ctx: RunContext[Any], name: str) -> RunEffects | None:
     """Those of the running call on this context's run. A call of another run in between can't be replayed."""
     effects = _running.get()
     while effects is not None and effects.ctx.run_id != ctx.run_id:
@@ -193,7 +193,7 @@ def _events(class_name: str) -> TypeAdapter[Any]:  # noqa: ARG001
 # -- the usage ---------------------------------------------------------------------------------------------------------
 
 
-def _counting(usage: RunUsage) -> Iterator[Effects]:
+def _counting(usage: RunUsage) -> Iterator[RunEffects]:
     """The running calls whose runs have this usage. Parallel tools share it, so their difference would not do."""
     effects = _running.get()
     while effects is not None:

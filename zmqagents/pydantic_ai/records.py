@@ -33,7 +33,7 @@ _RETURNS: TypeAdapter[list[ToolReturn[Any]]] = TypeAdapter(
 
 
 @dataclass
-class Outcome:
+class ToolOutcome:
     """How a tool or an output function has ended."""
 
     result: Any = None
@@ -56,20 +56,20 @@ def load_message(record: str) -> Any:
     return ModelMessagesTypeAdapter.validate_json(record)[0]
 
 
-def dump_outcome(outcome: Outcome) -> dict[str, Any]:
+def dump_outcome(outcome: ToolOutcome) -> dict[str, Any]:
     """Raises an exception if the result is no JSON data to Pydantic AI either."""
     record = _dump_result(outcome.result) if outcome.raised is None else _dump_signal(outcome.raised)
     return {**record, "effects": outcome.effects}
 
 
-def load_outcome(record: dict[str, Any]) -> Outcome:
+def load_outcome(record: dict[str, Any]) -> ToolOutcome:
     """The inverse of ``dump_outcome``."""
     raised = _load_signal(record) if "raised" in record else None
     result = None if "raised" in record else _load_result(record)
     if "effects" in record:
-        return Outcome(result, raised, record["effects"], is_replayed=True)
+        return ToolOutcome(result, raised, record["effects"], is_replayed=True)
     # Release 0.3.0 stored no effects. Each call that returns has this one.
-    return Outcome(result, raised, {} if raised else {"usage": Packed({"tool_calls": 1}).data}, is_replayed=True)
+    return ToolOutcome(result, raised, {} if raised else {"usage": Packed({"tool_calls": 1}).data}, is_replayed=True)
 
 
 def _dump_result(result: Any) -> dict[str, Any]:

@@ -37,7 +37,7 @@ from zmqagents.pydantic_ai import delegates, effects
 from zmqagents.pydantic_ai.approvals import ask_for
 from zmqagents.pydantic_ai.models import ModelCalls, RecordedModel
 from zmqagents.pydantic_ai.outputs import can_defer, capabilities_of, handles_deferred_calls, may_reject_text
-from zmqagents.pydantic_ai.records import SIGNALS, Outcome, dump_outcome, load_outcome
+from zmqagents.pydantic_ai.records import SIGNALS, ToolOutcome, dump_outcome, load_outcome
 from zmqagents.pydantic_ai.waiting import WaitableCall
 
 T = TypeVar("T")
@@ -129,7 +129,7 @@ class StepRecorder(AbstractCapability[Any]):
     ) -> Any:
         """Record the tool call."""
 
-        async def execute() -> Outcome:
+        async def execute() -> ToolOutcome:
             await self._after_replays(decided)
             if not self.is_delegate:
                 await self.turn.emit(ToolCall(call.tool_call_id, call.tool_name, call.args_as_dict()))
@@ -177,7 +177,7 @@ class StepRecorder(AbstractCapability[Any]):
             await self.turn.unrecorded(name, "a tool has passed its arguments to ctx.submit_output")
             return await handler(output)
 
-        def dump(outcome: Outcome) -> Any:
+        def dump(outcome: ToolOutcome) -> Any:
             pack(outcome.result)  # the run's caller needs the object, not only its JSON
             return dump_outcome(outcome)
 
@@ -202,9 +202,9 @@ class StepRecorder(AbstractCapability[Any]):
 
         return await self.turn.step(f"{name} of a delegate", run, **options)
 
-    async def _observe(self, ctx: RunContext[Any], function: Callable[[], Awaitable[Any]]) -> Outcome:
+    async def _observe(self, ctx: RunContext[Any], function: Callable[[], Awaitable[Any]]) -> ToolOutcome:
         """Call a tool or an output function."""
-        outcome = Outcome()
+        outcome = ToolOutcome()
         with effects.observing(ctx, self._watcher_for(ctx)) as observed:
             try:
                 outcome.result = await function()
@@ -221,7 +221,7 @@ class StepRecorder(AbstractCapability[Any]):
         outcome.is_refused = outcome.raised is not None and _has_used_up_retries(ctx, outcome.raised)
         return outcome
 
-    def _conclude(self, outcome: Outcome) -> Outcome:
+    def _conclude(self, outcome: ToolOutcome) -> ToolOutcome:
         """Within its step."""
         if outcome.is_refused:  # the call has not finished, so the retry asks the model again
             self.turn.decline()
@@ -229,7 +229,7 @@ class StepRecorder(AbstractCapability[Any]):
             self.turn.decline(outcome.obstacle)
         return outcome
 
-    async def _end(self, ctx: RunContext[Any], outcome: Outcome) -> Any:
+    async def _end(self, ctx: RunContext[Any], outcome: ToolOutcome) -> Any:
         if outcome.is_replayed:
             previous = _is_resubmitting.set(True)
             try:
@@ -281,7 +281,7 @@ def _runs(ctx: RunContext[Any], call: ToolCallPart) -> bool:
     return call.tool_name in ctx.tools and ctx.tools[call.tool_name].kind != "output"
 
 
-def _result_of(call: ToolCallPart, outcome: Outcome) -> ToolResult:
+def _result_of(call: ToolCallPart, outcome: ToolOutcome) -> ToolResult:
     if outcome.raised is not None and not isinstance(outcome.raised, SkipToolExecution):
         return ToolResult(call.tool_call_id, call.tool_name, str(outcome.raised), is_error=True)
     result = outcome.result if outcome.raised is None else outcome.raised.result

@@ -9,7 +9,7 @@ import pytest
 from autogen_core import Subscription, TypeSubscription
 
 from zmqagents.gateway import client as client_module
-from zmqagents.gateway.client import Client
+from zmqagents.gateway.client import GatewayClient
 from zmqagents.gateway.worker import GrpcWorker
 
 
@@ -45,7 +45,7 @@ def news(identity: str) -> TypeSubscription:
 
 
 async def test_registrations_are_replayed_to_each_new_member_of_a_client() -> None:
-    client = Client("one", 0.0)
+    client = GatewayClient("one", 0.0)
     await client.add_type("reader")
     await client.add_subscription(news("a"))
     for _ in range(2):
@@ -55,7 +55,7 @@ async def test_registrations_are_replayed_to_each_new_member_of_a_client() -> No
 
 
 async def test_equal_subscriptions_hold_until_the_last_is_removed() -> None:
-    client = Client("one", 0.0)
+    client = GatewayClient("one", 0.0)
     runtime, worker = connected()
     await client.enter(worker)
     for identity in ("a", "b", "a"):
@@ -71,7 +71,7 @@ async def test_equal_subscriptions_hold_until_the_last_is_removed() -> None:
 
 async def test_registrations_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(client_module, "MAX_REGISTERED", 2)
-    client = Client("one", 0.0)
+    client = GatewayClient("one", 0.0)
     for name in ("a", "b", "a"):
         await client.add_type(name)
     with pytest.raises(ValueError, match="has 2 agent types, which is the limit"):

@@ -45,7 +45,7 @@ from zmqagents.conversations.hosting.approvers import Approvers
 from zmqagents.conversations.hosting.base import (
     HostedAgent,
     Hosting,
-    Outcome,
+    TurnOutcome,
     has_reader,
     is_job,
     send_text,
@@ -233,7 +233,7 @@ class ConversationAgent(HostedAgent, Evictable):
 
     # -- admission -----------------------------------------------------------------------------------------------------
 
-    async def _converse(self, request: TurnRequest, ctx: MessageContext) -> Outcome:
+    async def _converse(self, request: TurnRequest, ctx: MessageContext) -> TurnOutcome:
         """Wait for earlier turns, gather what they have left, and do what ``admit`` decides."""
         forgo_cleanup()  # Stop must not wait for a replay, nor cause one
         hide_message()
@@ -241,12 +241,12 @@ class ConversationAgent(HostedAgent, Evictable):
         if earlier is not None:  # a repeat waits for nothing
             verdict = admission.admit(self._transcript, request, earlier)
         elif ahead := await self._wait_in_line(request, ctx):
-            return Outcome({}, behind=ahead)
+            return TurnOutcome({}, behind=ahead)
         else:
             verdict = await self._admit(request, ctx.message_id)
         match verdict:
             case RepeatResponse(response, native):
-                return Outcome(response, native)
+                return TurnOutcome(response, native)
             case RefuseTurn(error):
                 raise error
             case CollectAnswers(tally):
@@ -314,7 +314,7 @@ class ConversationAgent(HostedAgent, Evictable):
             return EarlierWork(tally=tally)
         return EarlierWork(tally=tally, failed=await answering.failed_answers(self.runtime, self.id, phase))
 
-    def _collect(self, request: TurnRequest, tally: Tally, ctx: MessageContext) -> Outcome:
+    def _collect(self, request: TurnRequest, tally: Tally, ctx: MessageContext) -> TurnOutcome:
         """End a turn that brings only some answers. Its response has the requests that are still open."""
         response = dump(TurnResponse(requests=tally.missing))
         turn = _stored_turn(request, request.id or ctx.message_id, dump(tally.given), response, {})
@@ -322,7 +322,7 @@ class ConversationAgent(HostedAgent, Evictable):
         appended = old.appended(turn, self._max_history, may_share=False)
         new = appended.moved(Move.COLLECT, turns=old.phase.turns + 1, asked=old.asked, collected=tally.collected)
         self._replace_snapshot(self._state, new)
-        return Outcome(response)
+        return TurnOutcome(response)
 
     def _state_before(self) -> Any:
         """The adapter's state before the last exchange."""
@@ -335,7 +335,7 @@ class ConversationAgent(HostedAgent, Evictable):
 
     # -- running -------------------------------------------------------------------------------------------------------
 
-    async def _run_turn(self, request: TurnRequest, start: TurnStart, ctx: MessageContext) -> Outcome:
+    async def _run_turn(self, request: TurnRequest, start: TurnStart, ctx: MessageContext) -> TurnOutcome:
         """Run the adapter, and replace the snapshot if it succeeds or asks."""
         revision = self._transcript.revision
         self._untried_ids = None
@@ -389,7 +389,7 @@ class ConversationAgent(HostedAgent, Evictable):
         )
         if request.id and request.native is not None and request.native.is_cached and native is not None:
             self._recent.add(request.id, request.native.digest, native)
-        return Outcome(written, native)
+        return TurnOutcome(written, native)
 
     def _context(
         self, request: TurnRequest, turn_id: str, start: TurnStart, journal: TurnJournal | None

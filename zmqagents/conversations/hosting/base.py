@@ -35,7 +35,7 @@ class Hosting:
     name: str = ""
 
 
-class Outcome(NamedTuple):
+class TurnOutcome(NamedTuple):
     """How a request for a turn has ended."""
 
     response: dict[str, Any]

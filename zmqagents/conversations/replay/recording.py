@@ -69,7 +69,7 @@ _scope: ContextVar[StepScope | None] = ContextVar("zmqagents_turn_scope", defaul
 
 
 @dataclass
-class Call(Generic[T]):
+class StepArguments(Generic[T]):
     """The arguments of ``TurnContext.step``."""
 
     name: str
@@ -165,7 +165,7 @@ class Recording:
 
     # -- steps ---------------------------------------------------------------------------------------------------
 
-    async def step(self, call: Call[T]) -> tuple[T, str | None]:
+    async def step(self, call: StepArguments[T]) -> tuple[T, str | None]:
         """Return the call's result, and the reason if it could not be recorded."""
         outer, outer_names = self.scope(), self._outer_names()
         async with self._names.using(text_of(outer_names), call.name, call.key) as numbered:
@@ -179,7 +179,7 @@ class Recording:
             self._account_for(scope, call, result, earlier, is_noted=is_noted)
         return result, scope.why_declined
 
-    async def _record_of(self, scope: StepScope, call: Call[Any], *, is_noted: bool) -> Any:
+    async def _record_of(self, scope: StepScope, call: StepArguments[Any], *, is_noted: bool) -> Any:
         """From the notes, the journal or the function."""
         loop = asyncio.get_running_loop()
         started_s = loop.time()
@@ -203,7 +203,9 @@ class Recording:
             self._notes.add_result(scope.names, record, is_ordered=call.is_ordered)
         return record
 
-    def _account_for(self, scope: StepScope, call: Call[T], result: T, earlier: Unsettled, *, is_noted: bool) -> None:
+    def _account_for(
+        self, scope: StepScope, call: StepArguments[T], result: T, earlier: Unsettled, *, is_noted: bool
+    ) -> None:
         """A step has finished, after the ``earlier`` ones."""
         kind = scope.final_kind()
         if scope.kind == "other" and not call.results:  # a replay hides what it contained
@@ -221,7 +223,7 @@ class Recording:
         if call.is_failure is not None and call.is_failure(result):
             self._ledger.add_error_result(scope.names)
 
-    async def _store(self, scope: StepScope, call: Call[Any]) -> Any:
+    async def _store(self, scope: StepScope, call: StepArguments[Any]) -> Any:
         await self._notes.wait_if_cancelled(scope.names)
         if self.is_catching_up and not self._notes.has_steps_in(scope.names):
             self.is_catching_up = False
@@ -241,7 +243,7 @@ class Recording:
             scope.decline(f"its result can't be stored: {error}")
             return None
 
-    async def _perform(self, scope: StepScope, call: Call[Any]) -> Any:
+    async def _perform(self, scope: StepScope, call: StepArguments[Any]) -> Any:
         previous = _scope.set(scope)
         try:
             call.results.append(await call.function())
@@ -253,7 +255,7 @@ class Recording:
             if self._journal is not None and (scope.is_declined or is_cut_off):
                 self._journal.discard()
 
-    def _dump(self, scope: StepScope, call: Call[Any]) -> Any:
+    def _dump(self, scope: StepScope, call: StepArguments[Any]) -> Any:
         (result,) = call.results
         has_no_result = scope.is_declined and result is None
         if call.usage is not None and not has_no_result:

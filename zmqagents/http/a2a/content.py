@@ -21,7 +21,7 @@ from zmqagents.http.bodies import encode_json
 from zmqagents.http.problems import ProblemError
 
 CONTENT = "zmqagents.a2a.content"
-"""The member of the ASGI scope that holds the request's ``Content``."""
+"""The member of the ASGI scope that holds the request's ``MessageContent``."""
 MAX_ENVELOPE_BYTES = 32 << 10  # of what the SDK reads: ids, the configuration, and fields that nobody uses
 
 _PACKED = "zmqagents.parts"
@@ -29,7 +29,7 @@ _PACKED_PART = re.compile(rf'\{{"raw": ?"([^"]*)", ?"filename": ?"{re.escape(_PA
 """No text matches, since its quotes are escaped."""
 
 
-class Content(NamedTuple):
+class MessageContent(NamedTuple):
     """Members of a request's message, as they came."""
 
     parts: list[Any]
@@ -50,7 +50,7 @@ async def without_content(request: Request, *, is_json_rpc: bool) -> Request:
         params.pop("metadata", None)
         message = params.get("message")
         if isinstance(message, dict) and isinstance(message.get("parts"), list) and message["parts"]:
-            request.scope[CONTENT] = Content(message["parts"], message.pop("metadata", None))
+            request.scope[CONTENT] = MessageContent(message["parts"], message.pop("metadata", None))
             message["parts"] = [{"text": ""}]
     envelope = msgspec.json.encode(document)
     if len(envelope) > MAX_ENVELOPE_BYTES:
