@@ -20,6 +20,7 @@ ROOT = Path(__file__).resolve().parents[2]
 DOWN = "Imports point down only"
 RUNTIME = "Within the runtime, too, imports point down only"
 CORE = "Within the protocol, too, imports point down only"
+CONVERSATIONS = "Within conversations, too, imports point down only"
 CIRCLES = "No imports run in a circle"
 ZMQ = "Only transport.zeromq imports zmq"
 ZEROCONF = "Only discovery.mdns imports zeroconf"
@@ -76,6 +77,7 @@ OFFENCES = [
     ("zmqagents.protocol.liveness.offender26 -> zmqagents.protocol.connections.greeting", CORE),
     ("zmqagents.protocol.connections.offender27 -> zmqagents.protocol.gossip.deltas", CORE),
     ("zmqagents.protocol.gossip.offender28 -> zmqagents.protocol.agents.call_chains", CORE),
+    ("zmqagents.conversations.client.offender36 -> zmqagents.conversations.hosting.agent", CONVERSATIONS),
 ]
 # Two modules that import each other, one of them for type checkers only.
 CIRCLE = ("zmqagents/discovery/base.py", "zmqagents.discovery.static")
