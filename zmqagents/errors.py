@@ -197,12 +197,23 @@ class StateError(DeliveryError):
     """
 
     committed: bool | None = None
+    # Not a subclass: earlier releases would take that for a handler's error, with another text and HTTP status.
+    lacks_jobs: bool = False
+    """Whether the agent's hosts can't do this with jobs at all, because they have no store or are too old."""
 
     def __init__(
-        self, text: str, *, peer: str | None = None, executed: bool | None = None, committed: bool | None = None
+        self,
+        text: str,
+        *,
+        peer: str | None = None,
+        executed: bool | None = None,
+        committed: bool | None = None,
+        lacks_jobs: bool = False,
     ) -> None:
         super().__init__(text, peer=peer, executed=executed)
         self.committed = False if executed is False else committed
+        if lacks_jobs:  # an instance's attributes are sent and stored with it
+            self.lacks_jobs = True
 
 
 class StateStoreError(StateError, StoreError):

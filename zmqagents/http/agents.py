@@ -196,7 +196,10 @@ def _idempotency_key(request: Request) -> str | None:
 
 @contextmanager
 def _validated_by_host(type_name: str) -> Iterator[None]:
-    """A class may have validators that its schema can't express. Their reasons are meant for the sender."""
+    """A class may have validators that its schema can't express. Their reasons are meant for the sender.
+
+    The host's ERROR frame has only a text, so nothing else tells which payload was unreadable, and why.
+    """
     try:
         yield
     except SerializationError as error:

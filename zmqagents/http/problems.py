@@ -92,7 +92,6 @@ _JOB_OUTCOMES = (
     errors.JobConflictError,
     errors.ReplaceRefusedError,
 )
-_WITHOUT_JOBS = ("has no store for jobs", "can't run jobs", "upgrade it to zmqagents")
 _logged_ids: deque[str] = deque(maxlen=1_000)
 """Of the latest failed jobs, which clients may poll."""
 
@@ -143,7 +142,13 @@ def problem_of(error: BaseException) -> ProblemError:
 
 def lacks_jobs(error: BaseException) -> bool:
     """Whether the error says that the agent's hosts can't run jobs at all."""
-    return type(error) is errors.StateError and any(text in str(error) for text in _WITHOUT_JOBS)
+    return isinstance(error, errors.StateError) and (error.lacks_jobs or _lacks_jobs_before_0_5_0(error))
+
+
+def _lacks_jobs_before_0_5_0(error: errors.StateError) -> bool:
+    """Those releases say so only in the text."""
+    texts = ("has no store for jobs", "can't run jobs", "upgrade it to zmqagents")
+    return type(error) is errors.StateError and any(text in str(error) for text in texts)
 
 
 def call_problem(error: BaseException) -> ProblemError:

@@ -638,7 +638,7 @@ class ZmqAgentRuntime(AgentRuntime):
     async def _journal_of(self, job: Job) -> StoredJournal:
         records = (await self._durable()).records
         if records is None:
-            raise StateError("this process has no store for jobs: set `state` (ZMQAGENTS_STATE)")
+            raise StateError("this process has no store for jobs: set `state` (ZMQAGENTS_STATE)", lacks_jobs=True)
         try:
             return await records.job_server.journal_of(agent_key(job.agent), job.id)
         except StoreError as error:

@@ -210,4 +210,4 @@ class ClusterView:
         """The error for a host that ``lacks_jobs``."""
         label = self.node.label(node_id)
         text = f"{label} hosts {agent!r} but can't run jobs: that takes zmqagents 0.2.0 or later, in Python"
-        return StateError(f"{text}. Host the agent in such a process, or use send_message", peer=label)
+        return StateError(f"{text}. Host the agent in such a process, or use send_message", peer=label, lacks_jobs=True)

@@ -421,7 +421,11 @@ class JobClient:
 
     def _too_old(self, node_id: NodeId, agent: AgentKey, feature: str, release: str = "0.3.0") -> StateError:
         label = self._node.label(node_id)
-        return StateError(f"{label} hosts {agent!r} but lacks {feature}: upgrade it to zmqagents {release}", peer=label)
+        return StateError(
+            f"{label} hosts {agent!r} but lacks {feature}: upgrade it to zmqagents {release}",
+            peer=label,
+            lacks_jobs=True,
+        )
 
     def _current_home(self, agent: AgentKey) -> NodeId | None:
         """The agent's home, if it has one of this release or a later one."""

@@ -498,7 +498,8 @@ def refuse_jobs(instance_id: str) -> list[Handler]:
         raise StateError(
             f"{instance_id} has no store for jobs: set `state` (ZMQAGENTS_STATE) to an SQLite, Redis or PostgreSQL URL"
             " in all processes that host the agent's type. A custom store needs the methods of"
-            " zmqagents.state.RecordStore"
+            " zmqagents.state.RecordStore",
+            lacks_jobs=True,
         )
 
     changes = SUBMIT_JOB, CANCEL_JOB, RETRY_JOB, RESUME_JOB, SIGNAL_JOB, DECIDE
