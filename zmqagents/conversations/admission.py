@@ -3,8 +3,8 @@
 ``ConversationAgent`` gathers what is recorded outside the transcript, calls ``admit``, and performs the result.
 
 Three refusals are not made here, because each depends on a write. An approver's decision is checked as it is bound to
-the turn, and a ``Precedent`` as it is set (``approvers.py``): of two hosts that race, only one may act on a decision.
-A job finds that a later one has got further as it copies that one's journal (``answering.py``).
+the turn, and a ``Precedent`` as it is set (``hosting/approvers.py``): of two hosts that race, only one may act on a
+decision. A job finds that a later one has got further as it copies that one's journal (``hosting/answering.py``).
 """
 
 from __future__ import annotations
@@ -123,7 +123,7 @@ def _arguments_in(given: TurnInput) -> dict[str, Any]:
 
 
 @dataclass(frozen=True)
-class Tally:
+class AnswerTally:
     """All answers so far, where a request has approvers and so they may come singly."""
 
     given: TurnInput
@@ -143,7 +143,7 @@ class EarlierWork:
     """The turn with its id, with all contents."""
     cached: tuple[str, Any] | None = None
     """The digest and the response that ``RecentTurns`` has for its id."""
-    tally: Tally | None = None
+    tally: AnswerTally | None = None
     """None unless an open request has approvers."""
     failed: Sequence[FailedAnswer] = ()
     overtaken_id: str = ""
@@ -227,7 +227,7 @@ class RefuseTurn:
 class CollectAnswers:
     """The turn brings only some answers. The agent doesn't run until none is missing."""
 
-    tally: Tally
+    tally: AnswerTally
 
 
 @dataclass(frozen=True)

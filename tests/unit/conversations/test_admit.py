@@ -5,13 +5,13 @@ import pytest
 from zmqagents import User
 from zmqagents.conversations import Decision, InputRequest, TurnInput
 from zmqagents.conversations.admission import (
+    AnswerTally,
     CollectAnswers,
     EarlierWork,
     FailedAnswer,
     NativeTurn,
     RefuseTurn,
     RepeatResponse,
-    Tally,
     TurnRequest,
     admit,
 )
@@ -117,13 +117,13 @@ def test_edited_arguments_need_an_adapter_that_applies_them():
 
 
 def test_answers_are_collected_while_one_is_missing():
-    tally = Tally(TurnInput(answers={"r": True}), missing=(InputRequest("other"),))
+    tally = AnswerTally(TurnInput(answers={"r": True}), missing=(InputRequest("other"),))
     assert admit(ASKING, answer(True), EarlierWork(tally=tally)) == CollectAnswers(tally)
 
 
 def test_complete_tally_runs_and_never_works_for_the_approver():
     anonymous = Transcript(1, [ASKS], Asking(**{**OPEN, "user": None}))
-    tally = Tally(TurnInput(answers={"r": True, "other": False}))
+    tally = AnswerTally(TurnInput(answers={"r": True, "other": False}))
     start = admit(anonymous, answer(True), EarlierWork(tally=tally)).start
     assert (start.given, start.user) == (tally.given, None)
 

@@ -160,7 +160,7 @@ class TurnHandle(Generic[ResponseT]):
 
 
 async def _stop(runtime: ZmqAgentRuntime, job: Job) -> bool:
-    """``cancel(keep=True)``; see ``stopping.py``."""
+    """``cancel(keep=True)``; see ``hosting/stopping.py``."""
     status = await job.status()
     agent = job.agent
     view = None

@@ -23,13 +23,13 @@ from zmqagents._platform import environment
 from zmqagents.conversations import admission
 from zmqagents.conversations.adapter import Adapter, TurnResult
 from zmqagents.conversations.admission import (
+    AnswerTally,
     CollectAnswers,
     EarlierWork,
     FailedAnswer,
     RefuseTurn,
     RepeatResponse,
     RunTurn,
-    Tally,
     TurnAdmission,
     TurnRequest,
     TurnStart,
@@ -314,7 +314,7 @@ class ConversationAgent(HostedAgent, Evictable):
             return EarlierWork(tally=tally)
         return EarlierWork(tally=tally, failed=await answering.failed_answers(self.runtime, self.id, phase))
 
-    def _collect(self, request: TurnRequest, tally: Tally, ctx: MessageContext) -> TurnOutcome:
+    def _collect(self, request: TurnRequest, tally: AnswerTally, ctx: MessageContext) -> TurnOutcome:
         """End a turn that brings only some answers. Its response has the requests that are still open."""
         response = dump(TurnResponse(requests=tally.missing))
         turn = _stored_turn(request, request.id or ctx.message_id, dump(tally.given), response, {})

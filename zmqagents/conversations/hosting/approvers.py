@@ -15,7 +15,13 @@ from typing import Any
 from autogen_core import AgentId, AgentRuntime
 from msgspec import structs
 
-from zmqagents.conversations.admission import Tally, TurnStart, checked_answers, editable_requests, waits_for_answers
+from zmqagents.conversations.admission import (
+    AnswerTally,
+    TurnStart,
+    checked_answers,
+    editable_requests,
+    waits_for_answers,
+)
 from zmqagents.conversations.history.phases import Paused
 from zmqagents.conversations.history.transcript import Transcript
 from zmqagents.conversations.messages import Decision, InputRequest, TurnInput, load
@@ -120,7 +126,7 @@ class Approvers:
 
     # -- answers -------------------------------------------------------------------------------------------------------
 
-    async def bind(self, given: TurnInput, transcript: Transcript) -> Tally:
+    async def bind(self, given: TurnInput, transcript: Transcript) -> AnswerTally:
         """Bind the approvers' decisions to the running turn, and return all answers so far.
 
         Raises:
@@ -144,7 +150,7 @@ class Approvers:
             if await self._write(writes):
                 return tally
 
-    async def bound_to(self, turn_id: str, given: TurnInput, transcript: Transcript) -> Tally:
+    async def bound_to(self, turn_id: str, given: TurnInput, transcript: Transcript) -> AnswerTally:
         """As ``bind``, to replay a cancelled turn, in which no tool begins. It changes no record."""
         self._answers_in(given, transcript)
         job_key = key_of(str(self.agent), Kind.JOB, turn_id)
@@ -202,7 +208,7 @@ class Approvers:
         except StoreError as error:
             raise StateStoreError(f"could not read the approvals of {self.agent}: {error}") from error
 
-    def _tally(self, given: TurnInput, transcript: Transcript, standing: Sequence[OpenRequest]) -> Tally:
+    def _tally(self, given: TurnInput, transcript: Transcript, standing: Sequence[OpenRequest]) -> AnswerTally:
         guarded = {request.id for request in self.guarded_in(transcript)}
         own = {name: answer for name, answer in (given.answers or {}).items() if name not in guarded}
         collected = {**transcript.collected, **own}
@@ -216,7 +222,7 @@ class Approvers:
                 decision = decisions.get(approval.name, Decision())
                 when = time_of(approval.verdict.decided_ms)
                 decisions[approval.name] = replace(decision, user=approval.verdict.user, time=when)
-        return Tally(
+        return AnswerTally(
             given=replace(checked, decisions=decisions),
             missing=tuple(request for request in requests if request.id not in answers),
             collected=collected,
