@@ -1,15 +1,24 @@
-"""Whether a conversation can take a request, and where its turn starts. Nothing here changes the conversation."""
+"""Whether a conversation can take a request, and where its turn starts. Nothing here does I/O, reads a clock or logs.
+
+``ConversationAgent`` gathers what is recorded outside the transcript, calls ``admit``, and performs the result.
+
+Three refusals are not made here, because each depends on a write. An approver's decision is checked as it is bound to
+the turn, and a ``Precedent`` as it is set (``hosting/approvers.py``): of two hosts that race, only one may act on a
+decision. A job finds that a later one has got further as it copies that one's journal (``hosting/answering.py``).
+"""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from functools import cached_property
+from typing import Any, TypeAlias
 
-from zmqagents._platform import environment
-from zmqagents.conversations import history
 from zmqagents.conversations.adapter import TurnResult
 from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.history import stored_turns
+from zmqagents.conversations.history.phases import ConversationPhase, Idle, Paused
+from zmqagents.conversations.history.transcript import Transcript
 from zmqagents.conversations.messages import (
     ConversationTurn,
     Decision,
@@ -21,13 +30,19 @@ from zmqagents.conversations.messages import (
     dump,
     load,
 )
-from zmqagents.conversations.notes import TurnNotes
+from zmqagents.conversations.replay.notes import TurnNotes
 from zmqagents.conversations.tool_errors import ToolErrors
-from zmqagents.conversations.transcript import Transcript
 from zmqagents.conversations.turn import digest_of
-from zmqagents.errors import InputRequiredError, InvalidAnswerError
-from zmqagents.runtime.context import User
-from zmqagents.runtime.durable.jobs.handle import time_of
+from zmqagents.errors import (
+    InputRequiredError,
+    InvalidAnswerError,
+    JobCancelledError,
+    JobConflictError,
+    JobError,
+    UnsupportedError,
+)
+from zmqagents.runtime.context import User, current_user
+from zmqagents.runtime.durable.execution.outcomes import StoredJournal
 from zmqagents.runtime.durable.store.approvals import Approval, check_approval
 
 
@@ -60,6 +75,7 @@ class TurnRequest:
     can_wait: bool = False
     """Whether the caller waits for an earlier turn if the response names one. Other calls overtake a retry."""
     native: NativeTurn | None = None
+    user: User | None = field(default_factory=current_user)
 
     @classmethod
     def of(cls, message: ConversationTurn | ExtendedConversationTurn | str) -> TurnRequest:
@@ -70,10 +86,68 @@ class TurnRequest:
             return cls(message.input, message.id, can_wait=True)
         return cls(message.input, message.id, message.context, message.replaces, message.force, can_wait=True)
 
+    @cached_property
+    def given(self) -> TurnInput:
+        """The loaded ``input``. Raises ValueError."""
+        return load(TurnInput, self.input)
+
     @property
     def extras(self) -> dict[str, Any]:
         """What distinguishes it from another request with the same input."""
         return {name: value for name, value in (("context", self.context), ("replaces", self.replaces)) if value}
+
+
+@dataclass(frozen=True)
+class FailedAnswer:
+    """A turn that has finished tools, with either its job's journal or its call's notes."""
+
+    turn_id: str
+    given: TurnInput
+    journal: StoredJournal | None = None
+    notes: Mapping[str, Any] | None = None
+    sent: Mapping[str, Any] | None = None
+    """The input in a job's message, which may have only the last answers."""
+
+    def has_answers_of(self, given: TurnInput) -> bool:
+        """Whether the answers and the edited arguments are equal. The reason and who has decided may differ."""
+        return self.given.answers == given.answers and _arguments_in(self.given) == _arguments_in(given)
+
+    @property
+    def has_only_rejected(self) -> bool:
+        """Whether no tool has run with an approval."""
+        return all(answer is False for answer in (self.given.answers or {}).values())
+
+
+def _arguments_in(given: TurnInput) -> dict[str, Any]:
+    return {name: decision.arguments for name, decision in given.decisions.items() if decision.arguments is not None}
+
+
+@dataclass(frozen=True)
+class AnswerTally:
+    """All answers so far, where a request has approvers and so they may come singly."""
+
+    given: TurnInput
+    missing: tuple[InputRequest, ...] = ()
+    """The requests that still lack an answer."""
+    collected: Mapping[str, Any] = field(default_factory=dict)
+    """The owner's answers, as they were given."""
+    decided: tuple[Approval, ...] = ()
+    """The records of the approvers' decisions."""
+
+
+@dataclass(frozen=True)
+class EarlierWork:
+    """What earlier turns and attempts have left that bears on a request."""
+
+    finished: stored_turns.StoredTurn | None = None
+    """The turn with its id, with all contents."""
+    cached: tuple[str, Any] | None = None
+    """The digest and the response that ``RecentTurns`` has for its id."""
+    tally: AnswerTally | None = None
+    """None unless an open request has approvers."""
+    failed: Sequence[FailedAnswer] = ()
+    overtaken_id: str = ""
+    """The id of its own job, if that has finished tools at another revision, whose steps it can't replay."""
 
 
 @dataclass(frozen=True)
@@ -89,41 +163,163 @@ class TurnStart:
     """That of the exchange's message."""
     user: User | None = None
     """Whom the turn works for: after an approver's decision, still the requester."""
-    missing: tuple[InputRequest, ...] = ()
-    """The requests that still lack an answer, if they are collected singly. The agent doesn't run until none does."""
-    collected: Mapping[str, Any] = field(default_factory=dict)
-    """The owner's answers so far, as they were given."""
     decided: tuple[Approval, ...] = ()
     """The records of the approvers' decisions."""
     failed_notes: Mapping[str, Any] | None = None
     """Those of a failed call with the same answers."""
+    failed_job: FailedAnswer | None = None
+    """A failed job with the same answers."""
 
     @property
-    def waiting(self) -> Mapping[str, Any]:
-        """What the transcript has on the requests that the turn answers; empty for a message."""
-        return self.transcript.waiting or {}
+    def phase(self) -> ConversationPhase:
+        """The phase in which the turn finds the conversation."""
+        return self.transcript.phase
+
+    @property
+    def failed_journal(self) -> StoredJournal | None:
+        """That of ``failed_job``."""
+        return None if self.failed_job is None else self.failed_job.journal
+
+    @property
+    def has_earlier_steps(self) -> bool:
+        """Whether it continues a failed turn."""
+        return self.failed_job is not None or self.failed_notes is not None
+
+    def continuing(self, failed: Iterable[FailedAnswer]) -> TurnStart:
+        """With the records of those that had its answers."""
+        same = [one for one in failed if one.has_answers_of(self.given)]
+        notes = next((one.notes for one in same if one.notes is not None), None)
+        job = next((one for one in same if one.journal is not None), None)
+        return replace(self, failed_notes=notes, failed_job=job)
 
     def resumed(self) -> tuple[TurnInput, TurnNotes | None]:
         """The input for the adapter, and the notes of the paused or failed turn that it continues."""
         given = self.given
-        waiting = self.waiting
-        if given.answers is None:
+        phase = self.phase
+        if given.answers is None or isinstance(phase, Idle):
             return given, None
-        answers = {waiting["ids"][public]: answer for public, answer in given.answers.items()}
-        decisions = {waiting["ids"][public]: decision for public, decision in given.decisions.items()}
-        if "paused" not in waiting:
+        answers = {phase.ids[public]: answer for public, answer in given.answers.items()}
+        decisions = {phase.ids[public]: decision for public, decision in given.decisions.items()}
+        if not isinstance(phase, Paused):
             notes = None if self.failed_notes is None else TurnNotes.of(self.failed_notes, {})
             return replace(given, answers=answers, decisions=decisions), notes
-        # A tool has called `ask`, so the paused turn's own input runs again.
-        paused = load(TurnInput, waiting["paused"]["input"])
-        notes = TurnNotes.of(self.failed_notes or waiting["paused"], answers)
+        paused = load(TurnInput, phase.paused["input"])
+        notes = TurnNotes.of(self.failed_notes or phase.paused, answers)
         return replace(paused, decisions={**paused.decisions, **decisions}), notes
 
 
-def admitted_input(request: TurnRequest, transcript: Transcript, *, can_edit_arguments: bool) -> TurnInput:
+@dataclass(frozen=True)
+class RepeatResponse:
+    """The turn has succeeded already. Its caller gets the dumped response, or else the framework's own."""
+
+    response: dict[str, Any]
+    native: Any = None
+
+
+@dataclass(frozen=True)
+class RefuseTurn:
+    """The conversation doesn't take the request."""
+
+    error: Exception
+
+
+@dataclass(frozen=True)
+class CollectAnswers:
+    """The turn brings only some answers. The agent doesn't run until none is missing."""
+
+    tally: AnswerTally
+
+
+@dataclass(frozen=True)
+class RunTurn:
+    """The agent takes the turn."""
+
+    start: TurnStart
+    overruled: tuple[str, ...] = ()
+    """The ids of failed turns that had rejected what this one approves. Their tools run again."""
+
+
+TurnAdmission: TypeAlias = RepeatResponse | RefuseTurn | CollectAnswers | RunTurn
+
+
+def admit(
+    transcript: Transcript,
+    request: TurnRequest,
+    earlier: EarlierWork,
+    *,
+    state: Any = None,
+    can_edit_arguments: bool = False,
+) -> TurnAdmission:
+    """Decide what becomes of a request. Raises ValueError if its input is malformed.
+
+    Args:
+        transcript: If the request replaces a turn, that is rolled back already.
+        request: The request for a turn.
+        earlier: What the transcript doesn't show.
+        state: The adapter's state that belongs to ``transcript``.
+        can_edit_arguments: As the adapter has it.
+    """
+    if (repeat := _repeat(request, earlier)) is not None:
+        return repeat
+    phase = transcript.phase
+    context = phase.context or request.context
+    tally = earlier.tally
+    if tally is None:
+        try:
+            given = _admitted_input(request, transcript, can_edit_arguments=can_edit_arguments)
+        except (InputRequiredError, InvalidAnswerError) as error:
+            return RefuseTurn(error)
+        start = TurnStart(given, transcript, state, context, phase.requester or request.user)
+    elif tally.missing:
+        return CollectAnswers(tally)
+    else:  # the sender may be an approver, for whom the turn must not work
+        start = TurnStart(tally.given, transcript, state, context, phase.requester, tally.decided)
+    return _after_failures(start, earlier)
+
+
+def _repeat(request: TurnRequest, earlier: EarlierWork) -> RepeatResponse | RefuseTurn | None:
+    """None if the request's id is new."""
+    native = request.native
+    if native is not None and earlier.cached is not None:
+        digest, response = earlier.cached
+        return RepeatResponse({}, response) if digest == native.digest else RefuseTurn(conflict(request.id))
+    known = earlier.finished
+    if known is None:
+        return None
+    # Two messages of a framework can have the same text, which is all that the history has of them.
+    is_other_native = native is not None and known.get("native", native.digest) != native.digest
+    if is_other_native or not stored_turns.is_same_request(known, request.input, request.extras):
+        return RefuseTurn(conflict(request.id))
+    if known.get("stopped"):
+        return RefuseTurn(JobCancelledError(f"turn {request.id!r} was stopped and kept: continue with a new turn"))
+    return RepeatResponse({**known["response"], "truncated": True} if known.get("truncated") else known["response"])
+
+
+def _after_failures(start: TurnStart, earlier: EarlierWork) -> RunTurn | RefuseTurn:
+    """A turn may run unless it would repeat or contradict tools that have finished."""
+    if earlier.overtaken_id:
+        text = (
+            f"turn {earlier.overtaken_id!r} has finished tools, and the conversation has changed since, so another"
+            " attempt would repeat them: send a new turn, or call cancel(keep=True) so that the model remembers them"
+        )
+        return RefuseTurn(JobError(text))
+    others = [one for one in earlier.failed if not one.has_answers_of(start.given)]
+    for other in others:
+        # A tool that calls `ask` finishes after a rejection too, and an approval contradicts nothing that it has done.
+        if not (other.has_only_rejected and isinstance(start.phase, Paused)):
+            text = (
+                f"turn {other.turn_id!r} has answered {other.given.answers!r:.200}, and tools had finished when it"
+                " ended: give the same answers and arguments to continue it, or call dismiss(), which keeps those tools"
+                " if the framework can"
+            )
+            return RefuseTurn(InvalidAnswerError(text))
+    return RunTurn(start.continuing(earlier.failed), tuple(one.turn_id for one in others))
+
+
+def _admitted_input(request: TurnRequest, transcript: Transcript, *, can_edit_arguments: bool) -> TurnInput:
     """The request's input, if the conversation can take it now. Raises what ``checked_input`` does."""
-    given = load(TurnInput, request.input)
-    open_ids = (transcript.waiting or {}).get("ids", {}).values()
+    given = request.given
+    open_ids = () if isinstance(transcript.phase, Idle) else transcript.phase.ids.values()
     if request.native is not None and any(request_id in request.native.answered for request_id in open_ids):
         return given  # the framework checks its own answers
     requests = [load(InputRequest, one) for one in transcript.requests]
@@ -132,9 +328,9 @@ def admitted_input(request: TurnRequest, transcript: Transcript, *, can_edit_arg
 
 def editable_requests(transcript: Transcript, *, can_edit_arguments: bool) -> list[str]:
     """The ids of the open approvals that take other arguments."""
-    waiting = transcript.waiting or {}
-    if "paused" in waiting:  # a tool's own `ask` returns only True or False, but an adapter's may apply arguments
-        return [public for public, path in waiting["ids"].items() if path in waiting["paused"].get("editable", ())]
+    phase = transcript.phase
+    if isinstance(phase, Paused):  # a tool's own `ask` returns only True or False, but an adapter's may apply arguments
+        return [public for public, path in phase.ids.items() if path in phase.paused.get("editable", ())]
     approvals = [one for one in transcript.asked if one.get("kind") == "approval" and one.get("tool")]
     return [one["id"] for one in approvals] if can_edit_arguments else []
 
@@ -174,46 +370,42 @@ def checked_answers(given: TurnInput, requests: Sequence[InputRequest], editable
     return replace(given, answers=answers, decisions=decisions)
 
 
-def stored_turn(
-    request: TurnRequest, turn_id: str, given: dict[str, Any], response: dict[str, Any], flags: Mapping[str, bool]
-) -> history.StoredTurn:
-    """What the history has of a turn that ends now. ``given`` is its admitted input."""
-    finished = time_of(environment.current.wall_us() // 1_000).isoformat(timespec="milliseconds")
-    turn: dict[str, Any] = {"id": turn_id, "finished": finished, "input": given, "response": response}
-    turn |= {name: True for name, is_set in flags.items() if is_set}
-    if request.extras or given != request.input:
-        turn["digest"] = history.request_digest(request.input, request.extras)
-    if request.native is not None and request.id:
-        turn["native"] = request.native.digest
-    turn["bytes"] = history.size_of(turn)
-    return turn
-
-
 def waits_for_answers(request_ids: Iterable[str]) -> InputRequiredError:
     """The error for a message while requests are open."""
     ids = ", ".join(map(repr, request_ids))
     return InputRequiredError(f"the conversation waits for answers to {ids}: answer or dismiss them first")
 
 
-def waiting_after(
+def conflict(turn_id: str) -> JobConflictError:
+    """The error for an id that was used for another request."""
+    return JobConflictError(f"turn {turn_id!r} exists with another message: use another turn_id")
+
+
+def needs_upgrade(feature: str, name: str) -> UnsupportedError:
+    """The error for a feature that the agent's worker is too old for."""
+    return UnsupportedError(f"{feature} needs zmqagents 0.4.0 or later in the workers that host {name!r}: upgrade them")
+
+
+def cannot_keep(name: str) -> UnsupportedError:
+    """The error for an adapter without ``stopped``."""
+    return UnsupportedError(f"{name!r} can't keep a stopped turn: keep=True works for Pydantic AI and LangGraph")
+
+
+def fields_after(
     start: TurnStart, turn: TurnContext, response: TurnResponse, packed_state: Mapping[str, Any], *, is_paused: bool
 ) -> dict[str, Any]:
-    """``Transcript.waiting`` after a turn that has ended with requests. ``packed_state`` is that of its start."""
+    """The fields of the phase after a turn that has ended with requests. ``packed_state`` is that of its start."""
     key = turn.identity.idempotency_key
     revision = start.transcript.revision
-    # Requests get ids of their own: a framework's may repeat, and would then fit a stale answer.
-    ids = {digest_of([key, revision, request.id])[:16]: request.id for request in response.requests}
-    waiting: dict[str, Any] = {"turns": start.waiting.get("turns", 0) + 1, "ids": ids}
-    if start.context:
-        waiting["context"] = start.context
-    if start.user is not None:
-        waiting["user"] = [start.user.id, *sorted(start.user.groups)]
-    if "before" in start.waiting:
-        waiting["before"] = start.waiting["before"]
-    elif not is_paused:  # a paused turn leaves the state as it was
-        waiting["before"] = packed_state
-    if is_paused:
-        waiting["paused"] = {"input": dump(turn.input), **turn.notes.stored()}
+    members = {
+        "turns": start.phase.turns + 1,
+        # Requests get ids of their own: a framework's may repeat, and would then fit a stale answer.
+        "ids": {digest_of([key, revision, request.id])[:16]: request.id for request in response.requests},
+        "context": start.context or None,
+        "user": None if start.user is None else [start.user.id, *sorted(start.user.groups)],
+    }
+    if not is_paused:
+        return {**members, "before": start.phase.before or packed_state, "key": digest_of([key, "answered"])}
     # The tool that has called `ask` runs again, and needs the same key for what it has done before.
-    waiting["key"] = key if is_paused else digest_of([key, "answered"])
-    return waiting
+    paused = {"input": dump(turn.input), **turn.notes.stored()}
+    return {**members, "before": start.phase.before, "key": key, "paused": paused}

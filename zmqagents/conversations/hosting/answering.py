@@ -1,0 +1,113 @@
+"""Answering again after a turn that has answered, finished tools, and then failed or was cancelled.
+
+Such a turn leaves its requests open. The same answers continue it as a retry would, and other answers are refused.
+
+- A failed job has its journal. The next job starts with a copy of that, and a call reads it.
+- A failed call has no journal, so it stores its notes beside the open requests, as a ``FailedCall``.
+
+A journal expires with its job. A request with approvers then still has its ``Precedent``, and refuses every answer.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from autogen_core import AgentId, AgentRuntime
+
+from zmqagents.conversations.admission import FailedAnswer, TurnStart
+from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.history.phases import ConversationPhase, Idle
+from zmqagents.conversations.history.transcript import Transcript
+from zmqagents.conversations.hosting.stopping import WatchedJournal
+from zmqagents.conversations.messages import ConversationTurn, ExtendedConversationTurn, TurnInput, dump, load
+from zmqagents.conversations.replay.journal import TurnJournal
+from zmqagents.conversations.replay.stored_steps import StoredSteps
+from zmqagents.errors import InvalidAnswerError, JobNotFoundError, StateError, StateStoreError
+from zmqagents.runtime.durable.core.message import JobState
+from zmqagents.runtime.durable.jobs import steps
+from zmqagents.runtime.runtime import ZmqAgentRuntime
+
+logger = logging.getLogger("zmqagents")
+
+FAILED: tuple[JobState, ...] = ("failed", "cancelled")
+
+
+async def failed_job(
+    runtime: AgentRuntime, agent: AgentId, request_ids: Collection[str], states: tuple[JobState, ...] = FAILED
+) -> FailedAnswer | None:
+    """The latest job in these states that has answered these requests and finished tools."""
+    if not request_ids or not isinstance(runtime, ZmqAgentRuntime) or runtime.config.state is None:
+        return None
+    try:
+        jobs = [job async for job in runtime.jobs(agent, state=states)]
+    except StateStoreError:
+        raise
+    except StateError:  # the store has no jobs
+        return None
+    for job in jobs:
+        with suppress(JobNotFoundError):  # it has just expired
+            message = await job.message()
+            if not isinstance(message, ConversationTurn | ExtendedConversationTurn):
+                continue
+            if message.input.get("answers", {}).keys().isdisjoint(request_ids):
+                continue
+            journal = await runtime._journal_of(job)  # noqa: SLF001
+            stored = StoredSteps(journal)
+            if stored.has_finished_tools:
+                given = load(TurnInput, stored.answered or message.input)
+                return FailedAnswer(job.id, given, journal, sent=message.input)
+    return None
+
+
+async def failed_answers(
+    runtime: AgentRuntime, agent: AgentId, phase: ConversationPhase, states: tuple[JobState, ...] = FAILED
+) -> list[FailedAnswer]:
+    """The latest job in these states, and the latest call, that have answered the open requests and finished tools."""
+    if isinstance(phase, Idle):
+        return []
+    job = await failed_job(runtime, agent, phase.ids, states)
+    failed = [] if job is None else [job]
+    if (call := phase.failed) is not None:
+        failed.append(FailedAnswer(call["id"], load(TurnInput, call["given"]), notes=call["notes"]))
+    return failed
+
+
+async def journal_for(start: TurnStart, revision: int) -> TurnJournal | None:
+    """The journal of an admitted turn, with the steps of a failed job that it continues. Raises InvalidAnswerError."""
+    job = start.failed_job
+    if not steps.is_recording():
+        return None if job is None else StoredSteps(job.journal)
+    if job is not None and job.journal is not None:
+        await steps.start_from(job.journal)
+        if steps.notes()[: len(job.journal.notes)] != job.journal.notes:  # this job was retried after that one
+            raise InvalidAnswerError(
+                f"turn {job.turn_id!r} has got further with these answers: retry that, or answer with a new turn_id"
+            )
+    return WatchedJournal(revision, None if start.given.answers is None else dump(start.given))
+
+
+def after_failure(transcript: Transcript, start: TurnStart, turn: TurnContext, *, is_job: bool) -> Transcript:
+    """The transcript with what the next answer needs of this turn, which has failed or was cancelled."""
+    is_idle = isinstance(start.phase, Idle) or isinstance(transcript.phase, Idle)  # a tool may have dismissed them
+    notes = None if is_idle else turn.notes_after_failure()
+    if notes is None:
+        return transcript
+    if start.given.answers is None:  # the host can't compare answers that are in a framework's own types
+        logger.warning(
+            "turn %r of %r has finished tools and then failed, and another answer by a RemoteAgent repeats them: submit"
+            " answers with retry=, or use Conversation.answer",
+            turn.identity.id,
+            turn.identity.agent,
+        )
+    if is_job or start.given.answers is None:
+        return transcript
+    return transcript.after_failed_answer({"id": turn.identity.id, "given": dump(start.given), "notes": notes})
+
+
+def furthest(failed: Sequence[FailedAnswer], start: TurnStart) -> tuple[FailedAnswer, TurnStart]:
+    """The answer whose tools a stop or a dismissal keeps, and the start that replays it."""
+    answer = min(failed, key=lambda one: one.has_only_rejected)
+    return answer, replace(start, given=answer.given).continuing(failed)

@@ -1,0 +1,154 @@
+"""Finds the state of a turn that was stopped with ``keep=True``.
+
+A cancelled job commits nothing. So the caller first stores a second job, a ``ConversationStop``, which takes the turn's
+place in the order, and only then cancels the turn. That job commits what the adapter's ``stopped`` returns:
+
+- If the turn was running in this process, its adapter was asked as it was cancelled. That covers unrecorded calls too.
+- If it was queued for a retry, or its worker was lost, its stored steps are replayed, and no other step starts.
+
+*Rejected:* storing the state after each tool call, which would cost every turn for the few that are stopped.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import OrderedDict
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from typing import Any
+
+from autogen_core import CancellationToken
+
+from zmqagents._tasks import create_task
+from zmqagents.conversations.adapter import Adapter
+from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.messages import Usage
+from zmqagents.conversations.replay.journal import TurnJournal
+from zmqagents.conversations.replay.recorded import Path, RecordedSteps
+from zmqagents.conversations.replay.stored_steps import StoredSteps
+from zmqagents.conversations.turn import Turn
+from zmqagents.runtime.durable.execution.outcomes import StoredJournal
+
+logger = logging.getLogger("zmqagents")
+
+MAX_STOPPED = 100  # states that wait for their job; one that is dropped is replayed instead
+SETTLE_S = 0.05  # for the framework to note the last replayed result
+MAX_IDLE_S = 5.0  # for a replay to reach its next step, as when it starts an MCP server first
+
+
+class WatchedJournal(TurnJournal):
+    """The journal of a running turn, which notes whether the attempt has got beyond the recorded steps."""
+
+    has_run_step = False
+
+    async def step(self, path: Path, function: Callable[[], Awaitable[Any]], **options: Any) -> Any:
+        """See TurnJournal."""
+
+        def run() -> Awaitable[Any]:
+            self.has_run_step = True
+            return function()
+
+        return await super().step(path, run, **options)
+
+
+@dataclass(frozen=True)
+class StoppedTurn:
+    """What is kept of a turn."""
+
+    state: Any
+    usage: Usage
+    has_finished_tools: bool
+    may_lag: bool = False
+    """Whether its attempt had run no step yet, so that earlier attempts may have got further."""
+
+    @classmethod
+    async def of(cls, adapter: Adapter[Any], turn: TurnContext, *, may_lag: bool = False) -> StoppedTurn:
+        """Ask the adapter, whose run has ended."""
+        return cls(await adapter.stopped(turn), turn.usage, turn.has_finished_tools, may_lag)
+
+
+class StoppedTurns:
+    """Hands the states of cancelled turns to the jobs that commit them. A cancellation ends the agent's activation.
+
+    A state holds only for the conversation's revision at that time, since a plain call can overtake the job.
+    """
+
+    def __init__(self) -> None:
+        self._turns: OrderedDict[tuple[str, str, int], StoppedTurn] = OrderedDict()
+
+    async def add(self, adapter: Adapter[Any], turn: TurnContext, revision: int, journal: TurnJournal | None) -> None:
+        """A turn has just been cancelled."""
+        has_run_step = isinstance(journal, WatchedJournal) and journal.has_run_step
+        try:
+            stopped = await StoppedTurn.of(adapter, turn, may_lag=not has_run_step)
+        except Exception:  # it must not replace the cancellation; the job that commits tries again
+            logger.exception("the state of the stopped turn %r can't be taken", turn.identity.id)
+            return
+        self._turns[turn.identity.conversation, turn.identity.id, revision] = stopped
+        if len(self._turns) > MAX_STOPPED:
+            self._turns.popitem(last=False)
+
+    def take(self, turn: Turn, revision: int) -> StoppedTurn | None:
+        """Remove and return the turn's state, if this process has it."""
+        return self._turns.pop((turn.conversation, turn.id, revision), None)
+
+
+class StoppedReplay(StoredSteps):
+    """Replays a stopped turn: a stored step ends as it did, and any other never does."""
+
+    def __init__(self, stored: StoredJournal | None) -> None:
+        super().__init__(stored)
+        self._records: list[RecordedSteps] = [self]
+        self._changed = asyncio.Event()
+        self._is_blocked = False
+
+    async def step(self, path: Path, function: Callable[[], Awaitable[Any]], **options: bool) -> Any:
+        """See TurnJournal."""
+        self._changed.set()
+        # A step that only groups calls is entered for the sake of its finished ones. An unfinished tool never is.
+        if self.has_outcome(path) or (not options["is_tool"] and any(one.has_steps_in(path) for one in self._records)):
+            return await super().step(path, function, **options)
+        self._pass(path)
+        self._is_blocked = True
+        return await asyncio.get_running_loop().create_future()
+
+    async def run(self, adapter: Adapter[Any], turn: TurnContext, caller: CancellationToken) -> StoppedTurn:
+        """Run the turn as far as its records go."""
+        self._records.append(turn.notes)
+        has_records = not self.is_empty or bool(turn.notes.steps or turn.notes.log)
+
+        async def work() -> None:
+            if has_records:  # else an agent without steps would run for real
+                await adapter.replay(turn)
+
+        watcher = create_task(self._abort_when_idle(turn))
+        try:
+            with suppress(Exception):  # a stored failure is raised again
+                await turn.run(work, caller)
+        except asyncio.CancelledError:
+            if not watcher.done():
+                raise
+        finally:
+            watcher.cancel()
+        stopped = await StoppedTurn.of(adapter, turn)
+        return replace(stopped, has_finished_tools=stopped.has_finished_tools or self.has_finished_tools)
+
+    async def _abort_when_idle(self, turn: TurnContext) -> None:
+        # The agent may have cancelled a step after a timeout, which takes as long again.
+        abandoned = [step for step in self._steps.values() if step.outcome == "abandoned"]
+        patience_s = MAX_IDLE_S + max((step.ended_ms - step.started_ms for step in abandoned), default=0) / 1_000
+        with suppress(asyncio.TimeoutError):
+            while True:
+                self._changed.clear()
+                is_at_end = self._is_blocked and not self._unasked
+                await asyncio.wait_for(self._changed.wait(), SETTLE_S if is_at_end else patience_s)
+        if self._unasked:
+            logger.warning(
+                "the stopped turn %r of %r is kept without %d of its steps, which follow a call that is not recorded",
+                turn.identity.id,
+                turn.identity.agent,
+                len(self._unasked),
+            )
+        turn.token.abort()
