@@ -30,7 +30,7 @@ from zmqagents.transport.drop_log import DropLog
 
 logger = logging.getLogger("zmqagents")
 
-MAX_BATCH = 32  # that many messages leave before the end of the turn, so that the receiver can start on them
+MAX_BATCH = 32  # that many messages leave before the end of the iteration, so that the receiver can start on them
 FEW_WAITERS = 100
 WAKE_INTERVAL_S = 100e-6  # per waiting task, between wake-ups of all: ten times what checking a condition takes
 LATE_S = 0.1  # of the timer; handlers commonly hold up the event loop for less

@@ -67,6 +67,11 @@ class ConfigError(ZmqAgentsError, ValueError):
 class SerializationError(ZmqAgentsError, ValueError):
     """A payload can't be encoded or decoded. The message names the class or type name and what to do."""
 
+    unreadable_type: str | None = None
+    """The type name of a payload that its class has rejected."""
+    reason: str | None = None
+    """Why it has, such as the message of a validator."""
+
 
 class MessageTooLargeError(ZmqAgentsError, ValueError):
     """A payload is over the limit; nothing was sent.

@@ -1,4 +1,8 @@
-"""What an operator can do to one job, reminder, dead letter or request, from the command line or the dashboard."""
+"""What an operator can do to one job, reminder, dead letter or request, from the command line or the dashboard.
+
+Both act on the store itself, so that they need no host, and INSPECT stays read-only. The dashboard names a job's time
+of submission too, and so can't hit a namesake in another store.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""The hosting side: Core agents for the sessions of callers, and for named conversations."""
+"""The hosting side: Core agents for the sessions of callers, and for named conversations.
+
+Conversations are a second agent type: they are persisted, whereas the sessions of callers share stateless agents. Both
+use one queue, so a limit covers the model as a whole.
+"""
 
 from __future__ import annotations
 

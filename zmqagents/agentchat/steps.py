@@ -1,4 +1,7 @@
-"""Makes each tool call of a hosted agent a step. AgentChat has no hook for that, hence the private names."""
+"""Makes each tool call of a hosted agent a step. AgentChat has no hook for that, hence the private names.
+
+A proxy for a model client is never quite the client, so classes are patched instead.
+"""
 # ruff: noqa: SLF001
 
 from __future__ import annotations

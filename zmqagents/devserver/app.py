@@ -33,6 +33,7 @@ from zmqagents.runtime.durable.jobs.handle import Job
 from zmqagents.runtime.durable.store.approvals import OpenRequest, read_all
 from zmqagents.runtime.durable.store.schema import APPROVALS
 from zmqagents.runtime.inspection.stored import request_summary_of
+from zmqagents.runtime.runtime import internals_of
 
 APPROVER = "developer"
 MAX_BODY_BYTES = 32 << 20  # photos, in Base64
@@ -64,7 +65,7 @@ class DevRuntime(InspectingRuntime):
 
     async def open_requests(self) -> list[OpenRequest]:
         """Those of all agents that have approvers."""
-        records = self._records()
+        records = internals_of(self).records()
         return [] if records is None else await read_all(records, [kind.of_agents("") for kind in APPROVALS])
 
 

@@ -1,4 +1,7 @@
-"""A runtime whose agents are proxies for those of a gRPC worker. It forwards messages without decoding them."""
+"""A runtime whose agents are proxies for those of a gRPC worker. It forwards messages without decoding them.
+
+Each worker is thus a member: placement, flow control and subscriptions need no second implementation.
+"""
 
 from __future__ import annotations
 

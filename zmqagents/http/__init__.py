@@ -5,6 +5,8 @@
     app = create_app(runtime, agents=["shop"], conversations=["support"], authenticate=user_of)
 
 The app holds no state, so any replica serves any request.
+
+It needs no message classes either: hosts describe their types, so a deploy of the workers needs none of the server.
 """
 
 from zmqagents._extras import importing_extra

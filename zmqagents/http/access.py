@@ -2,6 +2,8 @@
 
 No route checks who owns an agent. Every key that a client sends is prefixed with its user's digest instead, so another
 user's agents have no name in that client's requests.
+
+An ownership check could be missing from one route, and would need a stored owner.
 """
 
 from __future__ import annotations

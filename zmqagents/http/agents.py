@@ -196,17 +196,20 @@ def _idempotency_key(request: Request) -> str | None:
 
 @contextmanager
 def _validated_by_host(type_name: str) -> Iterator[None]:
-    """A class may have validators that its schema can't express. Their reasons are meant for the sender.
-
-    The host's ERROR frame has only a text, so nothing else tells which payload was unreadable, and why.
-    """
+    """A class may have validators that its schema can't express. Their reasons are meant for the sender."""
     try:
         yield
     except SerializationError as error:
-        found = _UNREADABLE.fullmatch(str(error))
-        if found is None or found[1] != type_name:
+        unreadable_type, reason = (error.unreadable_type, error.reason) if error.reason else _reason_before_0_5_0(error)
+        if unreadable_type != type_name:  # it concerns a response, or a message that the handler has sent
             raise
-        raise invalid_field("", found[2]) from None
+        raise invalid_field("", reason) from None
+
+
+def _reason_before_0_5_0(error: SerializationError) -> tuple[str | None, str]:
+    """Hosts of those releases name the type and the reason only in the text."""
+    found = _UNREADABLE.fullmatch(str(error))
+    return (None, "") if found is None else (found[1], found[2])
 
 
 def _single_line(body: bytes) -> msgspec.Raw:

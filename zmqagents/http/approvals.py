@@ -21,7 +21,7 @@ from zmqagents.runtime.durable.jobs.client import JobOptions
 from zmqagents.runtime.durable.jobs.handle import time_of
 from zmqagents.runtime.durable.jobs.server import DECIDE, LIST_APPROVALS, InboxRequest
 from zmqagents.runtime.durable.store.approvals import ID_PATTERN, Answer, OpenRequest, opened_ms
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
 
 DEFAULT_APPROVALS = 50
 MAX_APPROVALS = 200  # on one page
@@ -102,8 +102,6 @@ class DecisionBody(Struct, forbid_unknown_fields=True):
 class ApprovalRoutes:
     """Serves the inbox. The process with the store checks who may decide, and the agent's host does again."""
 
-    # ruff: noqa: SLF001
-
     def __init__(self, runtime: ZmqAgentRuntime, settings: AppSettings) -> None:
         self._runtime = runtime
         self._options = JobOptions.of(in_s=0, retry=settings.retry, retention_s=settings.retention_s)
@@ -122,7 +120,7 @@ class ApprovalRoutes:
         user = current_user()
         if user is None or not user.groups:
             return json_response(ApprovalPage([], None))
-        client = await self._runtime._jobs()
+        client = await internals_of(self._runtime).jobs()
         page = await client.ask_any_store(LIST_APPROVALS, InboxRequest(user, after or "", int(limit)))
         return json_response(ApprovalPage(list(map(ApprovalDocument.of, page.requests)), page.next))
 
@@ -132,7 +130,7 @@ class ApprovalRoutes:
         user = current_user()
         if user is None or not user.groups:
             raise not_found
-        client = await self._runtime._jobs()
+        client = await internals_of(self._runtime).jobs()
         options = self._options
         identifier = request.path_params["approval"]
         answer = Answer(identifier, user, value, client.codec.encode(value), options.retry, options.retention_ms)

@@ -13,7 +13,7 @@ from zmqagents._tasks import create_task
 from zmqagents.http.bodies import invalid_field
 from zmqagents.http.problems import ProblemError
 from zmqagents.runtime.calls.agent_operations import MessageSchemas, Schema, TypeSchemas
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
 
 STALE_AFTER_S = 1.0  # how long a busy new host delays requests; then the earlier schemas serve
 DESCRIBE_TIMEOUT_S = 15.0
@@ -84,7 +84,7 @@ class MessageCatalog:
         return self._known[agent_type][1]
 
     def _hosts_of(self, agent_type: str) -> frozenset[bytes]:
-        return self._runtime._hosts_of(agent_type)  # noqa: SLF001
+        return internals_of(self._runtime).hosts_of(agent_type)
 
     async def _refresh(self, agent_type: str) -> Exception | None:
         try:

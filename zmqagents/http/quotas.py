@@ -27,7 +27,7 @@ from zmqagents.http.problems import ProblemError, lacks_jobs
 from zmqagents.http.settings import AppSettings
 from zmqagents.runtime.context import current_user
 from zmqagents.runtime.durable.jobs.handle import Job
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
 
 COUNT_VALID_S = 1.0
 JOB_BYTES_VALID_S = 3_600.0
@@ -144,5 +144,5 @@ class UserQuotas:
         for prefix in prefixes:
             if await is_hosted(self._runtime, prefix.type):
                 with suppress(UnsupportedError):  # its hosts have no store, or are of release 0.3.0
-                    size_bytes += sum(one.size_bytes for one in await self._runtime._summaries(prefix))  # noqa: SLF001
+                    size_bytes += sum(one.size_bytes for one in await internals_of(self._runtime).summaries(prefix))
         return size_bytes

@@ -43,7 +43,7 @@ from zmqagents.http.shares import UserShares
 from zmqagents.runtime.context import current_user
 from zmqagents.runtime.durable.jobs.handle import Job
 from zmqagents.runtime.inspection.stored import StateSummary
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
 
 T = TypeVar("T")
 
@@ -83,7 +83,7 @@ class ConversationService:
     async def summaries(self, request: Request, name: str) -> list[StateSummary]:
         """The user's stored conversations, also those without a finished turn."""
         agent_type = (await Conversation(self.runtime, name, "any").agent_id()).type
-        return await self.runtime._summaries(AgentId(agent_type, user_key(request.scope[USER], "")))  # noqa: SLF001
+        return await internals_of(self.runtime).summaries(AgentId(agent_type, user_key(request.scope[USER], "")))
 
     async def jobs_of(self, chat: Conversation, states: tuple[str, ...] | None = UNFINISHED) -> list[Job]:
         """Its turns in these states, oldest first."""

@@ -17,6 +17,7 @@ from zmqagents.http.bodies import invalid_field, json_response
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import route
 from zmqagents.http.turns import ConversationService
+from zmqagents.runtime.runtime import internals_of
 
 LIST_CURSOR_PATTERN = "^([0-9A-F]{2})+$"
 
@@ -83,7 +84,7 @@ class UserRoutes:
             raise ProblemError("queue-full", "your data is being deleted already")
         self._deleting.add(user_id)
         try:
-            await self._service.runtime._forget_user(user_id)  # noqa: SLF001
+            await internals_of(self._service.runtime).forget_user(user_id)
         finally:
             self._deleting.remove(user_id)
         return Response(status_code=204)

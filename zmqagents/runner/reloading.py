@@ -2,6 +2,9 @@
 
 Unlike a deploy, a reload stops the old worker first, and doesn't keep it if the new code fails: after an edit, nothing
 may be answered by the code from before it. A spare process has imported the frameworks already, so the gap is short.
+
+A request scans the sources itself, since it may arrive before the file system's event. Reloading modules in place would
+leave old classes and tasks behind.
 """
 
 from __future__ import annotations

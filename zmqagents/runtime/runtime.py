@@ -35,7 +35,6 @@ from zmqagents._platform import environment
 from zmqagents._platform.signals import EXIT_SIGNALS
 from zmqagents._text import check_text
 from zmqagents.config import RuntimeConfig, Settings, make_config
-from zmqagents.errors import StateError, StateStoreError, StoreError
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime import validation
@@ -46,17 +45,14 @@ from zmqagents.runtime.calls.client import WARN_AFTER_S
 from zmqagents.runtime.calls.streaming import Stream
 from zmqagents.runtime.cluster.membership import PeerInfo
 from zmqagents.runtime.context import User, as_user, check_timeout, running_handler
-from zmqagents.runtime.durable.execution.outcomes import StoredJournal
-from zmqagents.runtime.durable.jobs.client import JobClient, JobOptions, Retry
+from zmqagents.runtime.durable.jobs.client import JobOptions, Retry
 from zmqagents.runtime.durable.jobs.handle import Job, list_jobs
 from zmqagents.runtime.durable.jobs.steps import warn_if_repeated
 from zmqagents.runtime.durable.reminders import Reminder, Timing
-from zmqagents.runtime.durable.service import DurableService
-from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.events.dead_letters import DeadLetter
 from zmqagents.runtime.identities import agent_id, agent_key
 from zmqagents.runtime.inspection.statistics import STATS
-from zmqagents.runtime.inspection.stored import StateSummary
+from zmqagents.runtime.internals import RuntimeInternals
 from zmqagents.runtime.lifecycle import Lifecycle
 from zmqagents.runtime.limits.concurrency import TypeLimits
 from zmqagents.runtime.sender import Sender
@@ -65,7 +61,6 @@ from zmqagents.runtime.serialization.registry import PayloadRegistry, fallback_s
 from zmqagents.runtime.telemetry.stats import Stats, StatsRequest
 from zmqagents.runtime.wiring import Registry, Teams
 from zmqagents.state import default_url
-from zmqagents.state.records import Write
 from zmqagents.transport.base import Transport
 from zmqagents.transport.zeromq import ZeroMqTransport
 
@@ -121,6 +116,7 @@ class ZmqAgentRuntime(AgentRuntime):
             make_transport=self._make_transport,
         )
         self._lifecycle = Lifecycle(config, self._registry, ignore_unhandled=ignore_unhandled_exceptions)
+        self._internals = RuntimeInternals(self._lifecycle, self._registry)
         self._sender = Sender(self._lifecycle, self._registry)
         self._teams = Teams(self._registry.catalog, self._registry.subscriptions)
         report_teams()
@@ -326,13 +322,13 @@ class ZmqAgentRuntime(AgentRuntime):
         job = self.job(recipient, environment.current.token_hex(16) if job_id is None else job_id)
         validation.check_message(sender, None, None)
         options = JobOptions.of(in_s=in_s, retry=retry, retention_s=retention_s, attempt_timeout_s=attempt_timeout_s)
-        jobs = await self._jobs()
+        jobs = await self._internals.jobs()
         await jobs.submit(message, recipient, job.id, sender, options, as_user(user))
         return job
 
     def job(self, agent: AgentId, job_id: str) -> Job:
         """A handle to a job that any process has submitted."""
-        return Job(self._jobs, agent, job_id)
+        return Job(self._internals.jobs, agent, job_id)
 
     def jobs(
         self,
@@ -353,12 +349,7 @@ class ZmqAgentRuntime(AgentRuntime):
         Raises:
             StateError: The agent's hosts have no store, or the store failed.
         """
-        return list_jobs(self._jobs, agent, state, after, prefix=prefix)
-
-    async def _jobs(self) -> JobClient:
-        self._lifecycle.check_caller()
-        running = self._lifecycle.joined
-        return (await self._durable() if running is None else running.durable).jobs
+        return list_jobs(self._internals.jobs, agent, state, after, prefix=prefix)
 
     async def publish_message(
         self,
@@ -556,7 +547,7 @@ class ZmqAgentRuntime(AgentRuntime):
         """Deactivate the agent, and delete its state, reminders, jobs and dead letters."""
         is_hosted = True
         if self._lifecycle.started or self._registry.store is not None:
-            is_hosted = await (await self._durable()).forget(agent_key(agent))
+            is_hosted = await (await self._internals.durable()).forget(agent_key(agent))
         if is_hosted:
             await self._operate(agent, Operation.FORGET)
 
@@ -594,19 +585,15 @@ class ZmqAgentRuntime(AgentRuntime):
             UnsupportedError: ``cron`` is given while a host of the agent's type has release 0.3.0 or earlier.
         """
         timing = Timing.of(in_s, every_s, cron, timezone)
-        return await (await self._durable()).reminders.add(agent_key(agent), message, timing, name)
+        return await (await self._internals.durable()).reminders.add(agent_key(agent), message, timing, name)
 
     async def cancel_reminder(self, agent: AgentId, name: str) -> bool:
         """Cancel a reminder of the agent, and return whether it existed."""
-        return await (await self._durable()).reminders.cancel(agent_key(agent), name)
+        return await (await self._internals.durable()).reminders.cancel(agent_key(agent), name)
 
     async def reminders(self, agent: AgentId) -> list[Reminder]:
         """The agent's pending reminders, by name."""
-        return await (await self._durable()).reminders.of(agent_key(agent))
-
-    async def _durable(self) -> DurableService:
-        await self._lifecycle.wait_until_joined()
-        return self._lifecycle.require_running().durable
+        return await (await self._internals.durable()).reminders.of(agent_key(agent))
 
     async def save_state(self) -> Mapping[str, Any]:
         """The states of the agents in this process, by ``type/key``."""
@@ -623,45 +610,6 @@ class ZmqAgentRuntime(AgentRuntime):
             return await running.agent_operations.ask(operation, agent_key(agent), argument)
         self._require_known(agent)
         return await self._registry.catalog.operate(operation, agent_key(agent), argument)
-
-    async def _may_exist(self, agent: AgentId) -> bool:
-        running = self._lifecycle.joined
-        return running is None or await running.agent_operations.may_exist(agent_key(agent))
-
-    async def _summaries(self, prefix: AgentId) -> list[StateSummary]:
-        await self._lifecycle.wait_until_joined()
-        return await self._lifecycle.require_running().summaries.of(f"{prefix.type}/{prefix.key}")
-
-    async def _forget_user(self, user_id: str) -> None:
-        await (await self._durable()).forget_user(user_id)
-
-    async def _journal_of(self, job: Job) -> StoredJournal:
-        records = (await self._durable()).records
-        if records is None:
-            raise StateError("this process has no store for jobs: set `state` (ZMQAGENTS_STATE)", lacks_jobs=True)
-        try:
-            return await records.job_server.journal_of(agent_key(job.agent), job.id)
-        except StoreError as error:
-            raise StateStoreError(f"could not read the steps of {job!r}: {error}") from error
-
-    def _records(self) -> MessageStore | None:
-        records = self._lifecycle.require_running().durable.records
-        return None if records is None else records.scheduler.storage
-
-    def _write_with_state(self, agent: AgentId, writes: Sequence[Write]) -> None:
-        self._registry.catalog.states.include(agent_key(agent), writes)
-
-    def _count_tokens(self, agent_type: str, input_tokens: int, output_tokens: int) -> None:
-        self._registry.counts.input_tokens[agent_type] += input_tokens
-        self._registry.counts.output_tokens[agent_type] += output_tokens
-
-    def _hosts_of(self, agent_type: str) -> frozenset[bytes]:
-        """The ids of the processes that host the type now; none while the runtime is not running."""
-        running = self._lifecycle.running
-        if running is None:
-            return frozenset()
-        running.record.refresh()
-        return frozenset(running.node.directory.hosts(agent_type))
 
     def _require_known(self, agent: AgentId) -> None:
         if not self._registry.catalog.factories.hosts(agent.type):
@@ -744,6 +692,11 @@ class ZmqAgentRuntime(AgentRuntime):
                 f" {agent_type!r} after {timeout_s:g} s, where {count} were waited for."
                 f" {running.cluster.explain(agent_type)}"
             )
+
+
+def internals_of(runtime: ZmqAgentRuntime) -> RuntimeInternals:
+    """For this package's own layers. It is no public API."""
+    return runtime._internals  # noqa: SLF001
 
 
 def create_distributed_runtime(  # type: ignore[misc]  # these two are of Settings too, taken here by position

@@ -1,4 +1,8 @@
-"""States in PostgreSQL. Each request is one transaction and one round trip."""
+"""States in PostgreSQL. Each request is one transaction and one round trip.
+
+It commits optimistically, with one statement for each kind of write: checking first would lock and visit each row
+twice. If a condition fails, the function of earlier releases, which has to stay for them, decides the batch.
+"""
 
 # ruff: noqa: S608 - only constants are interpolated
 

@@ -1,4 +1,8 @@
-"""The reads of a built-in store, as values. Those that wait together share one round trip, whatever their kinds."""
+"""The reads of a built-in store, as values. Those that wait together share one round trip, whatever their kinds.
+
+*Rejected:* a pool of connections, which would multiply the server's load, and could not check the session in order with
+the writes.
+"""
 
 from __future__ import annotations
 

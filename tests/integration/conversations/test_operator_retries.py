@@ -6,6 +6,7 @@ from tests.integration.clusters import within
 from tests.integration.conversations.plain import KeepingAdapter
 from zmqagents import JobError
 from zmqagents.admin.actions import CHANGES, Operator, Subject
+from zmqagents.runtime.runtime import internals_of
 
 pytestmark = pytest.mark.integration
 
@@ -20,7 +21,7 @@ async def test_failed_turn_that_was_kept_is_refused(hosted, there, name):
     with pytest.raises(ConnectionError):
         await within(other.result())
     assert await kept.cancel(keep=True)
-    operator = Operator(there._records().store, "the store")
+    operator = Operator(internals_of(there).records().store, "the store")
 
     async def change(turn):
         job = await operator.find(Subject.JOBS, str(await ann.agent_id()), turn.id)

@@ -10,6 +10,7 @@ from zmqagents.admin.actions import CHANGES, Operator, Subject
 from zmqagents.runtime.durable.store.occurrences import MAX_DEAD_OCCURRENCES
 from zmqagents.runtime.inspection import listing
 from zmqagents.runtime.inspection.reports import ListRequest
+from zmqagents.runtime.runtime import internals_of
 
 pytestmark = pytest.mark.integration
 pytest_plugins = ["zmqagents.testing"]
@@ -28,7 +29,7 @@ class Reports:
 
     @property
     def store(self):
-        return self.runtime._records().store
+        return internals_of(self.runtime).records().store
 
     async def write(self, message_id):
         self.calls.append(message_id)

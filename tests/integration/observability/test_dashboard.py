@@ -25,6 +25,7 @@ from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, reach, script
 from zmqagents import step, wait_for_signal
 from zmqagents.runtime.durable.core import transitions as t
 from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage, Kind
+from zmqagents.runtime.runtime import internals_of
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
@@ -208,7 +209,7 @@ async def test_operator_deals_with_what_was_stored_before_the_page_opened(cluste
     await expect(page.locator(".empty")).to_have_text("No schedules.")
     assert await host.reminders(ACTOR) == []
 
-    records = host._records()
+    records = internals_of(host).records()
     stuck = DurableMessage(Kind.JOB, "absent/1", "stuck", "Renamed", 1, 0, body=b"")
     await records.put(phases.after(stuck, t.NoCapableHost(None, NEVER_MS), now_ms=records.clock.now_ms()))
     await records.put(phases.after(replace(stuck, id="dead"), t.GivenUp("unreadable"), now_ms=records.clock.now_ms()))

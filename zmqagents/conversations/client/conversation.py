@@ -50,7 +50,7 @@ from zmqagents.runtime.durable.jobs.client import Retry
 from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
 from zmqagents.runtime.durable.store.journal_records import Guard
 from zmqagents.runtime.operations.requests import UNREACHABLE
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
 
 Message: TypeAlias = ConversationTurn | ExtendedConversationTurn
 
@@ -366,7 +366,7 @@ class Conversation:
         return self._agent or AgentId(agent_type(self.name), self.id)
 
     async def _query(self, asked: ConversationQuery) -> ConversationView:
-        self._may_exist = self._may_exist or await self._runtime._may_exist(await self.agent_id())
+        self._may_exist = self._may_exist or await internals_of(self._runtime).may_exist(await self.agent_id())
         if not self._may_exist:  # a call would activate it, and store a row
             return ConversationView([], [])
         return await query(self._runtime, await self.agent_id(), asked)

@@ -15,6 +15,9 @@ are optional:
 ===================== ==================================================================================================
 
 A file that the agent's state holds has ``in_state`` instead of its content. Turns are replaced, never changed.
+
+The history stands beside the framework's state, so each text is stored twice. Deriving it from that state would lose
+the turn ids, and whatever a bounded context has dropped.
 """
 
 from __future__ import annotations

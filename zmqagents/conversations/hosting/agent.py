@@ -93,7 +93,7 @@ from zmqagents.runtime.durable.jobs.handle import time_of
 from zmqagents.runtime.durable.jobs.steps import forgo_cleanup, hide_message, is_recording
 from zmqagents.runtime.durable.store.approvals import Approval
 from zmqagents.runtime.limits.concurrency import concurrency, interleave
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
 from zmqagents.runtime.serialization.state import FrozenState
 
 logger = logging.getLogger("zmqagents")
@@ -416,7 +416,7 @@ class ConversationAgent(HostedAgent, Evictable):
 
     def _count_tokens(self, usage: Usage) -> None:
         if isinstance(self.runtime, ZmqAgentRuntime):
-            self.runtime._count_tokens(self.id.type, usage.input_tokens, usage.output_tokens)  # noqa: SLF001
+            internals_of(self.runtime).count_tokens(self.id.type, usage.input_tokens, usage.output_tokens)
 
     async def _work(
         self, adapter: Adapter[Any], turn: TurnContext, request: TurnRequest, start: TurnStart
@@ -503,7 +503,7 @@ class ConversationAgent(HostedAgent, Evictable):
     def _update_inbox(self, transcript: Transcript, decided: Sequence[Approval] = ()) -> None:
         """The transcript is about to be replaced with this one."""
         if writes := self._approvers.changes(self._transcript, transcript, decided):
-            self._cluster._write_with_state(self.id, writes)  # noqa: SLF001
+            internals_of(self._cluster).write_with_state(self.id, writes)
 
     # -- keep=True -----------------------------------------------------------------------------------------------------
 
@@ -563,7 +563,7 @@ class ConversationAgent(HostedAgent, Evictable):
                 _, start = answering.furthest(failed, start)
                 steps = StoppedReplay(start.failed_journal)
             else:
-                steps = StoppedReplay(await self._cluster._journal_of(job))  # noqa: SLF001
+                steps = StoppedReplay(await internals_of(self._cluster).journal_of(job))
             if stopped is None or failed or not steps.is_empty or isinstance(start.phase, Paused):
                 stopped = await self._replay(request, turn_id, start, steps, ctx)
         result = TurnResult(stopped.state, TurnResponse(usage=stopped.usage))

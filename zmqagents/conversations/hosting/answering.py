@@ -28,7 +28,7 @@ from zmqagents.conversations.replay.stored_steps import StoredSteps
 from zmqagents.errors import InvalidAnswerError, JobNotFoundError, StateError, StateStoreError
 from zmqagents.runtime.durable.core.message import JobState
 from zmqagents.runtime.durable.jobs import steps
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
 
 logger = logging.getLogger("zmqagents")
 
@@ -54,7 +54,7 @@ async def failed_job(
                 continue
             if message.input.get("answers", {}).keys().isdisjoint(request_ids):
                 continue
-            journal = await runtime._journal_of(job)  # noqa: SLF001
+            journal = await internals_of(runtime).journal_of(job)
             stored = StoredSteps(journal)
             if stored.has_finished_tools:
                 given = load(TurnInput, stored.answered or message.input)

@@ -42,7 +42,7 @@ from zmqagents.runtime.durable.store.approvals import (
 from zmqagents.runtime.durable.store.journal_records import Guard
 from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import MessageStore
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
 from zmqagents.state.records import Transaction, Write
 
 logger = logging.getLogger("zmqagents")
@@ -69,7 +69,7 @@ class Approvers:
 
     @property
     def _records(self) -> MessageStore:
-        records = self.runtime._records() if isinstance(self.runtime, ZmqAgentRuntime) else None  # noqa: SLF001
+        records = internals_of(self.runtime).records() if isinstance(self.runtime, ZmqAgentRuntime) else None
         if records is None:
             raise StateError("approvers= needs a state store: set `state` (ZMQAGENTS_STATE) in the agent's hosts")
         return records

@@ -9,7 +9,7 @@ from zmqagents.conversations.hosting import answering
 from zmqagents.conversations.hosting.approvers import Approvers
 from zmqagents.conversations.replay.stored_steps import StoredSteps
 from zmqagents.errors import JobNotFoundError, ReplaceRefusedError
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
 
 
 async def check_replaceable(
@@ -35,7 +35,7 @@ async def check_replaceable(
         raise _not_the_last(turn_id)
     if turns and status.updated is not None and datetime.fromisoformat(turns[-1]["finished"]) > status.updated:
         raise _not_the_last(turn_id)
-    if not force and StoredSteps(await runtime._journal_of(job)).has_finished_tools:  # noqa: SLF001
+    if not force and StoredSteps(await internals_of(runtime).journal_of(job)).has_finished_tools:
         raise _needs_force(turn_id)
     return False
 

@@ -8,15 +8,45 @@ new one and runs again.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
-from itertools import count
-from typing import Any
+from typing import Any, NamedTuple
+
+from msgspec import field
 
 from zmqagents.conversations.turn import digest_of
+from zmqagents.runtime.durable.core.matching import MatchKind, NameUse, match_arguments
 
 RIVAL_S = 0.05  # a step with an unknown key waits so long for the one whose record it would otherwise take
+
+
+class _Keyed(NamedTuple):
+    digest: bytes
+
+
+class _Name(NameUse):
+    """One name within one step. A stored number is its count plus 1."""
+
+    earlier: dict[int, _Keyed] = field(default_factory=dict)
+    running: int = 0
+    is_concurrent: bool = False
+    is_unmatched: bool = False
+
+    def take(self, name: str, count: int) -> str:
+        self.claim(count)
+        return f"{name} #{count + 1}" if count else name
+
+    async def count_for(self, digest: bytes) -> int:
+        match = match_arguments(self, self.earlier, digest)
+        if match.kind is not MatchKind.AMBIGUOUS:
+            return match.count
+        if not self.is_concurrent:  # the earlier attempt may have ended before the second of two such steps began
+            await asyncio.sleep(RIVAL_S)
+        if not self.is_concurrent:
+            return self.next_count
+        self.is_unmatched = True
+        return self.unused_count(self.earlier)
 
 
 class StepNames:
@@ -24,23 +54,20 @@ class StepNames:
 
     def __init__(self, remember: Callable[[Any], None]) -> None:
         self._remember = remember
-        # Each by the path of the enclosing step and the name.
-        self._earlier: defaultdict[tuple[str, str], dict[int, str]] = defaultdict(dict)
-        self._taken: defaultdict[tuple[str, str], set[int]] = defaultdict(set)
-        self._running: Counter[tuple[str, str]] = Counter()
-        self._concurrent: set[tuple[str, str]] = set()
-        self._unmatched: set[tuple[str, str]] = set()
+        self._names: defaultdict[tuple[str, str], _Name] = defaultdict(_Name)
+        """By the path of the enclosing step, and the name."""
 
     def restore(self, entries: Iterable[Any]) -> None:
-        """Learn the keys of earlier attempts."""
+        """Learn the keys of earlier attempts, before the first step."""
         for path, name, number, digest, is_concurrent in entries:
-            self._earlier[path, name][number] = digest
-            if is_concurrent:
-                self._concurrent.add((path, name))
+            use = self._names[path, name]
+            use.earlier[number - 1] = _Keyed(digest.encode())
+            use.is_concurrent |= is_concurrent
 
     def next(self, path: str, name: str) -> str:
         """The numbered name of something that has no key."""
-        return self._take((path, name), self._first_free((path, name)))
+        use = self._names[path, name]
+        return use.take(name, use.next_count)
 
     @asynccontextmanager
     async def using(self, path: str, name: str, key: object) -> AsyncIterator[str]:
@@ -48,40 +75,18 @@ class StepNames:
         if key is None:
             yield self.next(path, name)
             return
-        stem, digest = (path, name), digest_of(key)
-        if self._running[stem]:
-            self._concurrent.add(stem)
-        self._running[stem] += 1
+        use, digest = self._names[path, name], digest_of(key)
+        use.is_concurrent |= use.running > 0
+        use.running += 1
         try:
-            number = await self._number_for(stem, digest)
-            if self._earlier[stem].get(number) != digest:
-                self._remember([path, name, number, digest, stem in self._concurrent])
-            yield self._take(stem, number)
+            count = await use.count_for(digest.encode())
+            if use.earlier.get(count) != _Keyed(digest.encode()):
+                self._remember([path, name, count + 1, digest, use.is_concurrent])
+            yield use.take(name, count)
         finally:
-            self._running[stem] -= 1
-
-    async def _number_for(self, stem: tuple[str, str], digest: str) -> int:
-        unclaimed = self._unclaimed(stem)
-        if matches := [number for number in unclaimed if self._earlier[stem][number] == digest]:
-            return min(matches)
-        if unclaimed and stem not in self._concurrent:
-            # The earlier attempt may have ended before the second of two concurrent steps began.
-            await asyncio.sleep(RIVAL_S)
-        if unclaimed and stem in self._concurrent:
-            self._unmatched.add(stem)
-            return max(*self._earlier[stem], *self._taken[stem], 0) + 1
-        return self._first_free(stem)
-
-    def _unclaimed(self, stem: tuple[str, str]) -> set[int]:
-        return self._earlier[stem].keys() - self._taken[stem]
-
-    def _first_free(self, stem: tuple[str, str]) -> int:
-        return next(number for number in count(1) if number not in self._taken[stem])
-
-    def _take(self, stem: tuple[str, str], number: int) -> str:
-        self._taken[stem].add(number)
-        return stem[1] if number == 1 else f"{stem[1]} #{number}"
+            use.running -= 1
 
     def repeated(self) -> list[str]:
         """At the end of a turn: the names under which a step ran while an earlier record stayed unused."""
-        return sorted({stem[1] for stem in self._unmatched if self._unclaimed(stem)})
+        unmatched = ((name, use) for (_, name), use in self._names.items() if use.is_unmatched)
+        return sorted({name for name, use in unmatched if not all(map(use.is_claimed, use.earlier))})

@@ -3,6 +3,8 @@
 A context is a conversation. A task is a turn with a message, together with the turns that answer its requests. Those
 follow it directly in the history, since a conversation with open requests takes nothing else. The task's id encodes the
 context and the first turn's id, so any replica can find it.
+
+*Rejected:* the SDK's task store, which would write each token, and could disagree with the conversation after a crash.
 """
 
 from __future__ import annotations

@@ -1,6 +1,9 @@
 """Which peers to dial, and the state of all connections with a member (SPEC.md sections 1 and 6.4).
 
 ``lost.py`` handles connections that are refused or break.
+
+Data connections follow use: a newcomer dials a few peers, and learns the rest by gossip. A temporary full mesh during a
+mass start can saturate a host, and cause false deaths.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""The handshake of a link, HELLO and WELCOME, and reasons to refuse it (SPEC.md section 4)."""
+"""The handshake of a link, HELLO and WELCOME, and reasons to refuse it (SPEC.md section 4).
+
+A peer that ignores HELLO looks busy, and calls wait for busy peers. A PING behind the third HELLO tells the two apart
+without a timeout: a busy peer answers neither, or both.
+"""
 
 from __future__ import annotations
 

@@ -9,6 +9,8 @@ a PING follows the data on the same path, and only its PONG proves a loss. Rejec
 frames, because retransmitted frames are batched differently.
 
 ``fragments.py`` lets small frames pass large payloads, and ``pacing.py`` holds all of them to the speed of the path.
+
+A response can't serve as the acknowledgement, because a slow handler would look like a lost request.
 """
 
 from __future__ import annotations

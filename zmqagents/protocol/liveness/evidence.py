@@ -3,6 +3,9 @@
 libzmq responds to ZMTP PINGs from its own thread, so a busy program stays connected. A refused connection shows that
 nothing listens there any more; one that can't be established shows the same after a while. Missing gossip alone is no
 evidence. Evidence makes a member suspected, not dead: see suspicion.py.
+
+Only the connecting side pings. Pings dominate an idle process's CPU time, but an interval above 0.75 s would not detect
+a one-way partition within five seconds.
 """
 
 from __future__ import annotations

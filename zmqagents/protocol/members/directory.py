@@ -3,6 +3,9 @@
 Every query of the hot path takes one or two dictionary lookups. Agents' homes and topics' agent types are cached; a
 changed record invalidates only what it can affect. Topic patterns are indexed (exact ones by text, prefixes by length),
 so even the first publish to a topic costs the same with ten subscriptions as with ten thousand.
+
+A *quiet* member, such as a .NET process, needs no failure detector and no gossip overlay to host an agent. In exchange,
+full members stay connected to it, and its keyed agents share one home.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ back and forth. Nothing but the hosts' announcements is available to derive it:
 
 Comparing pairs by these rules could give a cycle among three releases. So a release counts as deployed no earlier than
 any release that it includes, and releases are sorted by that time.
+
+Releases don't change the homes: hashing over the newest hosts alone would give a single canary every new agent, and
+migrate states that a rollback can't load. A deploy number would be one more setting to get wrong.
 """
 
 from __future__ import annotations

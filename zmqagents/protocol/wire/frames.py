@@ -3,6 +3,9 @@
 msgspec encodes and decodes frames by these declarations: an array of the kind's number (``tag``) and the fields, in
 order. A large ``payload`` travels in one or more separate parts. Rules that a type can't express, such as the position
 of the slash in an agent id, are checked in ``codec``.
+
+Decoding skips fields that later versions have added. The package stays pure Python: compiling it gains too little to
+justify a build per platform.
 """
 
 from __future__ import annotations

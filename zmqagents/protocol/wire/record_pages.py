@@ -1,4 +1,7 @@
-"""A map divided into pages, so that a change re-encodes only one page and not the whole map (SPEC.md section 6.1)."""
+"""A map divided into pages, so that a change re-encodes only one page and not the whole map (SPEC.md section 6.1).
+
+*Rejected:* gossiping single changes, which would require an ordered log.
+"""
 
 from __future__ import annotations
 

@@ -3,6 +3,9 @@
 For an agent in this process, the message object itself is handed over, and handled in a task of its own. For others, it
 is serialized in a format that the receiver can read. If the receiver is lost before the message was sent, the agent is
 looked up again: a call that has certainly not run finds the agent's new home by itself.
+
+Only a caller that has cancelled gets CancelledError, which ``except Exception`` misses and a ``TaskGroup`` takes for
+success. A handler that a stop cuts off yields PeerLost, and one that cancels itself RemoteCallError.
 """
 
 from __future__ import annotations

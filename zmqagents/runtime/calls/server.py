@@ -25,7 +25,7 @@ from zmqagents.runtime.limits.limiter import take_lineage
 from zmqagents.runtime.limits.pool import RedirectedError
 from zmqagents.runtime.operations.flow_control import check_size, limit_bytes
 from zmqagents.runtime.operations.requests import Operations, RawHandler
-from zmqagents.runtime.serialization.exceptions import ExceptionRegistry, wire_text
+from zmqagents.runtime.serialization.exceptions import ExceptionRegistry, unreadable_frame, wire_text
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.tasks import STOPPED, Tasks
 
@@ -129,7 +129,7 @@ class RpcServer:
     def _error(self, peer: NodeId, call_id: CallId, status: Status, error: BaseException) -> f.Error:
         call: _IncomingCall | None = self._node.served.get(peer, call_id)
         if status is Status.UNREADABLE:
-            return f.Error(call_id, f.ErrorCode.UNREADABLE, "", wire_text(error), b"")
+            return unreadable_frame(call_id, error)
         if isinstance(error, RedirectedError) and self._node.record.phase is not LEAVING:
             return f.Error(call_id, f.ErrorCode.MOVED, "", "", self._node.node_id)  # the caller retries without a pause
         if isinstance(error, RedirectedError) or (self._tasks.cut_off and call is not None and not call.started):

@@ -1,4 +1,7 @@
-"""What this process announces: the addresses where it can be reached, and its member record."""
+"""What this process announces: the addresses where it can be reached, and its member record.
+
+The addresses are polled, because every operating system reports their changes in another way.
+"""
 
 from __future__ import annotations
 

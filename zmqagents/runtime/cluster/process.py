@@ -1,4 +1,8 @@
-"""A runtime in its host process: forks, green threads, the end of the event loop, and other runtimes."""
+"""A runtime in its host process: forks, green threads, the end of the event loop, and other runtimes.
+
+A runtime ends with its event loop: libzmq answers pings as long as the process lives, so an abandoned one would look
+busy for ever.
+"""
 
 from __future__ import annotations
 

@@ -13,6 +13,8 @@ usage scan             a tenth of ``expire_s``      The type's leader.
 
 Earlier releases follow the same rules, so changing one would leave work to nobody in a mixed cluster. Every chore is
 safe to run in two processes at once.
+
+Agents expire by records of their own, since a database's TTL would know nothing of running handlers and pending jobs.
 """
 
 from __future__ import annotations

@@ -1,4 +1,8 @@
-"""Serves INSPECT: what an agent is doing in this process, and what this process's store holds of it."""
+"""Serves INSPECT: what an agent is doing in this process, and what this process's store holds of it.
+
+So tools need no database credentials, and can't open the wrong store. A handler's stack is read from its suspended
+coroutines on request, and messages pay nothing for it.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""The limits that all hosts of a type share: ``per_cluster`` and ``per_minute``."""
+"""The limits that all hosts of a type share: ``per_cluster`` and ``per_minute``.
+
+*Rejected:* a central semaphore, which would add a round trip to every message, and need a failover.
+"""
 
 from __future__ import annotations
 

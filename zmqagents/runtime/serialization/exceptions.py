@@ -402,8 +402,25 @@ def from_wire(registry: ExceptionRegistry, frame: Error, agent: str, peer: str) 
     if frame.code == ErrorCode.DROPPED:
         return MessageDroppedException(*([text] if text else []))
     if frame.code in (ErrorCode.UNREADABLE, ErrorCode.UNSERIALIZABLE):
-        return SerializationError(f"{text} (on {peer})")
+        return _serialization_error(f"{text} (on {peer})", frame.payload)
     return registry.decode(frame, peer)
+
+
+def unreadable_frame(call_id: int, error: BaseException) -> Error:
+    """The response to a request whose payload can't be decoded."""
+    detail = b""
+    if isinstance(error, SerializationError) and error.unreadable_type is not None:
+        detail = json.dumps({"attributes": {"unreadable_type": error.unreadable_type, "reason": error.reason}}).encode()
+    return Error(call_id, ErrorCode.UNREADABLE, "", wire_text(error), detail)
+
+
+def _serialization_error(text: str, detail: bytes) -> SerializationError:
+    error = SerializationError(text)
+    match _read_detail(detail):
+        case {"attributes": {"unreadable_type": str(type_name), "reason": str(reason)}}:
+            error.unreadable_type = type_name
+            error.reason = printable(reason, lines=True)
+    return error
 
 
 # -- class names ---------------------------------------------------------------------------------------------------

@@ -6,6 +6,8 @@ nothing; ``JsonSerializer.fits`` tells whether that is true of a message.
 ``application/vnd.zmqagents.tagged+json`` is ``{"value": <the plain JSON>, "types": <type table>}`` and never loses
 anything. The type table (see ``shape``) names the classes that the annotations don't determine, such as those of the
 messages in AgentChat's teams. ``unset`` lists the fields of models that were never set. Both are omitted if empty.
+
+Omitting unset fields instead would lose the results of default factories, such as message ids.
 """
 
 from __future__ import annotations

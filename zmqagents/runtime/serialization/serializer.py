@@ -73,6 +73,10 @@ def unwritable(message: Any, error: BaseException) -> SerializationError:
 
 def unreadable(type_name: str, content_type: str, payload: MessagePayload, error: BaseException) -> SerializationError:
     """The error for a payload that can't be read."""
-    return SerializationError(
-        f"a payload of type {type_name!r} ({content_type}, {len(payload):,} bytes) can't be read: {bounded(error)}"
+    reason = str(bounded(error))
+    failure = SerializationError(
+        f"a payload of type {type_name!r} ({content_type}, {len(payload):,} bytes) can't be read: {reason}"
     )
+    failure.unreadable_type = type_name
+    failure.reason = reason
+    return failure

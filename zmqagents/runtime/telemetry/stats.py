@@ -1,6 +1,9 @@
 """The statistics of a process (SPEC.md section 8.4, operation FIGURES).
 
 Counters are cumulative: subtract two samples to get a rate. A process therefore holds no state for its viewers.
+
+Histograms of two significant digits can be subtracted and added across processes too. Exported metrics have coarser
+buckets, because each bucket is a time series.
 """
 
 from __future__ import annotations

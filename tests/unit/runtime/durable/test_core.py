@@ -11,7 +11,7 @@ from msgspec.structs import replace
 import zmqagents
 from zmqagents.runtime.durable.core.endings import AttemptEnd, HandlerEnd, Interruption, end_of
 from zmqagents.runtime.durable.core.entries import Entry, released_by
-from zmqagents.runtime.durable.core.matching import Finding, Match, NameUse, match_arguments, match_step
+from zmqagents.runtime.durable.core.matching import Match, MatchKind, NameUse, match_arguments, match_step
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import Releasing
 
@@ -49,11 +49,11 @@ def stored(*digests):
 @pytest.mark.parametrize(
     ("entries", "claimed", "match"),
     [
-        (stored(), 0, Match(Finding.NEW, 0)),
-        (stored(b"a"), 1, Match(Finding.NEW, 1)),
-        (stored(b"a", b"a"), 1, Match(Finding.STORED, 1)),
-        (stored(b"b", b"a"), 0, Match(Finding.STORED, 1)),
-        (stored(b"b", b"c"), 0, Match(Finding.AMBIGUOUS, 0)),
+        (stored(), 0, Match(MatchKind.NEW, 0)),
+        (stored(b"a"), 1, Match(MatchKind.NEW, 1)),
+        (stored(b"a", b"a"), 1, Match(MatchKind.STORED, 1)),
+        (stored(b"b", b"a"), 0, Match(MatchKind.STORED, 1)),
+        (stored(b"b", b"c"), 0, Match(MatchKind.AMBIGUOUS, 0)),
     ],
 )
 def test_step_is_matched_by_its_arguments(entries, claimed, match):
@@ -62,7 +62,7 @@ def test_step_is_matched_by_its_arguments(entries, claimed, match):
 
 
 def test_step_takes_the_next_entry_if_that_has_no_digest():
-    assert match_step(NameUse(), stored(b"", b"a"), b"a", is_loop=False) == Match(Finding.STORED, 0)
+    assert match_step(NameUse(), stored(b"", b"a"), b"a", is_loop=False) == Match(MatchKind.STORED, 0)
 
 
 def test_attempt_releases_the_failure_that_it_raised_and_those_that_nothing_followed():

@@ -23,7 +23,7 @@ class Digested(Protocol):
         """Of its arguments; empty if that is unknown."""
 
 
-class Finding(Enum):
+class MatchKind(Enum):
     """What is stored for a step."""
 
     STORED = auto()
@@ -35,7 +35,7 @@ class Finding(Enum):
 class Match(Struct, frozen=True, gc=False):
     """The answer for one step."""
 
-    finding: Finding
+    kind: MatchKind
     count: int
     """The count to claim; if it is ambiguous, the one that the order of the steps suggests."""
 
@@ -83,9 +83,9 @@ def match_arguments(use: NameUse, stored: Mapping[int, Digested], digest: bytes)
     while counts and use.is_claimed(counts[-1]):
         counts.pop()
     if counts:
-        return Match(Finding.STORED, counts[-1])
+        return Match(MatchKind.STORED, counts[-1])
     has_unclaimed = use.next_count in stored or not all(map(use.is_claimed, stored))
-    return Match(Finding.AMBIGUOUS if has_unclaimed else Finding.NEW, use.next_count)
+    return Match(MatchKind.AMBIGUOUS if has_unclaimed else MatchKind.NEW, use.next_count)
 
 
 def match_step(use: NameUse, stored: Mapping[int, Digested], digest: bytes, *, is_loop: bool) -> Match:
@@ -93,15 +93,15 @@ def match_step(use: NameUse, stored: Mapping[int, Digested], digest: bytes, *, i
     is_swapped = digest in use.guessed  # too late: another task has taken this one's entry
     following = stored.get(use.next_count)
     if not is_swapped and (following is None or following.digest in (b"", digest)):
-        return Match(Finding.NEW if following is None else Finding.STORED, use.next_count)
+        return Match(MatchKind.NEW if following is None else MatchKind.STORED, use.next_count)
     equal = match_arguments(use, stored, digest)
     # Arguments that recur in a loop may be a list which its steps change, and which a replay leaves as it was.
-    if equal.finding is Finding.STORED and not (is_loop and digest in use.recurring):
+    if equal.kind is MatchKind.STORED and not (is_loop and digest in use.recurring):
         use.is_reordered = is_loop
         return equal
     if use.is_reordered and not is_swapped and digest not in use.recurring:  # a new item
-        return Match(Finding.NEW, use.unused_count(stored))
-    return Match(Finding.AMBIGUOUS, use.next_count)
+        return Match(MatchKind.NEW, use.unused_count(stored))
+    return Match(MatchKind.AMBIGUOUS, use.next_count)
 
 
 def take_next(use: NameUse, stored: Mapping[int, Digested], *, is_loop: bool) -> None:

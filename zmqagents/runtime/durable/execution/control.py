@@ -5,6 +5,8 @@ frameworks swallow an ``Exception`` from a tool, and hang on anything else.
 
 The cancellation of a job is an outcome like those of its steps. It reaches the handler after the ones that precede it
 in the journal, so the handler cleans up exactly what it has done, and a replay of the clean-up sees the same.
+
+A running handler cleans up in place, since a replay would repeat its calls outside steps.
 """
 
 from __future__ import annotations

@@ -27,7 +27,7 @@ from msgspec.structs import replace
 from pydantic import BaseModel
 
 from zmqagents.runtime.durable.core.entries import Entry, EntryKind, Path
-from zmqagents.runtime.durable.core.matching import Finding, NameUse, match_step, take_next
+from zmqagents.runtime.durable.core.matching import MatchKind, NameUse, match_step, take_next
 from zmqagents.runtime.durable.execution.journal import Journal
 
 logger = logging.getLogger("zmqagents")
@@ -130,11 +130,11 @@ class Identities:
     async def _match(self, use: _Name, stored: dict[int, Entry], digest: bytes, name: str, *, is_loop: bool) -> int:
         """The count of the stored step that has these arguments, or else the next one."""
         match = match_step(use, stored, digest, is_loop=is_loop)
-        if match.finding is Finding.AMBIGUOUS and use.is_shared and not use.has_waited:
+        if match.kind is MatchKind.AMBIGUOUS and use.is_shared and not use.has_waited:
             await asyncio.sleep(CLAIM_S)
             use.has_waited = True
             match = match_step(use, stored, digest, is_loop=is_loop)
-        if match.finding is not Finding.AMBIGUOUS:
+        if match.kind is not MatchKind.AMBIGUOUS:
             return match.count
         if (use.is_shared or digest in use.guessed) and not use.has_warned:
             use.has_warned = True

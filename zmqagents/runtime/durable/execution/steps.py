@@ -29,7 +29,7 @@ from zmqagents.runtime.durable.execution.outcomes import NO_POLICY, OutcomeCodec
 from zmqagents.runtime.durable.execution.parts import MAX_JOB_BYTES, PartBuffer, size_of
 from zmqagents.runtime.durable.execution.replay import Order
 from zmqagents.runtime.durable.execution.waits import WaitEnd
-from zmqagents.runtime.durable.store.approvals import Approval, Asked, Content
+from zmqagents.runtime.durable.store.approvals import Approval, ApprovalAsked, Content
 from zmqagents.runtime.durable.store.journal_records import GuardedWait
 from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.runtime.events.storage import current_step, step_prefix
@@ -289,7 +289,7 @@ class StepRunner:
     # -- waits -------------------------------------------------------------------------------------------------
 
     async def wait(
-        self, kind: WaitKind, name: str, deadline_of: Callable[[int], int], asked: Asked | None = None
+        self, kind: WaitKind, name: str, deadline_of: Callable[[int], int], asked: ApprovalAsked | None = None
     ) -> Payload | None:
         """The value of a signal, or None at the deadline. ``deadline_of`` takes the time at which the wait begins."""
         with self._asked_to_wait(f"the wait {name!r}") as scope:
@@ -350,7 +350,7 @@ class StepRunner:
         self.control.check_running()
         return end
 
-    async def _until_decided(self, entry: Entry, asked: Asked) -> WaitEnd:
+    async def _until_decided(self, entry: Entry, asked: ApprovalAsked) -> WaitEnd:
         """As ``_until_end``, with the request in the inbox meanwhile."""
         journal, control = self.journal, self.control
         approval = asked.approval_for(journal.job, entry)

@@ -21,7 +21,7 @@ from zmqagents.runtime.durable.execution.handler import current_attempt, current
 from zmqagents.runtime.durable.execution.outcomes import NO_POLICY, StepPolicy, StoredJournal
 from zmqagents.runtime.durable.execution.steps import StepRunner
 from zmqagents.runtime.durable.jobs.client import Retry, policy_of
-from zmqagents.runtime.durable.store.approvals import Asked, Content, JobRun, check_group, to_json
+from zmqagents.runtime.durable.store.approvals import ApprovalAsked, Content, JobRun, check_group, to_json
 from zmqagents.runtime.serialization.failures import is_failure
 
 P = ParamSpec("P")
@@ -138,7 +138,7 @@ async def wait_for_signal(
     return steps.codec.decode(value, response=True)
 
 
-def _asked(group: str, name: str, text: str, arguments: Any) -> Asked:
+def _asked(group: str, name: str, text: str, arguments: Any) -> ApprovalAsked:
     validation.check("text", text, str, "a string; pass data as arguments=")
     attempt, handler = current_attempt.get(), running_handler()
     shown = given = to_json(arguments)
@@ -149,7 +149,7 @@ def _asked(group: str, name: str, text: str, arguments: Any) -> Asked:
         if arguments is None and attempt.shows_message:
             shown = to_json(handler.message)
     content = Content(text or name, None, shown)
-    return Asked(group, current_user(), content.checked(), [text, given])
+    return ApprovalAsked(group, current_user(), content.checked(), [text, given])
 
 
 async def durable_sleep(name: str, duration_s: float) -> None:

@@ -14,6 +14,9 @@ start of its latest pass. A job that was accepted before another was submitted i
 lets the later one start finds the earlier one. The price is a pass for each batch of new jobs, until the split ends.
 
 Two kinds of messages stand in other queues, so that the reader need not pass them: backlogs, and blocked work.
+
+*Rejected:* a queue per host, which would have to be rewritten with each change of the hosts; a queue for every agent,
+which would need a second record for every job.
 """
 
 from __future__ import annotations

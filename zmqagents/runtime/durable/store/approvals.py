@@ -165,7 +165,7 @@ class OpenRequest(Struct):
     content: Content
 
 
-class Asked(Struct):
+class ApprovalAsked(Struct):
     """What a job's wait asks of a group."""
 
     group: str

@@ -7,6 +7,10 @@ waiting job has one record to check for expiry, however many steps it has.
 
 A signal doesn't write the record of a running job, whose attempt must be able to commit. Instead, suspending rewrites
 the mailbox, so of a signal and a suspension that race, one fails its condition and sees the other.
+
+New kinds of entries are invisible to release 0.3.0: its hosts can still continue a job, but run a failed step again.
+Hiding the whole job would make it vanish for that release's clients. A released failure is rewritten in place, since
+``retry()`` cuts the journal's end.
 """
 
 from __future__ import annotations

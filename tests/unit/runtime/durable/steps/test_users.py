@@ -24,18 +24,19 @@ from zmqagents.runtime.durable.jobs.server import DECIDE, LIST_APPROVALS, InboxR
 from zmqagents.runtime.durable.retention import purge
 from zmqagents.runtime.durable.store.approvals import Answer
 from zmqagents.runtime.durable.store.schema import OWNED
+from zmqagents.runtime.runtime import internals_of
 
 ANN, BOB, CAROL = (User(name, {"managers"}) for name in ("ann", "bob", "carol"))
 DAVE = User("dave", {"interns"})
 
 
 async def inbox(runtime, user=BOB, after="", limit=50):
-    page = await (await runtime._jobs()).ask_any_store(LIST_APPROVALS, InboxRequest(user, after, limit))
+    page = await (await internals_of(runtime).jobs()).ask_any_store(LIST_APPROVALS, InboxRequest(user, after, limit))
     return page.requests
 
 
 async def decide(runtime, request, value, user=BOB):
-    client = await runtime._jobs()
+    client = await internals_of(runtime).jobs()
     answer = Answer(request.approval.id, user, value, client.codec.encode(value), RetryPolicy(), DAY_MS)
     await client.ask_any_store(DECIDE, answer)
 
@@ -250,8 +251,8 @@ async def test_request_leaves_the_inbox_and_the_store_however_its_wait_ends(host
     job = await waiting(host, claim)
     await job.signal("approval", True, user=BOB)
     await within(job.result())
-    await host._records().delete([job._record_key])  # as its expiry does
-    await purge(host._records().store, OWNED, host._records().clock.now_ms() + 2 * DAY_MS)
+    await internals_of(host).records().delete([job._record_key])  # as its expiry does
+    await purge(internals_of(host).records().store, OWNED, internals_of(host).records().clock.now_ms() + 2 * DAY_MS)
     assert not [key for key in data.records if key.startswith("approval/")]
 
 
@@ -262,7 +263,7 @@ async def test_inbox_pages_through_all_groups_of_its_user_and_reads_no_other(hos
 
     keys = [f"{group} {number}" for number in range(4) for group in ("a", "b", "c")]
     await asyncio.gather(*(waiting(host, grouped, AgentId("actor", key)) for key in keys))
-    store, read = host._records().store, []
+    store, read = internals_of(host).records().store, []
     queued_records = store.queued_records
 
     async def counted(queue, after, limit):

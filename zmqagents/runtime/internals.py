@@ -1,0 +1,86 @@
+"""What the layers above a runtime, such as conversations and HTTP, need of it beyond its public methods."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from autogen_core import (
+    AgentId,
+)
+
+from zmqagents.errors import StateError, StateStoreError, StoreError
+from zmqagents.runtime.durable.execution.outcomes import StoredJournal
+from zmqagents.runtime.durable.jobs.client import JobClient
+from zmqagents.runtime.durable.jobs.handle import Job
+from zmqagents.runtime.durable.service import DurableService
+from zmqagents.runtime.durable.store.storage import MessageStore
+from zmqagents.runtime.identities import agent_key
+from zmqagents.runtime.inspection.stored import StateSummary
+from zmqagents.runtime.lifecycle import Lifecycle
+from zmqagents.runtime.wiring import Registry
+from zmqagents.state.records import Write
+
+
+class RuntimeInternals:
+    """Those of one runtime; see ``internals_of``."""
+
+    def __init__(self, lifecycle: Lifecycle, registry: Registry) -> None:
+        self._lifecycle = lifecycle
+        self._registry = registry
+
+    async def jobs(self) -> JobClient:
+        """The client of jobs, once the runtime has joined."""
+        self._lifecycle.check_caller()
+        running = self._lifecycle.joined
+        return (await self.durable() if running is None else running.durable).jobs
+
+    async def durable(self) -> DurableService:
+        """Its durable work, once it has joined."""
+        await self._lifecycle.wait_until_joined()
+        return self._lifecycle.require_running().durable
+
+    async def may_exist(self, agent: AgentId) -> bool:
+        """False if a persisted agent is certainly new."""
+        running = self._lifecycle.joined
+        return running is None or await running.agent_operations.may_exist(agent_key(agent))
+
+    async def summaries(self, prefix: AgentId) -> list[StateSummary]:
+        """Of the stored states whose agents' ids start like this one."""
+        await self._lifecycle.wait_until_joined()
+        return await self._lifecycle.require_running().summaries.of(f"{prefix.type}/{prefix.key}")
+
+    async def forget_user(self, user_id: str) -> None:
+        """Delete all that the user owns."""
+        await (await self.durable()).forget_user(user_id)
+
+    async def journal_of(self, job: Job) -> StoredJournal:
+        """What a job has stored. Raises JobNotFoundError or StateError."""
+        records = (await self.durable()).records
+        if records is None:
+            raise StateError("this process has no store for jobs: set `state` (ZMQAGENTS_STATE)", lacks_jobs=True)
+        try:
+            return await records.job_server.journal_of(agent_key(job.agent), job.id)
+        except StoreError as error:
+            raise StateStoreError(f"could not read the steps of {job!r}: {error}") from error
+
+    def records(self) -> MessageStore | None:
+        """The durable messages in this process's store; None if it has none."""
+        records = self._lifecycle.require_running().durable.records
+        return None if records is None else records.scheduler.storage
+
+    def write_with_state(self, agent: AgentId, writes: Sequence[Write]) -> None:
+        """See ``StateManager.include``."""
+        self._registry.catalog.states.include(agent_key(agent), writes)
+
+    def count_tokens(self, agent_type: str, input_tokens: int, output_tokens: int) -> None:
+        """Add a model's usage to the statistics."""
+        self._registry.counts.input_tokens[agent_type] += input_tokens
+        self._registry.counts.output_tokens[agent_type] += output_tokens
+
+    def hosts_of(self, agent_type: str) -> frozenset[bytes]:
+        """The ids of the processes that host the type now; none while the runtime is not running."""
+        running = self._lifecycle.running
+        if running is None:
+            return frozenset()
+        running.record.refresh()
+        return frozenset(running.node.directory.hosts(agent_type))
