@@ -53,7 +53,7 @@ def test_diagram_of_a_conversation_has_the_edges_of_its_table():
         for move, row in LIFE_CYCLE.items()
         for before, after in row.items()
     }
-    assert edges_in(diagram_under("A conversation's life")) == edges
+    assert edges_in(diagram_under("A conversation's life")) == {edge for edge in edges if edge[0] != edge[2]}
 
 
 def test_owners_exist():

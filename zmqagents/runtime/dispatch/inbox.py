@@ -390,6 +390,9 @@ class Inbox:
         batch = queue.next_batch()
         possible_duplicates = [entry.event for entry, _ in batch if not entry.event.is_first]
         handled = set() if activation is None else await self._receipts.find(activation, possible_duplicates)
+        queue.failed_activations = 0  # only now: a rejected lookup counts as one
+        if self._broken_until_s:
+            self._broken_until_s.pop(key, None)
         # During the lookup, the commit of a running event may have failed. That discards the instance, and returns the
         # event to the queue ahead of this batch. The caller then starts over.
         is_instance_gone = self._catalog.instances.get(key) is not agent
@@ -409,9 +412,6 @@ class Inbox:
         before = self._catalog.states.get(key)
         agent = await self._catalog.get(key)
         activation = self._catalog.states.get(key)
-        queue.failed_activations = 0
-        if self._broken_until_s:
-            self._broken_until_s.pop(key, None)
         # A stored event that shares its agent can't be rolled back. It is retried only if it has left the state
         # unchanged (``_undo``), and a state that was never committed has no digest to compare with.
         lacks_digest = activation is not None and activation.digest is None

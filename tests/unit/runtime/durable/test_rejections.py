@@ -9,7 +9,8 @@ import pytest
 from tests.integration.clusters import eventually, within
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.books import NOTES, Book, Note
-from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, Soloist, calls, paid, script
+from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, Soloist, calls, paid, reach, script
+from tests.unit.runtime.durable.workers import started
 from zmqagents import JobFailedError, step, wait_for_signal
 from zmqagents.errors import StoreError
 from zmqagents.runtime.dispatch import failures
@@ -21,6 +22,7 @@ from zmqagents.state.engine import RejectedError
 @pytest.fixture(autouse=True)
 def _retry_quickly(monkeypatch):
     calls.clear()
+    started.clear()
     monkeypatch.setattr(retries, "RETRY_S", 0.01)
     monkeypatch.setattr(retries, "REPAIR_S", 0.05)
 
@@ -124,9 +126,67 @@ async def test_queue_that_is_rejected_is_logged_and_read_after_its_repair(start_
     assert await within(job.result()) == "'hello'"
 
 
-async def test_event_for_an_agent_whose_row_is_rejected_is_a_dead_letter(start_host, rejected, caplog, monkeypatch):
+@pytest.mark.parametrize("part", ["(['book/1'],)", "(['receipt/"])
+async def test_event_whose_agent_or_receipt_is_rejected_is_a_dead_letter(
+    start_host, rejected, caplog, monkeypatch, part
+):
+    monkeypatch.setattr(failures, "EVENT_PAUSES_MS", (1,))
     monkeypatch.setattr(failures, "INBOX_ACTIVATION_PAUSES_MS", (1,))
     host = await start_host(Book)
-    rejected.add("(['book/1'],)")
-    await host.publish_message(Note(1), NOTES)
+    rejected.add(part)
+    await host.publish_message(Note(1), NOTES, message_id="note", durable=True)
     await eventually(lambda: "did not reach book/1" in caplog.text and "the row is damaged" in caplog.text)
+
+
+async def until_it_waits_for_a_repair(caplog):
+    await eventually(lambda: caplog.text.count("waits for a repair of the store: ") >= 3)
+
+
+async def test_job_whose_dead_letter_is_rejected_too_does_not_run_again(start_host, rejected, caplog):
+    async def paying(_):
+        await step("pay", paid, "pay", "poison")
+
+    host = await start_host(Actor)
+    rejected.update(["poison", "queue='dead'"])
+    job = await host.submit(script(paying), ACTOR)
+    await until_it_waits_for_a_repair(caplog)
+    rejected.clear()
+    with pytest.raises(JobFailedError, match="the row is damaged"):
+        await within(job.result())
+    assert calls["pay"] == 1
+
+
+async def test_job_whose_journal_is_rejected_in_a_replay_is_a_dead_letter(start_host, rejected):
+    async def waiting(_):
+        await step("pay", paid, "pay")
+        return await wait_for_signal("go")
+
+    host = await start_host(Actor)
+    job = await host.submit(script(waiting), ACTOR)
+    await reach(job, "waiting")
+    rejected.add("/mailbox', 'journal/")
+    await job.signal("go", "now")
+    with pytest.raises(JobFailedError, match="rejects a request of its attempt"):
+        await within(job.result())
+
+
+async def test_schedule_outlasts_the_rejection_of_its_next_period(start_host, rejected, caplog):
+    async def tick(_):
+        if calls["tick"] == 2:
+            rejected.add("queue='pending/actor'")
+
+    host = await start_host(Actor)
+    await host.remind(ACTOR, script(tick), in_s=0, every_s=0.1, name="tick")
+    await until_it_waits_for_a_repair(caplog)
+    assert calls["tick"] == 2
+    rejected.clear()
+    await eventually(lambda: calls["tick"] > 3)
+
+
+async def test_durable_event_outlasts_the_rejection_of_its_retry(start_host, rejected, caplog):
+    host = await start_host(Book)
+    rejected.add("negative")  # the error of its first attempt
+    await host.publish_message(Note(-1), NOTES, durable=True)
+    await until_it_waits_for_a_repair(caplog)
+    rejected.clear()
+    await eventually(lambda: started == [-1, -1])

@@ -36,6 +36,7 @@ CLEANUP = CLEANUP_IDLE | CLEANUP_RUNNING
 STAYS: frozenset[JobPhase] = frozenset()
 
 # A test holds the rules to the last column, and the diagram in ARCHITECTURE.md to the whole.
+# A queued job can be woken because its mailbox stays closed after ``SignalMissed``, and a signal reopens that.
 # fmt: off
 TABLE: tuple[tuple[type[t.JobEvent], frozenset[JobPhase], frozenset[JobPhase]], ...] = (
     # event              in                                       leads to

@@ -89,7 +89,7 @@ def match_arguments(use: NameUse, stored: Mapping[int, Digested], digest: bytes)
 
 
 def match_step(use: NameUse, stored: Mapping[int, Digested], digest: bytes, *, is_loop: bool) -> Match:
-    """The entry for a job's step: the next one, unless its arguments differ."""
+    """For a job's step: the next entry, unless its arguments differ. ``use`` learns whether a loop was reordered."""
     is_swapped = digest in use.guessed  # too late: another task has taken this one's entry
     following = stored.get(use.next_count)
     if not is_swapped and (following is None or following.digest in (b"", digest)):

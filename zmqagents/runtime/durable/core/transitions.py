@@ -443,7 +443,7 @@ class Retried(JobEvent, frozen=True):
     """As ``Resumed``, but a job loses its signals, and its journal from the first wait on."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
-        return Transition(_requeued(message, now_ms))
+        return Transition(_retried(message, now_ms))
 
 
 class Retained(JobEvent, frozen=True):
@@ -505,14 +505,14 @@ def _resumed(message: DurableMessage, due_ms: int) -> DurableMessage:
     return replace(fresh, state="queued", dead=False, blocked=None, due_ms=due_ms, changed_ms=due_ms)
 
 
-def _requeued(message: DurableMessage, due_ms: int) -> DurableMessage:
+def _retried(message: DurableMessage, due_ms: int) -> DurableMessage:
     entries = message.entries if message.first_outcome is None else message.first_outcome
     return replace(_resumed(message, due_ms), entries=entries, first_outcome=None, planned_ms=due_ms)
 
 
 def _next_period(reminder: DurableMessage, now_ms: int) -> DurableMessage:
     try:
-        return replace(_requeued(reminder, reminder.next_occurrence_ms(now_ms)), attempts=0, error=None)
+        return replace(_retried(reminder, reminder.next_occurrence_ms(now_ms)), attempts=0, error=None)
     except ValueError as error:  # this host lacks the time zone
         return _dead_lettered(reminder, f"its next occurrence can't be computed: {error}", now_ms)
 

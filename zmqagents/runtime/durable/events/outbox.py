@@ -10,7 +10,6 @@ more. ``holders.py`` releases that, and a copy is delivered.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import OrderedDict
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -21,7 +20,6 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.dispatch.ordering import Lanes
@@ -31,8 +29,6 @@ from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.storage import record_of, versioned
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.records import Write
-
-logger = logging.getLogger("zmqagents")
 
 
 @dataclass(slots=True, eq=False)
@@ -184,10 +180,8 @@ class Outbox:
 
         try:
             while written != _request_for(held):
-                written = await retrying(partial(self._try_write, held, written), note_failure, errors=UNAVAILABLE)
-        except StoreError as rejection:
-            text = "the store rejects the record of the %s, which may therefore be lost: %s"
-            logger.error(text, held.message.label, rejection)  # noqa: TRY400
+                write = partial(self._try_write, held, written)
+                written = await retrying(write, note_failure, errors=UNAVAILABLE, essential_for=held.message.label)
         finally:
             self._end_write(held)
         if held.is_ending:

@@ -28,7 +28,7 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.failures import Action, Cause, History, Work, decide
-from zmqagents.runtime.dispatch.inbox import base_of
+from zmqagents.runtime.dispatch.inbox import base_of, is_stored
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import MAX_ERROR_CHARS, DurableMessage
 from zmqagents.runtime.durable.core.transitions import (
@@ -409,10 +409,13 @@ class DurableEvents:
             tries += not self._records.has_store and self._outbox.get((event.token or "", key)) is None
             return tries < REMOTE_TRIES and not isinstance(error, MessageTooLargeError)
 
+        def write() -> Awaitable[bool]:
+            return self._records.ask(key, EventRequest(put=message), at)
+
+        # A stored event is acknowledged next, which deletes its present record.
+        essential_for = message.label if is_stored(event.token) else ""
         try:
-            await retrying(
-                lambda: self._records.ask(key, EventRequest(put=message), at), should_retry, errors=UNAVAILABLE
-            )
+            await retrying(write, should_retry, errors=UNAVAILABLE, essential_for=essential_for)
         except UNAVAILABLE as error:
             logger.warning("the undelivered %s was not stored: %s", message.label, error)
             if not message.dead:

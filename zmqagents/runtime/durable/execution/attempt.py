@@ -10,7 +10,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
-from typing import TypeAlias
+from typing import TypeAlias, cast
 
 import msgspec
 from autogen_core import MessageContext
@@ -148,7 +148,7 @@ class Attempt:
         is_extended = self._is_exclusive and activation is not None
         with self._services.states.lock_extended(activation) if is_extended else _NOTHING:
             # A job's handler that has suppressed its cancellation may have done only a part of its work.
-            is_partial = outcome.error is None and queued.kind is Kind.JOB and handler.is_interrupted()
+            is_partial = handler.is_interrupted() and outcome.error is None and queued.kind is Kind.JOB
             await handler.end(has_raised=outcome.error is not None)
             if handler.steps is not None and handler.interruption in (Interruption.SUSPEND, Interruption.HAND_OVER):
                 return await self._pause(handler.steps, activation)
@@ -210,7 +210,9 @@ class Attempt:
         self.has_started = True
         if handler.is_interrupted():
             raise asyncio.CancelledError
-        await handler.prepare()
+        handler.prepare()
+        if latest.entries or latest.is_cleaning_up:
+            await handler.load_journal()
 
     async def _not_started(self, queued: DurableMessage, body: Body, outcome: Outcome) -> DurableMessage | None:
         error = outcome.error
@@ -244,24 +246,24 @@ class Attempt:
             is_cut_off=self._services.runtime_tasks.cut_off,
             is_leaving=error is not None and self._is_leaving(error),
         )
-        match end_of(message, end), error:
-            case AttemptEnd.CLEANED_UP, _:
+        match end_of(message, end):
+            case AttemptEnd.RETURNED:
+                return await self._success(body)
+            case AttemptEnd.CLEANED_UP:
                 is_pending = handler.steps is not None and handler.steps.control.phase is HandlerPhase.CANCELLING
                 return self._apply(message, t.CleanedUp(end.has_returned and is_pending, handler.missed_entry))
-            case AttemptEnd.CANCELLED, _:
+            case AttemptEnd.CANCELLED:
                 return self._apply(message, t.CancelRequested())
-            case AttemptEnd.INTERRUPTED, _:
+            case AttemptEnd.INTERRUPTED:
                 if handler.steps is not None and handler.steps.journal.rejection is not None:
                     raise handler.steps.journal.rejection
                 return self._apply(message, t.Interrupted(has_raised=not handler.is_interrupted()), error)
-            case AttemptEnd.TIMED_OUT, _:
+            case AttemptEnd.TIMED_OUT:
                 timeout = handler.running.error = handler.timeout_error()
                 timeout.__cause__ = error  # its traceback shows where the handler was
                 return self._own_failure(message, body, Cause.RAISED, timeout)
-            case AttemptEnd.FAILED, BaseException() as failure:
-                return await self._failure(body, outcome.status, failure)
             case _:
-                return await self._success(body)
+                return await self._failure(body, outcome.status, cast("BaseException", error))
 
     def _is_leaving(self, error: BaseException) -> bool:
         is_process_leaving = isinstance(error, UNREACHABLE) and not self._services.view.is_active
@@ -278,6 +280,8 @@ class Attempt:
 
     async def _failure(self, body: Body, status: Status, error: BaseException) -> t.Transition:
         message = self.record.message
+        if status is Status.REFUSED and isinstance(error, StoreError) and error.is_permanent:  # from ``load_journal``
+            raise error
         outage = await outage_in(error, self._services.announcements)
         can_block = not self.record.storage.is_legacy  # a reminder in a row of release 0.1.0 has no queue for that
         cause = cause_of(status, error, outage, can_block=can_block)

@@ -73,7 +73,7 @@ class AttemptHandler:
 
     # -- from its start to its end -----------------------------------------------------------------------------
 
-    async def prepare(self) -> None:
+    def prepare(self) -> None:
         """The start is recorded, and the handler is about to run."""
         message = self._record.message
         self.interruptible = True
@@ -81,13 +81,14 @@ class AttemptHandler:
             self._time_out_in(message.attempt_timeout_ms / 1_000)
         if message.kind is Kind.JOB:
             self.running.parts = self.parts = self._services.parts.open(self.key, message.starts)
-        if message.entries or message.is_cleaning_up:
-            # Read now, since waiting for it later would change the order in which the handler's tasks run.
-            journal = self._record.new_journal(self.published_tokens)
-            await journal.load()
-            steps = self._create_steps(journal)
-            if steps is not None and message.is_cleaning_up:
-                self._begin_cleanup(steps, is_replay=True)
+
+    async def load_journal(self) -> None:
+        """Before the handler runs, since waiting for it later would change the order in which its tasks run."""
+        journal = self._record.new_journal(self.published_tokens)
+        await journal.load()
+        steps = self._create_steps(journal)
+        if steps is not None and self._record.message.is_cleaning_up:
+            self._begin_cleanup(steps, is_replay=True)
 
     def _create_steps(self, journal: Journal | None = None) -> StepRunner | None:
         """Without a ``journal`` that was loaded, the job has no entries."""

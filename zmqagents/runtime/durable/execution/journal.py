@@ -401,6 +401,7 @@ class Journal:
     def abort(self) -> None:
         """The attempt's task ends."""
         self.is_lost = True
+        self.rejection = None  # its traceback refers to this
         if self._writer is not None:
             self._writer.cancel()
 

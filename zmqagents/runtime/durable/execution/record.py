@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
@@ -61,6 +61,7 @@ class AttemptRecord:
         """As the store holds it, apart from what the journal writes while the handler runs."""
         self.journal: Journal | None = None
         """Once there is one, its changes share each write."""
+        self._has_failed_start = False
         self.may_need_cleanup = False
         """Whether the handler has begun a step, and cleans up if it is cancelled."""
 
@@ -79,27 +80,27 @@ class AttemptRecord:
             commit_events=partial(self._services.states.commit_attached, self.message.agent),
         )
 
-    async def write_start(
+    def write_start(
         self, queued: DurableMessage, group_size: int, *, is_exclusive: bool, is_interrupted: Callable[[], bool]
-    ) -> Swap:
+    ) -> Awaitable[Swap]:
         """An attempt that holds its agent's lock waits out an outage, so that the next can't overtake it."""
-        has_failed = False
+        if not is_exclusive:
+            return self._try_start(queued, group_size)
+        start = partial(self._try_start, queued, group_size)
+        return retrying(start, self._note_failed_start, is_still_needed=lambda: not is_interrupted())
 
-        async def try_start() -> Swap:
-            own = self._services.view.node.record
-            start = AttemptStarted(own.node_id, own.instance_id, group_size)
-            started = apply(queued, start, now_ms=self.storage.clock.now_ms()).message
-            applied, latest = await self.storage.swap(self.message, started)
-            # The write that seemed to fail may have been applied, and then refuses its repetition.
-            is_running_here = latest is not None and latest.is_running and latest.runner == own.node_id
-            return Swap(applied or (has_failed and is_running_here), latest)
+    def _note_failed_start(self, _error: Exception) -> bool:
+        self._has_failed_start = True
+        return True
 
-        def should_retry(_error: Exception) -> bool:
-            nonlocal has_failed
-            has_failed = True
-            return is_exclusive
-
-        return await retrying(try_start, should_retry, is_still_needed=lambda: not is_interrupted())
+    async def _try_start(self, queued: DurableMessage, group_size: int) -> Swap:
+        own = self._services.view.node.record
+        start = AttemptStarted(own.node_id, own.instance_id, group_size)
+        swap = await self.storage.swap(self.message, apply(queued, start, now_ms=self.storage.clock.now_ms()).message)
+        # The write that seemed to fail may have been applied, and then refuses its repetition.
+        if self._has_failed_start and (latest := swap.latest) and latest.is_running and latest.runner == own.node_id:
+            return Swap(applied=True, latest=latest)
+        return swap
 
     async def commit(self, transition: Transition, activation: Activation) -> DurableMessage | None:
         """Write the outcome in one transaction with the agent's state. Raises StateError."""
@@ -113,17 +114,23 @@ class AttemptRecord:
         self._report(after)
         return after
 
-    async def write(self, transition: Transition) -> DurableMessage | None:
+    def write(self, transition: Transition, *, is_last_resort: bool = False) -> Awaitable[DurableMessage | None]:
         """Write the outcome alone, and return what the store holds then.
 
-        This waits out an outage, which is cheaper than running the handler again.
+        This waits out an outage, which is cheaper than running the handler again. If the store rejects the write, a job
+        can ``give_up``. For a reminder, that would end its schedule.
         """
+        message = self.message
         if self.is_withdrawn:
-            raise StoreError(f"this process has lost the store, and leaves {self.message.label} to another host")
-        return await retrying(partial(self._try_write, transition), is_still_needed=lambda: not self.is_withdrawn)
+            raise StoreError(f"this process has lost the store, and leaves {message.label} to another host")
+        return retrying(
+            partial(self._try_write, transition),
+            is_still_needed=lambda: not self.is_withdrawn,
+            essential_for=message.label if is_last_resort or message.kind is not Kind.JOB else "",
+        )
 
     async def give_up(self, rejection: StoreError) -> DurableMessage | None:
-        """The store has rejected a request of a started attempt. Running it again would repeat its effects for ever."""
+        """The store has rejected a request of a started job. Running it again would repeat its effects for ever."""
         if self.journal is not None and self.journal.job.version != self.message.version:  # as after a suspension
             self.message = self.journal.job
         logger.error("%s is given up: the store rejects a request of its attempt: %s", self.message.label, rejection)
@@ -132,10 +139,10 @@ class AttemptRecord:
         try:
             return await self.write(transition)
         except StoreError as error:
-            if not error.is_permanent or self.journal is None:
+            if not error.is_permanent:
                 raise
-        self.journal = None  # its changes are what the store rejects
-        return await self.write(transition)
+        self.journal = None  # its changes may be what the store rejects
+        return await self.write(transition, is_last_resort=True)
 
     async def _try_write(self, transition: Transition) -> DurableMessage | None:
         after = transition.message if transition.is_retained else None

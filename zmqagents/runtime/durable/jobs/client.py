@@ -129,6 +129,7 @@ class JobOptions(NamedTuple):
 SILENT_HOME_S = 3.0  # then another process cancels a job, or reports on it
 JUST_NOW_S = 0.05  # a home that has responded since is not silent
 _WITHOUT_HOME = frozenset({Operation.CANCEL_JOB, Operation.JOB_STATUS})
+_OUTAGES = (StoreError, *UNREACHABLE)
 _UNREADABLE_RECORD = "its record is damaged"  # what release 0.2.0 says to a repeated submission of a job with steps
 _NEED_STEPS = (Operation.SIGNAL_JOB, Operation.LIST_JOBS, Operation.JOB_MESSAGE, Operation.JOB_STEPS)
 _NEED_REPLAY = {Operation.RESUME_JOB: "resume()", Operation.JOB_CHILDREN: "cancel(children=True)"}
@@ -280,19 +281,12 @@ class JobClient:
                 raise StateStoreError(f"the store failed during a request for approvals: {error}") from error
         raise failure
 
-    async def follow(self, request: JobRequest) -> JobReport:
+    def follow(self, request: JobRequest) -> Awaitable[JobReport]:
         """As ``ask`` for a report, but waits while the type has no host or the store is down.
 
         Raises UndeliverableException if neither its home nor a stand-in could be reached for ``send_timeout_s``.
         """
         began_s, warned = self._now_s(), False
-
-        async def ask() -> JobReport:
-            if (stand_in := self._stand_in(request.agent)) is not None:  # a finished job needs no home
-                report = await self.operations.ask(stand_in, JOB_STATUS, replace(request, wait=False))
-                if not report.job.is_pending:
-                    return await self.operations.ask(stand_in, JOB_STATUS, request)
-            return await self._ask(request.agent, JOB_STATUS, request, awaits_connection=False)
 
         def should_retry(error: Exception) -> bool:
             nonlocal warned
@@ -304,7 +298,19 @@ class JobClient:
             warned = True
             return True
 
-        return await retrying(ask, should_retry, errors=(StoreError, *UNREACHABLE), pause_s=POLL_S)
+        return retrying(partial(self._ask_report, request), should_retry, errors=_OUTAGES, pause_s=POLL_S)
+
+    def _ask_report(self, request: JobRequest) -> Awaitable[JobReport]:
+        if (stand_in := self._stand_in(request.agent)) is not None:
+            return self._ask_stand_in_first(stand_in, request)
+        return self._ask(request.agent, JOB_STATUS, request, awaits_connection=False)
+
+    async def _ask_stand_in_first(self, stand_in: NodeId, request: JobRequest) -> JobReport:
+        """A finished job needs no home."""
+        report = await self.operations.ask(stand_in, JOB_STATUS, replace(request, wait=False))
+        if not report.job.is_pending:
+            return await self.operations.ask(stand_in, JOB_STATUS, request)
+        return await self._ask(request.agent, JOB_STATUS, request, awaits_connection=False)
 
     def _check_connection(self, home: NodeId, request: JobRequest, began_s: float) -> None:
         node = self._node

@@ -28,7 +28,7 @@ from zmqagents.runtime.dispatch.ordering import Lanes
 from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage, Kind, Rank
 from zmqagents.runtime.durable.scheduler.fair_shares import AgentQueue, FairShares, WaitingMessage
 from zmqagents.runtime.durable.scheduler.reader import Backlogs, DueBatch, QueueReader, SchedulerLimits
-from zmqagents.runtime.durable.store.retries import repeating
+from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import START, MessageStore, Page
 from zmqagents.runtime.tasks import Tasks
@@ -401,7 +401,9 @@ class DueQueue:
         return agent.unspilled
 
     async def _spill_and_refill(self, backlogs: Backlogs, agent: AgentQueue, unspilled: list[DurableMessage]) -> None:
-        await repeating(partial(self._synchronize_once, backlogs, agent, unspilled), f"the backlog of {agent.key!r}")
+        synchronize = partial(self._synchronize_once, backlogs, agent, unspilled)
+        while await retrying(synchronize, essential_for=f"the backlog of {agent.key!r}"):
+            pass
         agent.unspilled = None
         self._requeue(agent)
 

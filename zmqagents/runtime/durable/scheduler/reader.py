@@ -37,7 +37,7 @@ from zmqagents.runtime.durable.core.message import DurableMessage
 from zmqagents.runtime.durable.core.transitions import (
     Unblocked,
 )
-from zmqagents.runtime.durable.store.retries import repeating
+from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.schema import MARKER, MARKER_RENEWAL_MS, backlog_of, blocked_queue_of, markers_of
 from zmqagents.runtime.durable.store.storage import (
     PAGE,
@@ -219,13 +219,19 @@ class QueueReader:
 
     async def _scan(self) -> None:
         try:
-            await repeating(self._read_page, f"the queue of {self._agent_type!r}", pause_s=RETRY_S)
+            subject = f"the queue of {self._agent_type!r}"
+            while await retrying(self._read_page, self._note_failure, pause_s=RETRY_S, essential_for=subject):
+                pass
         finally:
             self._is_scanning = self.is_lagging = False
         if self._is_rescanning:
             self._is_rescanning = False
             asyncio.get_running_loop().call_later(RESCAN_AHEAD_MS / 2_000, self._lead)
         self._sink.release()
+
+    def _note_failure(self, error: Exception) -> bool:
+        logger.debug("the queue of %r can't be read: %s", self._agent_type, error)
+        return True
 
     def _lead(self) -> None:
         if not self._is_scanning and not self._sink.is_full() and self._sink.is_leader():

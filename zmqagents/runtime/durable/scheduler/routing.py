@@ -50,7 +50,11 @@ class AttemptRouter:
     """Asks for the attempts of one scheduler. ``on_dispatched`` gets the key of each message that goes to a host."""
 
     def __init__(
-        self, services: SchedulerServices, is_home: Callable[[AgentKey], bool], on_dispatched: Callable[[str], None]
+        self,
+        services: SchedulerServices,
+        is_home: Callable[[AgentKey], bool],
+        is_due: Callable[[MessageStore, DurableMessage], bool],
+        on_dispatched: Callable[[str], None],
     ) -> None:
         self._view = services.view
         self._client = services.client
@@ -60,6 +64,7 @@ class AttemptRouter:
         self._send_as_call = services.send_as_call
         self._store_identity = services.store_identity
         self._is_home = is_home
+        self._is_due = is_due
         self._on_dispatched = on_dispatched
         self.order = DispatchOrder(self._view.own, self._view.is_keyless)
         self._hosts: dict[str, NodeId] = {}
@@ -103,6 +108,8 @@ class AttemptRouter:
         except (ZmqAgentsError, *UNREACHABLE):
             self.order.hold(message)
             raise
+        if latest is not None and self._is_due(storage, latest):
+            self.order.hold(latest)
         return latest
 
     async def _await_runner(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:

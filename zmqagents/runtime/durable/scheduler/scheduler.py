@@ -12,7 +12,7 @@ import asyncio
 import logging
 import math
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from types import NoneType
@@ -130,7 +130,7 @@ class Scheduler:
         """The new jobs whose attempts were started in this iteration of the event loop."""
         self._inserting: Counter[AgentKey] = Counter()
         """By agent: its new jobs that are being stored as queued. The queue learns of them only afterwards."""
-        self.router = AttemptRouter(services, self.is_home, self.watchers.dispatched)
+        self.router = AttemptRouter(services, self.is_home, self._is_due, self.watchers.dispatched)
         self.closed = False
 
     def handlers(self) -> list[Handler]:
@@ -388,15 +388,12 @@ class Scheduler:
     def _is_due(self, storage: MessageStore, message: DurableMessage) -> bool:
         return message.is_pending and message.due_ms <= storage.clock.now_ms() and self.is_ours(message)
 
-    async def _attempt(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
+    def _attempt(self, storage: MessageStore, message: DurableMessage) -> Awaitable[DurableMessage | None]:
         if message.kind is Kind.EVENT and self._relay is not None:
-            return await self._relay.deliver(message)
+            return self._relay.deliver(message)
         if message.is_cleaning_up:  # so that its callers read its state, rather than wait for this attempt
             self.queue(agent_type_of(message.agent)).changed(message.key, message)
-        latest = await self.router.attempt(storage, message)
-        if latest is not None and self._is_due(storage, latest):
-            self.router.order.hold(latest)
-        return latest
+        return self.router.attempt(storage, message)
 
 
 def _begin_all(insertions: list[Insertion]) -> None:

@@ -13,12 +13,7 @@ logger = logging.getLogger("zmqagents")
 T = TypeVar("T")
 
 RETRY_S = 0.5
-REPAIR_S = 10.0  # after a permanent error, until work that can't be given up looks whether an operator has mended it
-
-
-def _is_permanent(error: BaseException) -> bool:
-    """Whether the store works, and would reject the same request again."""
-    return isinstance(error, StoreError) and error.is_permanent
+REPAIR_S = 10.0  # between the tries of a rejected request that can't be given up
 
 
 async def retrying(
@@ -29,36 +24,31 @@ async def retrying(
     errors: tuple[type[Exception], ...] = (StoreError,),
     pause_s: float | None = None,
     max_pause_s: float = 0.0,
+    essential_for: str = "",
 ) -> T:
     """Repeat a request until it succeeds. Raises its error if that is permanent, or if a callback says no.
 
     Args:
         request: It must be safe to repeat, since a failed one may have been applied.
-        should_retry: Gets each error that may pass.
+        should_retry: Gets each error that would be retried.
         is_still_needed: Is asked after the pause.
         errors: Those that may pass. A request that goes through another process has more of them.
         pause_s: Before the first retry, if it is not ``RETRY_S``.
         max_pause_s: If this is longer, the pause doubles up to it.
+        essential_for: Names accepted work that would be lost or repeated without the request, and has no other way
+            out. A permanent error is then logged, and the request waits for an operator to repair the store.
     """
     pause_s = pause_s or RETRY_S
     while True:
         try:
             return await request()
         except errors as error:
-            if _is_permanent(error) or not should_retry(error):
+            is_permanent = isinstance(error, StoreError) and error.is_permanent
+            if (is_permanent and not essential_for) or not should_retry(error):
                 raise
-            await asyncio.sleep(pause_s)
+            if is_permanent:
+                logger.error("%s waits for a repair of the store: %s", essential_for, error)  # noqa: TRY400
+            await asyncio.sleep(REPAIR_S if is_permanent else pause_s)
             if not is_still_needed():
                 raise
         pause_s = max(min(2 * pause_s, max_pause_s), pause_s)
-
-
-async def repeating(request: Callable[[], Awaitable[bool]], subject: str, *, pause_s: float | None = None) -> None:
-    """Make a request until it returns False, for a scheduler's work, which can't be given up."""
-    has_more = True
-    while has_more:
-        try:
-            has_more = await retrying(request, pause_s=pause_s)
-        except StoreError as rejection:
-            logger.error("the store rejects a request for %s, whose work waits: %s", subject, rejection)  # noqa: TRY400
-            await asyncio.sleep(REPAIR_S)
