@@ -3,6 +3,7 @@
 from importlib.util import find_spec
 
 from sphinx.application import Sphinx
+from sphinx.highlighting import lexer_classes
 
 from zmqagents import __version__
 
@@ -40,3 +41,4 @@ def _replace_factories(*event: object) -> tuple[str, object] | None:
 def setup(app: Sphinx) -> None:
     """Called by Sphinx."""
     app.connect("autodoc-process-signature", _replace_factories)
+    app.add_lexer("mermaid", lexer_classes["none"])  # as text, since drawing it takes a script from another site

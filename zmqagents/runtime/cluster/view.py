@@ -43,6 +43,8 @@ class ClusterView:
         self._refresh_record = refresh_record
         self._where = where
         # Each job or event asks these several times, so they are not wrapped.
+        self.hosts_digest: Callable[[str], bytes] = node.directory.view
+        """A hash of a type's hosts and their weights."""
         self.home: Callable[[AgentKey], NodeId | None] = node.directory.home
         """The process that schedules an agent's durable messages; None if its type has no host."""
         self.hosts: Callable[[str], Mapping[NodeId, HostedType]] = node.directory.hosts
@@ -104,10 +106,6 @@ class ClusterView:
     def claimants(self, agent_type: str) -> Mapping[NodeId, HostedType]:
         """As ``hosts``, with the processes that take no new agents but may still have some."""
         return self._directory.claimants(agent_type)
-
-    def hosts_digest(self, agent_type: str) -> bytes:
-        """A hash of the type's hosts and their weights."""
-        return self._directory.view(agent_type)
 
     def is_hosted(self, agent_type: str) -> bool:
         """Whether any process has the type, or a registered instance of it."""

@@ -92,6 +92,6 @@ def allows(message: DurableMessage, event: type[t.JobEvent]) -> bool:
 
 def apply(message: DurableMessage, event: t.JobEvent, *, now_ms: int, jitter: float = 0.0) -> t.Transition:
     """Look the event up. ``jitter``, from 0 to 1, lengthens a pause. Raises IllegalTransitionError."""
-    if not allows(message, type(event)):
+    if (message.phase, type(event)) not in _CELLS:
         raise IllegalTransitionError(f"{type(event).__name__} can't happen to {message.label} in {message.phase.name}")
     return event.happen(message, now_ms, jitter)

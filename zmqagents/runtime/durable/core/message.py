@@ -245,7 +245,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     @property
     def queue(self) -> str:
         """The queue of its record."""
-        if self.is_blocked:
+        if self.blocked is not None and self.is_blocked:
             return blocked_queue_of(agent_type_of(self.agent))
         if self.state in _PENDING:
             return queue_of(agent_type_of(self.agent))

@@ -9,7 +9,6 @@ again, before that starts its next job.
 from __future__ import annotations
 
 from collections.abc import Hashable
-from typing import NamedTuple
 
 from msgspec import Struct
 
@@ -28,7 +27,7 @@ class _Accepted(Struct, eq=False):
     """The homes that have read the queue since; None while all were accepted under one placement."""
 
 
-class SubmissionMark(NamedTuple):
+class SubmissionMark(Struct, frozen=True, gc=False):
     """One request to a home."""
 
     agent: AgentKey

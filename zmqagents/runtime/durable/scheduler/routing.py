@@ -158,8 +158,9 @@ class AttemptRouter:
         is_serial = self._executor.is_serial(message.agent) and message.key not in self._awaited
         if not self._is_home(message.agent) or not self.order.admit(message, host, is_serial=is_serial):
             return False
-        self._hosts[message.key] = host
-        self._on_dispatched(message.key)
+        key = message.key
+        self._hosts[key] = host
+        self._on_dispatched(key)
         return True
 
     def _request(self, storage: MessageStore, message: DurableMessage) -> RunRequest:
