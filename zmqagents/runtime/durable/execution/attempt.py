@@ -154,11 +154,7 @@ class Attempt:
                 return await self._pause(handler.steps, activation)
             if is_partial:
                 outcome = Outcome(Status.INTERRUPTED, None, asyncio.CancelledError())
-            try:
-                transition = await self._conclude(body, outcome)
-            except StoreError:  # the outcome can't be stored, so no later commit may include the handler's changes
-                self._roll_back(activation)
-                raise
+            transition = await self._conclude(body, outcome)
         return await self._commit(transition, activation if transition.keeps_changes else self._roll_back(activation))
 
     # -- before the handler runs -------------------------------------------------------------------------------
