@@ -9,7 +9,10 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 from tests.integration.clusters import eventually
 from tests.integration.http.servers import ASYNC, all_events, problem, stream
 from tests.integration.http.shop import SECRET, Order, Shop
+from zmqagents.errors import SerializationError
 from zmqagents.http import user_key
+from zmqagents.runtime.serialization import registry, serializer
+from zmqagents.runtime.serialization.serializer import unreadable
 
 SHOP = "/agents/shop/k"
 TEA = {"article": "tea"}
@@ -24,6 +27,23 @@ async def test_call_has_the_same_json_whether_or_not_the_server_hosts_the_agent(
     expired = await client.post(f"{SHOP}/calls/Coupon", json={"code": "expired"})
     assert problem(expired) == (422, "invalid-request")
     assert expired.json()["detail"].endswith("code: Value error, this coupon has expired")
+
+
+@pytest.mark.parametrize("headers", [{}, ASYNC], ids=["call", "job"])
+@pytest.mark.parametrize("is_legacy", [False, True], ids=["attributes alone", "text alone"])
+async def test_validator_of_the_host_gives_a_422(client, monkeypatch, headers, is_legacy):
+    def unreadable_error(*arguments):
+        error = unreadable(*arguments)
+        if is_legacy:  # as a host before 0.5.0
+            return SerializationError(str(error))
+        error.args = ("in any words",)
+        return error
+
+    for module in (registry, serializer):
+        monkeypatch.setattr(module, "unreadable", unreadable_error)
+    response = await client.post(f"{SHOP}/calls/Coupon", json={"code": "expired"}, headers=headers)
+    assert problem(response) == (422, "invalid-request")
+    assert response.json()["detail"].endswith("this coupon has expired")
 
 
 async def test_invalid_message_names_its_field_and_stores_nothing(client, stored):

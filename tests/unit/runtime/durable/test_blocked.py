@@ -13,6 +13,9 @@ from tests.unit.runtime.durable.test_events import booked, stored
 from tests.unit.runtime.durable.workers import started
 from zmqagents import ZmqAgentRuntime, persistent
 from zmqagents.admin.durable import export_records, import_records, parse_record, reminders_of
+from zmqagents.errors import StoreError
+from zmqagents.runtime.durable.hosts.absent_types import Announcements
+from zmqagents.runtime.durable.store import retries
 from zmqagents.runtime.durable.store.schema import queue_of
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 
@@ -169,6 +172,29 @@ async def test_event_waits_for_a_subscriber_without_a_store(wired, deploy, data)
     await deploy(SerialBook, None)
     await send(member, "event", Refund(1))
     await eventually(lambda: blocked(data))
+    await deploy(NewBook, None)
+    await eventually(lambda: started == [1] and not stored(data))
+
+
+async def test_event_waits_for_a_repair_if_the_lookup_of_its_class_is_rejected(
+    wired, deploy, data, monkeypatch, caplog
+):
+    errors = [StoreError("the row is damaged", is_permanent=True)] * 2
+    is_expected = Announcements.is_expected
+
+    async def rejected_at_first(*arguments):
+        if errors:
+            raise errors.pop()
+        return await is_expected(*arguments)
+
+    monkeypatch.setattr(Announcements, "is_expected", rejected_at_first)
+    monkeypatch.setattr(retries, "REPAIR_S", 0.05)
+    member = await wired.host(state=MemoryRecordStore(data))
+    await deploy(NewBook, None)
+    await deploy(SerialBook, None)
+    await send(member, "event", Refund(1))
+    await eventually(lambda: blocked(data))
+    assert "waits for a repair of the store" in caplog.text
     await deploy(NewBook, None)
     await eventually(lambda: started == [1] and not stored(data))
 

@@ -321,8 +321,10 @@ class DurableEvents:
 
     async def must_block(self, recipient: AgentKey, type_name: str, token: str) -> bool:
         """See ``EventStorage``."""
+        if EventHistory.of(token).was_blocked:
+            return True
         is_expected = partial(self._announcements.is_expected, recipient, type_name)
-        return EventHistory.of(token).was_blocked or await retrying(is_expected, errors=UNAVAILABLE)
+        return await retrying(is_expected, errors=UNAVAILABLE, essential_for=f"an event for {recipient!r}")
 
     async def block(self, event: Event, error: StateVersionError | None) -> None:
         """See ``EventStorage``."""
