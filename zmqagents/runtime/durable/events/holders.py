@@ -93,6 +93,11 @@ class HolderAudit:
             self._tasks.spawn(self._check_all(holder), self._tasks.context)
         self._unchecked[holder][event.key] = event.header()
 
+    async def is_confirmed(self, event: DurableMessage) -> bool:
+        """Whether its holder responds that it is delivering it."""
+        held = await self._operations.try_ask(event.runner, HELD_EVENTS, [event.key], timeout_s=TIMEOUT_S)
+        return not isinstance(held, NoResponse) and event.key in held
+
     async def _check_all(self, holder: NodeId) -> None:
         unchecked = self._unchecked[holder]
         try:

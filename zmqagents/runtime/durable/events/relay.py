@@ -81,14 +81,18 @@ class EventRelay:
         """Whether this process is to deliver it.
 
         If its holder is stopping, or has lost the store and may not know of its claim, it takes its place in line
-        already.
+        already. So does one that a former scheduler has claimed: that may be lost before it has sent the event.
         """
         agent = message.agent
         records = self._records
         holder = self._view.member(message.runner)
         is_passing_on = holder is not None and (holder.phase is Phase.LEAVING or has_withdrawn(holder, agent))
-        is_free = not self.is_held(message) or is_passing_on
+        is_free = not self.is_held(message) or is_passing_on or self._has_former_scheduler(message)
         return is_free and records.has_host(agent) and records.scheduler_of(agent) == self._view.own
+
+    def _has_former_scheduler(self, message: DurableMessage) -> bool:
+        """Only a scheduler's claim sets ``started_ms``; a publisher's doesn't."""
+        return message.started_ms > 0 and message.runner != self._view.own
 
     def passed_over(self, message: DurableMessage) -> None:
         """An event that is not ours was read. Its holder, and whoever would deliver it instead, check on it."""
@@ -121,7 +125,7 @@ class EventRelay:
             self._claimed.remove(is_first)
 
     def _let_claimed_pass(self, agent: AgentKey, place: asyncio.Event) -> None:
-        """Events behind this place have reserved the agent before a split was noticed, and the other side may need it.
+        """Another process is delivering the event in this place, and may need the agent that later ones have reserved.
 
         The event in this place stays in line, or those that are read later would overtake it too.
         """
@@ -156,6 +160,9 @@ class EventRelay:
             return Swap(applied=False, latest=latest)
         if self.is_held(latest):  # by a process that will finish or release it, or deny that it has it
             self._audit.check(latest)
+            # Its handler may be waiting for a later event.
+            if self._has_former_scheduler(latest) and await self._audit.is_confirmed(latest):
+                self._let_claimed_pass(latest.agent, place)
             return None
         agent = latest.agent
         is_foreign = latest.runner not in (b"", self._view.own)
@@ -184,7 +191,9 @@ class EventRelay:
             [receipt] = await self._store.store.get_records([RECEIPT.of(message.agent) + base_of(event.token or "")])
             return await (self.dead_letter(message, POISON) if receipt is None else self._store.swap(message, None))
         counted = replace(message, crashes=max(message.crashes, int(is_orphan)), failures=message.failures + is_orphan)
-        return await self._store.swap(message, replace(counted, runner=self._view.own, starts=message.starts + 1))
+        now_ms = self._store.clock.now_ms()
+        claimed = replace(counted, runner=self._view.own, starts=message.starts + 1, started_ms=now_ms)
+        return await self._store.swap(message, claimed)
 
     async def dead_letter(self, message: DurableMessage, reason: str) -> Swap:
         """Make a stored event, which has its body, a dead letter. Raises StoreError."""
