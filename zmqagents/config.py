@@ -225,6 +225,10 @@ class RuntimeConfig:
     0 waits only for the handlers of its own messages."""
     event_retention_s: float = 86_400.0
     """How long stored events wait for a subscriber that has no host, and how long it recognises their duplicates."""
+    strict_replay: bool = False
+    """Whether a warning makes a job a dead letter, before its next new step or its success."""
+    always_replay: bool = False
+    """For tests: a job runs again from the top after each outermost step, unless another step is running."""
     cancel_grace_s: float = 0.5
     """A cancelled call cancels its handler's token at once, and the handler's task after this time."""
     max_message_bytes: int = DEFAULT_MESSAGE_BYTES
@@ -284,7 +288,7 @@ class RuntimeConfig:
             object.__setattr__(self, "interfaces", ALL if everywhere else tuple(dict.fromkeys(places)))
 
     def _check_flags(self) -> None:
-        for name in ("insecure_lan", "guest"):
+        for name in ("insecure_lan", "guest", "strict_replay", "always_replay"):
             if not isinstance(getattr(self, name), bool):
                 raise ConfigError(f"{name}={quoted(getattr(self, name))}: write True or False")
         if not isinstance(self.intervene_incoming, bool | None):
@@ -385,6 +389,8 @@ class Settings(TypedDict, total=False):
     drain_timeout_s: float
     idle_timeout_s: float
     event_retention_s: float
+    strict_replay: bool
+    always_replay: bool
     cancel_grace_s: float
     max_message_bytes: int
     heartbeat_s: float

@@ -22,6 +22,7 @@ import socket
 import sys
 import tempfile
 import uuid
+import warnings
 from collections.abc import AsyncIterator
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
@@ -47,7 +48,11 @@ except ModuleNotFoundError:
     except ModuleNotFoundError:  # AgentCluster also serves other test frameworks
         from contextlib import asynccontextmanager as fixture  # type: ignore[no-redef]
 
-__all__ = ["AgentCluster", "agent_cluster", "agent_runtime"]
+__all__ = ["AgentCluster", "ReplayWarning", "agent_cluster", "agent_runtime"]
+
+
+class ReplayWarning(UserWarning):
+    """A job of the test has got a warning; see ``JobStatus.warnings``."""
 
 
 class AgentCluster:
@@ -59,6 +64,7 @@ class AgentCluster:
         self._ports = [_ReservedPort()]
         self._folder: tempfile.TemporaryDirectory[str] | None = None
         self._skipped = SkippedTime()
+        self._job_warnings: list[tuple[str, tuple[str, int] | None]] = []
 
     @property
     def store(self) -> str:
@@ -90,6 +96,7 @@ class AgentCluster:
             **settings,
         }
         runtime = ZmqAgentRuntime(**chosen)
+        runtime._registry.job_warnings.listener = lambda *warning: self._job_warnings.append(warning)  # noqa: SLF001
         store = runtime._registry.store  # noqa: SLF001
         if store is not None and store.engine is not None:
             store.engine.clock.skipped = self._skipped
@@ -148,7 +155,7 @@ class AgentCluster:
         }
 
     async def close(self) -> None:
-        """Close all runtimes concurrently, then raise the first error, if any."""
+        """Close all runtimes concurrently, then raise the first error, if any. Jobs' warnings become ReplayWarnings."""
         try:
             outcomes = await asyncio.gather(*(one.close() for one in self._runtimes), return_exceptions=True)
         finally:
@@ -159,6 +166,9 @@ class AgentCluster:
         for outcome in outcomes:
             if isinstance(outcome, BaseException):
                 raise outcome
+        while self._job_warnings:
+            text, site = self._job_warnings.pop(0)
+            warnings.warn_explicit(text, ReplayWarning, *(site or (__file__, 0)))
 
     async def __aenter__(self) -> Self:
         return self

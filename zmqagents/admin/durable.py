@@ -16,11 +16,10 @@ from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import (
     CancelRequested,
-    Resumed,
     Retried,
 )
 from zmqagents.runtime.durable.retention import UserDeletion, delete_agent
-from zmqagents.runtime.durable.store.journal_records import check_resumable, read_children, read_jobs, wake_parent
+from zmqagents.runtime.durable.store.journal_records import read_children, read_jobs, resumption_of, wake_parent
 from zmqagents.runtime.durable.store.schema import (
     BACKLOG,
     BLOCKED,
@@ -147,9 +146,9 @@ async def resumed(store: RecordStore, message: DurableMessage, now_ms: int) -> D
     """A ``Rewrite``. Reminders and events have no journal, and are retried."""
     if message.kind is not Kind.JOB:
         return apply(message, Retried(), now_ms=now_ms).message
-    await check_resumable(store, message)
+    resumption = await resumption_of(store, message)
     await _refuse_kept_turn(store, message)
-    return apply(message, Resumed(), now_ms=now_ms).message
+    return apply(message, resumption, now_ms=now_ms).message
 
 
 async def _refuse_kept_turn(store: RecordStore, job: DurableMessage) -> None:

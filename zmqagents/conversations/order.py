@@ -19,6 +19,7 @@ from autogen_core import AgentId
 
 from zmqagents._platform import environment
 from zmqagents.errors import JobError
+from zmqagents.runtime.durable.execution.operations import new_id
 from zmqagents.runtime.durable.jobs.handle import Job, JobStatus
 from zmqagents.runtime.durable.jobs.steps import stand_back
 from zmqagents.runtime.durable.store.journal_records import GO_AHEAD
@@ -62,7 +63,7 @@ async def wake(jobs: list[Job]) -> None:
     for job in jobs[:1]:
         if _status(job).started is not None:  # else it is a stop that is due anyway
             with suppress(JobError):  # it has just been cancelled
-                await job.signal(GO_AHEAD)
+                await job.signal(GO_AHEAD, signal_id=new_id())  # no replay may skip it
 
 
 class TurnOrder:

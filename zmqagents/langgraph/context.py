@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import logging
 import threading
 from collections.abc import Iterable
 from typing import Any
@@ -15,8 +14,7 @@ from zmqagents.conversations.replay.deps import DepsWatcher
 from zmqagents.conversations.replay.values import add_services
 from zmqagents.langgraph.entries import Entry
 from zmqagents.langgraph.tasks import Graph, Task
-
-logger = logging.getLogger("zmqagents")
+from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
 
 add_services(Runnable)
 
@@ -72,9 +70,13 @@ class ContextLog:
         for entry in (one for one in finished if "context" in one):
             logged = entry["context"]
             if "lost" in logged:
-                logger.warning("a graph resumes without what %r did to its context: %s", entry["task"], logged["lost"])
+                warn_of_tool_change(
+                    f"a graph resumes without what {entry['task']!r} did to its context: {logged['lost']}"
+                )
                 continue
             self._watcher.apply([{**change, "is_uncertain": False} for change in logged["changes"]])
             if unfinished := [name for name in logged["or_by"] if name not in names]:
                 paths = ", ".join(".".join(change["path"]) for change in logged["changes"])
-                logger.warning("%r runs again, and may change %s twice: move that into the state", unfinished[0], paths)
+                warn_of_tool_change(
+                    f"{unfinished[0]!r} runs again, and may change {paths} twice: move that into the state"
+                )

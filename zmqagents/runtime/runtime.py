@@ -31,7 +31,6 @@ from autogen_core.exceptions import NotAccessibleError
 from opentelemetry.trace import TracerProvider
 from typing_extensions import Self, Unpack
 
-from zmqagents._platform import environment
 from zmqagents._platform.signals import EXIT_SIGNALS
 from zmqagents._text import check_text
 from zmqagents.config import RuntimeConfig, Settings, make_config
@@ -45,9 +44,9 @@ from zmqagents.runtime.calls.client import WARN_AFTER_S
 from zmqagents.runtime.calls.streaming import Stream
 from zmqagents.runtime.cluster.membership import PeerInfo
 from zmqagents.runtime.context import User, as_user, check_timeout, running_handler
+from zmqagents.runtime.durable.execution.effects import refuse_while_suspending, warn_if_repeated
 from zmqagents.runtime.durable.jobs.client import JobOptions, Retry
 from zmqagents.runtime.durable.jobs.handle import Job, list_jobs
-from zmqagents.runtime.durable.jobs.steps import warn_if_repeated
 from zmqagents.runtime.durable.reminders import Reminder, Timing
 from zmqagents.runtime.events.dead_letters import DeadLetter
 from zmqagents.runtime.identities import agent_id, agent_key
@@ -242,7 +241,8 @@ class ZmqAgentRuntime(AgentRuntime):
             recipient: The agent to call.
             sender: The calling agent, if any.
             cancellation_token: Cancels the call, also in another process.
-            message_id: Identifies the call. A persisted agent doesn't apply a retry with the same id twice.
+            message_id: Identifies the call. A persisted agent doesn't apply a retry with the same id twice. In a
+                step, the default is the same when the step runs again.
             timeout_s: The call's deadline. Where it can't be passed, use ``call_timeout``.
             user: Whom the handler works for; by default ``current_user()``.
 
@@ -300,7 +300,8 @@ class ZmqAgentRuntime(AgentRuntime):
         Args:
             message: What ``send_message`` accepts.
             recipient: The agent that runs the job.
-            job_id: With the agent, it names the job, so submitting it again is harmless. The default is random.
+            job_id: With the agent, it names the job, so submitting it again is harmless. The default is random;
+                in a job, the journal records it for replays.
             sender: The submitting agent, if any.
             in_s: The delay before the job starts.
             retry: The exceptions to retry, and how often. By default, none.
@@ -317,14 +318,12 @@ class ZmqAgentRuntime(AgentRuntime):
             SerializationError: The message can't be serialized.
             MessageTooLargeError: The message exceeds the size limit.
         """
-        if job_id is None:
-            warn_if_repeated("a submit without a job_id")
-        job = self.job(recipient, environment.current.token_hex(16) if job_id is None else job_id)
+        self.job(recipient, "any" if job_id is None else job_id)  # checks both
         validation.check_message(sender, None, None)
         options = JobOptions.of(in_s=in_s, retry=retry, retention_s=retention_s, attempt_timeout_s=attempt_timeout_s)
+        refuse_while_suspending()
         jobs = await self._internals.jobs()
-        await jobs.submit(message, recipient, job.id, sender, options, as_user(user))
-        return job
+        return self.job(recipient, await jobs.submit(message, recipient, job_id, sender, options, as_user(user)))
 
     def job(self, agent: AgentId, job_id: str) -> Job:
         """A handle to a job that any process has submitted."""
@@ -585,10 +584,14 @@ class ZmqAgentRuntime(AgentRuntime):
             UnsupportedError: ``cron`` is given while a host of the agent's type has release 0.3.0 or earlier.
         """
         timing = Timing.of(in_s, every_s, cron, timezone)
+        refuse_while_suspending()
+        if cron is None:
+            warn_if_repeated(f"a reminder for {agent}")
         return await (await self._internals.durable()).reminders.add(agent_key(agent), message, timing, name)
 
     async def cancel_reminder(self, agent: AgentId, name: str) -> bool:
         """Cancel a reminder of the agent, and return whether it existed."""
+        refuse_while_suspending()
         return await (await self._internals.durable()).reminders.cancel(agent_key(agent), name)
 
     async def reminders(self, agent: AgentId) -> list[Reminder]:

@@ -23,7 +23,7 @@ from zmqagents.runtime.calls.client import Call
 from zmqagents.runtime.calls.streaming import PartQueue
 from zmqagents.runtime.context import User, as_user, current_actor, current_chain, current_deadline_s, running_handler
 from zmqagents.runtime.dispatch.interventions import DROPPED
-from zmqagents.runtime.durable.jobs.steps import warn_if_repeated
+from zmqagents.runtime.durable.execution.effects import as_call_of_job, refuse_while_suspending
 from zmqagents.runtime.identities import MessageIds, agent_key, check_topic
 from zmqagents.runtime.lifecycle import Lifecycle
 from zmqagents.runtime.limits.limiter import await_call
@@ -83,7 +83,7 @@ class Sender:
         if chain is not None and (handler := running_handler()) is not None:
             call.lineage = handler.lineage
             if handler.token is not None:
-                warn_if_repeated("a call")
+                work = as_call_of_job(call, work, needs_id=not message_id and parts is None)
             if handler.contender is not None:
                 work = await_call(handler.contender, work)
         self._in_flight += 1
@@ -119,6 +119,7 @@ class Sender:
     ) -> None:
         """Publish an event; returns when it is on its way."""
         check_topic(topic)
+        refuse_while_suspending()
         validation.check_message(sender, cancellation_token, message_id)
         log = self._registry.log
         telemetry = self._registry.telemetry

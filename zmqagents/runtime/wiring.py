@@ -35,6 +35,7 @@ from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.dispatch.inbox import Inbox, Receipts
 from zmqagents.runtime.dispatch.interventions import Interventions
 from zmqagents.runtime.dispatch.ordering import Causality, Quarantine
+from zmqagents.runtime.durable.execution.warning_log import WarningLog
 from zmqagents.runtime.durable.service import DurableService
 from zmqagents.runtime.durable.wiring import Core, wire_durable
 from zmqagents.runtime.events.dead_letters import DeadLetter, DeadLetters
@@ -139,6 +140,7 @@ class Registry:
         self.limits: dict[str, TypeLimits] = {}
         """The concurrency limits of each agent type that has any."""
         self.counts = Counts()
+        self.job_warnings = WarningLog(self.counts.job_warnings)
 
 
 class Services:
@@ -298,6 +300,7 @@ class Services:
             exceptions=registry.exceptions,
             interventions=registry.interventions,
             telemetry=registry.telemetry,
+            job_warnings=registry.job_warnings,
             tasks=self.tasks,
             background=self.background,
             store=registry.store,

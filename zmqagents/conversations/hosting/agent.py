@@ -90,7 +90,7 @@ from zmqagents.runtime.activations.catalog import Evictable
 from zmqagents.runtime.activations.persistence import persistent, state_version_of
 from zmqagents.runtime.durable.core.message import JobState
 from zmqagents.runtime.durable.jobs.handle import time_of
-from zmqagents.runtime.durable.jobs.steps import forgo_cleanup, hide_message, is_recording
+from zmqagents.runtime.durable.jobs.steps import begin_turn, hide_message, is_recording
 from zmqagents.runtime.durable.store.approvals import Approval
 from zmqagents.runtime.limits.concurrency import concurrency, interleave
 from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
@@ -235,7 +235,7 @@ class ConversationAgent(HostedAgent, Evictable):
 
     async def _converse(self, request: TurnRequest, ctx: MessageContext) -> TurnOutcome:
         """Wait for earlier turns, gather what they have left, and do what ``admit`` decides."""
-        forgo_cleanup()  # Stop must not wait for a replay, nor cause one
+        begin_turn()  # Stop must not wait for a replay, nor cause one
         hide_message()
         earlier = self._earlier_by_id(request)
         if earlier is not None:  # a repeat waits for nothing

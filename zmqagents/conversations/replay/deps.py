@@ -9,7 +9,6 @@ their original order, so the changes add up all the same, unless one that was cu
 
 from __future__ import annotations
 
-import logging
 from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -19,8 +18,7 @@ from typing import Any
 from zmqagents._platform import environment
 from zmqagents.conversations.replay.values import Packed, fields_of, is_record, pack, unpack
 from zmqagents.conversations.turn import digest_of
-
-logger = logging.getLogger("zmqagents")
+from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
 
 MAX_LEVELS = 4  # of attributes that are compared one by one, so that their opaque siblings don't matter
 MAX_MEMBERS = 1_000  # of a dictionary that is compared item by item
@@ -65,9 +63,9 @@ class DepsWatcher:
     def begin(self) -> None:
         """A tool begins. What has changed while none ran was changed by code that a replay runs again."""
         if self.uncertain:
-            logger.warning(
-                "a tool that runs again may change %s twice: make tools that change it sequential=True",
-                ", ".join(self.uncertain),
+            paths = ", ".join(self.uncertain)
+            warn_of_tool_change(
+                f"a tool that runs again may change {paths} twice: make tools that change it sequential=True"
             )
         if not self._running:
             self._last = _Snapshot.of(self._roots)
@@ -90,7 +88,9 @@ class DepsWatcher:
             try:
                 _apply(self._roots, change)
             except LookupError as error:
-                logger.warning("a replayed tool's change of %s is not made again: %s", ".".join(change["path"]), error)
+                warn_of_tool_change(
+                    f"a replayed tool's change of {'.'.join(change['path'])} is not made again: {error}"
+                )
         if changes and self._running:
             self._last = _Snapshot.of(self._roots)
 

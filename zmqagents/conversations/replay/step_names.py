@@ -22,7 +22,7 @@ RIVAL_S = 0.05  # a step with an unknown key waits so long for the one whose rec
 
 
 class _Keyed(NamedTuple):
-    digest: bytes
+    fingerprint: bytes
 
 
 class _Name(NameUse):

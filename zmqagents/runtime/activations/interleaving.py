@@ -89,20 +89,24 @@ class OtherChanges:
         self._read_base = read_base
         self._position = position
         self._contender_id = contender_id
-        self.base: bytes | None = None
+        self.has_warned = False
+        self.start_from(None)
+
+    def start_from(self, base: bytes | None) -> None:
+        """The holder begins, or has committed this state."""
+        self.base = base
         """The state from before the holder began, once it is known."""
         self.state: bytes | None = None
         """That state with the changes of the handlers that have ended; None while they have made none."""
         self.is_mixed = False
         """Whether their changes can't be told from the rest."""
-        self.has_warned = False
         self._stays_mixed = False  # else the end of a running handler may resolve it
         self._observed: dict[OtherHandler, _Observed] = {}
         self._holder_steps = 0  # since it last was the only handler
         self._settled: bytes | None = None  # the base with all changes that precede ``_changes``
         self._changes: deque[_Change] = deque()
-        self._last = _snapshot(agent) if running else None
-        self._last_position = position()
+        self._last = snapshot_of(self._agent) if self.running else None
+        self._last_position = self._position()
 
     async def load_base(self) -> None:
         """Set ``base``, unless it is unknown or the store fails."""
@@ -164,7 +168,7 @@ class OtherChanges:
     def _compare(self) -> tuple[bytes | None, bytes | None]:
         """The state at the previous comparison, and now."""
         before = self._last
-        self._last = _snapshot(self._agent)
+        self._last = snapshot_of(self._agent)
         self._last_position = self._position()
         return before, self._last
 
@@ -235,6 +239,11 @@ class Stepwise(Generic[T]):
         """A generator would hide the coroutine from ``inspect``, which shows where handlers wait."""
         return cast("Generator[Any, None, T]", self)
 
+    @property
+    def cr_await(self) -> Coroutine[Any, Any, T]:
+        """As in a coroutine."""
+        return self._coroutine
+
     def __next__(self) -> Any:
         return self.send(None)
 
@@ -259,7 +268,7 @@ class Stepwise(Generic[T]):
                 end_step()
 
 
-def _snapshot(agent: Agent) -> bytes | None:
+def snapshot_of(agent: Agent) -> bytes | None:
     """The agent's state, unless ``save_state`` fails or waits, as it may in the middle of a handler."""
     saving = state_of(agent)
     try:

@@ -65,7 +65,7 @@ class Rollbacks:
         current = await _state_of(agent)
         # Nothing suspends from here until the instance is dropped, so no further handler can respond from it.
         restored = others.state or others.base
-        keys = _changed_keys(others.with_running() or restored, current)
+        keys = changed_keys(others.with_running() or restored, current)
         if activation.ended or keys == []:
             return
         handler = f"the handler of {type(agent).__name__} for {message_class.__name__}"
@@ -127,17 +127,17 @@ async def _state_of(agent: Agent) -> bytes | None:
             timer.cancel()
 
 
-def _changed_keys(before: bytes | None, after: bytes | None) -> list[str] | None:
+def changed_keys(before: bytes | None, after: bytes | None) -> list[str] | None:
     """The quoted top-level keys whose values differ; None if that is unknown."""
     if before is None or after is None:
         return None
     try:
-        old, new = _members(before), _members(after)
+        old, new = members_of_state(before), members_of_state(after)
     except SerializationError:
         return None
     return [repr(key) for key in old | new if old.get(key) != new.get(key)]
 
 
-def _members(state: bytes) -> dict[Any, bytes]:
+def members_of_state(state: bytes) -> dict[Any, bytes]:
     """The values are encoded, because 1 equals True, and NaN doesn't equal itself."""
     return {key: encode_state({"value": value}) for key, value in decode_state(state).items()}

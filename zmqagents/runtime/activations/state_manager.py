@@ -106,6 +106,10 @@ class Activation:
     """Set while that handler may be rolled back alone."""
     other_handlers: list[OtherHandler] = field(default_factory=list)
     """The handlers that run without the lock."""
+    handlers_begun: int = 0
+    handlers_running: int = 0
+    initial_digest: int | None = None
+    """The hash of the instance's state before its first job, if that began before it ``was_saved``."""
     was_saved: bool = False
     """Whether ``digest`` is that of a snapshot of this instance. A state may change as it is loaded, or be new."""
     ended: str = ""
@@ -125,6 +129,16 @@ class Activation:
     def defers_snapshots(self) -> bool:
         """Whether a snapshot that is requested now may have to wait for the lock's holder."""
         return self.is_locked or self.is_lock_due
+
+    @property
+    def solitude(self) -> int | None:
+        """For a handler that is running: a value that is the same for as long as no other has run; None if one is."""
+        return self.handlers_begun if self.handlers_running == 1 else None
+
+    @property
+    def solitude_of_next(self) -> int | None:
+        """The same, for a handler that is about to begin."""
+        return None if self.handlers_running else self.handlers_begun + 1
 
     def uncommitted_outcome(self, message_id: str) -> bytes | None:
         """The outcome of a call, if it is still on its way to the store."""
@@ -196,7 +210,7 @@ class StateManager:
         self._optional_store = store
         self.has_store = store is not None
         self.has_records = store is not None and store.has_records
-        self._max_bytes = max_bytes
+        self.max_bytes = max_bytes
         self._ended = ended
         self._activations: dict[AgentKey, Activation] = {}
         self.get = self._activations.get
@@ -500,16 +514,32 @@ class StateManager:
             with suppress(StateError):  # the activation has ended
                 await activation.saving.committed()
 
+    @contextmanager
+    def snapshots_held(self, activation: Activation) -> Iterator[None]:
+        """Take no snapshot in the block, as if one were under way. None may be."""
+        held = activation.saving = _Request()
+        try:
+            yield
+        finally:
+            self._end_snapshot(activation, held)
+
+    def commit_state(self, activation: Activation, state: bytes, writes: Sequence[Write] = ()) -> asyncio.Future[None]:
+        """Commit ``state`` with all that waits for the next snapshot, despite the lock. None may be under way."""
+        request = activation.begin_snapshot()
+        for write in writes:
+            request.add(write)
+        committed = request.committed()
+        self._add_snapshot(activation, request, state)
+        self._flush()
+        return committed
+
     async def roll_back(self, activation: Activation, state: bytes, reason: str) -> None:
         """As ``discard``, but commit ``state`` with all that waits for the agent's next snapshot. Raises StateError.
 
         No snapshot may be under way. The instance is dropped at once, so that no handler responds from it meanwhile.
         """
         key = activation.key
-        request = activation.begin_snapshot()
-        committed = request.committed()
-        self._add_snapshot(activation, request, state)
-        self._flush()
+        committed = self.commit_state(activation, state)
         restored = self._restoring[key] = asyncio.Event()
         try:
             self.discard(activation, reason)
@@ -639,8 +669,8 @@ class StateManager:
         request = activation.begin_snapshot()
         try:
             state = await state_of(activation.agent)
-            if len(state) > self._max_bytes:
-                raise SerializationError(f"it has {len(state):,} bytes, over max_message_bytes={self._max_bytes:,}")
+            if len(state) > self.max_bytes:
+                raise SerializationError(f"it has {len(state):,} bytes, over max_message_bytes={self.max_bytes:,}")
         except BaseException as error:
             raise_if_interrupted(error)
             logger.exception("the state of %s can't be persisted", printable(activation.key))
@@ -711,8 +741,11 @@ class StateManager:
             self._end(activation, str(error), request)
 
     def _succeeded(self, activation: Activation, request: _Request) -> None:
-        activation.saving = None
         activation.was_saved = True
+        self._end_snapshot(activation, request)
+
+    def _end_snapshot(self, activation: Activation, request: _Request) -> None:
+        activation.saving = None
         for waiter in request.waiters:
             if not waiter.done():
                 waiter.set_result(None)

@@ -38,7 +38,7 @@ from zmqagents.protocol.wire.records import STREAMS_RESPONSES, Record
 from zmqagents.runtime.activations.placement import conflict_text
 from zmqagents.runtime.calls.streaming import LocalPartSender, PartQueue, StreamedResponse
 from zmqagents.runtime.context import Lineage, RunningHandler, User, add_user, current_chain
-from zmqagents.runtime.dispatch.delivery import Delivery, LazyToken, after_lost_attempt, denies_execution
+from zmqagents.runtime.dispatch.delivery import Delivery, LazyToken, Status, after_lost_attempt, denies_execution
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.identities import agent_key
 from zmqagents.runtime.limits.limiter import add_lineage
@@ -248,6 +248,8 @@ class Call(Struct, eq=False):
     parts: PartQueue | None = None
     """The parts that have arrived; None unless the caller streams the response."""
     user: User | None = None
+    has_raised: bool = False
+    """Whether it has ended with an exception that its callee may have stored as the outcome."""
 
 
 class RpcClient:
@@ -353,7 +355,9 @@ class RpcClient:
                     call.losses += 1
                     call.lost = self.failure(outcome, call.key, record)
                 elif not route.should_retry(record.node_id, outcome):
-                    raise self.failure(outcome, call.key, record)
+                    error = self.failure(outcome, call.key, record)
+                    call.has_raised = _is_outcome(outcome, error)
+                    raise error
             tried = None
             reached = await self._next_host(route)
             if reached is None:
@@ -471,6 +475,7 @@ class RpcClient:
             handler.end()
         if outcome.error is None:
             return outcome.response
+        call.has_raised = outcome.status is Status.RAISED
         if isinstance(outcome.error, (KeyboardInterrupt, SystemExit)):
             return Exit(outcome.error)
         raise outcome.error
@@ -616,6 +621,15 @@ def _is_unknown(outcome: f.Error | CallFailure) -> bool:
     if isinstance(outcome, f.Error):
         return outcome.code == f.ErrorCode.CANCELLED or outcome.exception == STATE_ERROR
     return outcome is CallFailure.PEER_LOST
+
+
+def _is_outcome(outcome: f.Error | CallFailure, error: BaseException) -> bool:
+    """A refusal and a commit that is in doubt have the code of a handler's exception too."""
+    if not isinstance(outcome, f.Error) or outcome.code not in (f.ErrorCode.RAISED, f.ErrorCode.UNSERIALIZABLE):
+        return False
+    return not denies_execution(error) and not (
+        outcome.exception == STATE_ERROR and getattr(error, "committed", None) is None
+    )
 
 
 def _end(future: asyncio.Future[Any], outcome: CallFailure) -> None:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from collections.abc import Awaitable, Coroutine
 from enum import Enum, auto
 from threading import Lock
-from typing import Any
+from typing import Any, TypeAlias
 
 from autogen_core import CancellationToken, MessageContext
 from autogen_core.exceptions import MessageDroppedException, UndeliverableException
@@ -39,6 +39,9 @@ class LazyToken(CancellationToken):
                 super().__init__()
                 self._is_initialized = True
         return object.__getattribute__(self, name)
+
+
+Invocation: TypeAlias = Coroutine[Any, Any, "Outcome"]
 
 
 class Delivery(Struct, eq=False):
@@ -82,6 +85,10 @@ class Delivery(Struct, eq=False):
     def gate(self) -> Awaitable[None] | None:
         """What to await last, once the message has its lock and slot. An exception refuses the message."""
         return None
+
+    def observed(self, activation: Activation, invocation: Invocation) -> Awaitable[Outcome]:
+        """What to await in place of the handler of a persisted agent's job, which is about to run."""
+        return invocation
 
     def position(self) -> int | None:
         """For a job; see ``OtherChanges``."""

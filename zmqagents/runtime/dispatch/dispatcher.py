@@ -193,7 +193,9 @@ class Dispatcher:
             delivery.activation = activation
             if handler.is_exclusive:
                 await self._states.watch_others(activation, delivery.position)
-        elif activation is not None:
+            invocation = self._invoke(agent, identity, delivery.message, handler, delivery)
+            return await delivery.observed(activation, invocation)
+        if activation is not None:
             # If the agent had to be loaded, another process may have had it, and this call, meanwhile.
             is_first = ready is not None and not delivery.redelivered
             invoke = self._invocation(identity, handler, delivery, activation, agent)
@@ -247,7 +249,7 @@ class Dispatcher:
             raise outcome.error
         return outcome
 
-    async def _invoke(
+    async def _invoke(  # noqa: C901 - every message passes here, and each further call would cost time
         self,
         agent: Agent,
         identity: AgentId,
@@ -269,7 +271,8 @@ class Dispatcher:
         if usage.expire_ms:
             usage.mark(handler.key)
         contender = handler.contender
-        activation = None if contender is None else self._states.get(handler.key)
+        persisted = self._states.get(handler.key)
+        activation = None if contender is None else persisted
         if contender is not None and activation is not None and not contender.exclusive:
             if contender.per_agent == 1 and not is_recorded:  # it is interleaved or re-entrant
                 other = delivery.other = OtherHandler(handler.lineage)
@@ -279,6 +282,9 @@ class Dispatcher:
         # While a handler holds the lock, no other commit may save its unfinished changes.
         if activation is not None:
             await self._states.begin_lock(activation)
+        if persisted is not None:
+            persisted.handlers_begun += 1
+            persisted.handlers_running += 1
         try:
             if self._telemetry.enabled:
                 with self._span_of(agent, identity, message, delivery):
@@ -293,6 +299,8 @@ class Dispatcher:
         finally:
             if usage.expire_ms:
                 usage.mark(handler.key)
+            if persisted is not None:
+                persisted.handlers_running -= 1
             if activation is not None:
                 self._states.end_lock(activation)
 

@@ -19,7 +19,9 @@ import msgspec
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.context import belongs_to, user_prefix
+from zmqagents.runtime.durable.core.life_cycle import allows
 from zmqagents.runtime.durable.core.message import DurableMessage, JobReference, decode_body
+from zmqagents.runtime.durable.core.transitions import Retried
 from zmqagents.runtime.durable.store.journal_records import Ownership
 from zmqagents.runtime.durable.store.schema import (
     JOURNAL,
@@ -387,7 +389,10 @@ async def _unless_pinned(store: RecordStore, receipts: list[StoredRecord], now_m
 
 
 async def _with_job(store: RecordStore, due: list[StoredRecord], now_ms: int) -> list[Write]:
-    """A journal or a position lasts as long as its job's record; a finished child or a pin, while that is pending."""
+    """A journal or a position lasts as long as its job's record; a pin, while that is pending.
+
+    A finished child lasts while its parent can run again, which would otherwise submit it anew.
+    """
     owned = [(record, owner) for record in due if (owner := _owner_of(record)) is not None]
     jobs = await store.get_records([owner.key for _, owner in owned])
     writes = []
@@ -396,7 +401,9 @@ async def _with_job(store: RecordStore, due: list[StoredRecord], now_ms: int) ->
         job = None if stored is None else message_of(stored)
         is_mailbox = record.key.startswith(JOURNAL.prefix)
         is_position = record.key.startswith(POSITION.prefix)
-        is_needed = job is not None and (is_mailbox or ((is_position or job.is_pending) and owner.matches(job)))
+        is_child = record.key.startswith(MESSAGE.prefix)
+        is_in_use = job is not None and (is_position or job.is_pending or (is_child and allows(job, Retried)))
+        is_needed = is_mailbox or (is_in_use and owner.matches(job))
         if job is not None and is_needed:
             writes.append(_postponement(record, _next_check_ms(job, now_ms)))
         elif not is_mailbox:

@@ -30,8 +30,10 @@ from zmqagents.runtime.durable.events.publisher import DurableEvents
 from zmqagents.runtime.durable.events.records import EventRecords, EventServer
 from zmqagents.runtime.durable.events.relay import EventRelay
 from zmqagents.runtime.durable.execution.executor import Executor
+from zmqagents.runtime.durable.execution.handler import new_timers
 from zmqagents.runtime.durable.execution.parts import PartBuffers
 from zmqagents.runtime.durable.execution.record import AttemptServices
+from zmqagents.runtime.durable.execution.warning_log import WarningLog
 from zmqagents.runtime.durable.execution.withdrawal import Withdrawal
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
@@ -88,6 +90,7 @@ class Core(Struct, frozen=True, kw_only=True):
     exceptions: ExceptionRegistry
     interventions: Interventions
     telemetry: Telemetry
+    job_warnings: WarningLog
     tasks: Tasks
     background: Tasks
     store: GroupCommit | None
@@ -142,6 +145,11 @@ class _Wiring:
             self._announcements,
             core.telemetry,
             partial(notify_home, core.view, core.operations, core.background),
+            class_of=core.catalog.class_of,
+            warnings=core.job_warnings,
+            timers=new_timers(),
+            is_strict=config.strict_replay,
+            replays_always=config.always_replay,
         )
         self._executor = Executor(
             attempts,

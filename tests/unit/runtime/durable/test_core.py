@@ -57,12 +57,16 @@ def stored(*digests):
     ],
 )
 def test_step_is_matched_by_its_arguments(entries, claimed, match):
-    assert match_step(NameUse(claimed), entries, b"a", is_loop=False) == match
+    assert match_step(NameUse(claimed), entries, [b"a"], is_shared=True) == match
     assert match_arguments(NameUse(claimed), entries, b"a") == match
 
 
 def test_step_takes_the_next_entry_if_that_has_no_digest():
-    assert match_step(NameUse(), stored(b"", b"a"), b"a", is_loop=False) == Match(MatchKind.STORED, 0)
+    assert match_step(NameUse(), stored(b"", b"a"), [b"a"], is_shared=True) == Match(MatchKind.STORED, 0)
+
+
+def test_step_of_one_task_takes_the_next_entry_whatever_its_arguments():
+    assert match_step(NameUse(), stored(b"b", b"a"), [b"a"], is_shared=False) == Match(MatchKind.AMBIGUOUS, 0)
 
 
 def test_attempt_releases_the_failure_that_it_raised_and_those_that_nothing_followed():

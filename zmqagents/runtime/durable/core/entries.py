@@ -6,16 +6,18 @@ again. A failure that the job has acted on is released only if it has itself end
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from typing import Literal, TypeAlias
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from zmqagents.errors import JobError
-from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage
+from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage, JobWarning
 from zmqagents.runtime.durable.core.transitions import Releasing
 from zmqagents.runtime.durable.store.schema import split_key
+
+MAX_STEPS = 50_000  # steps, waits and children of one job; and again as many operations
 
 EntryKind: TypeAlias = Literal["step", "signal", "sleep", "job", "result", "cancel", "note"]
 Ending: TypeAlias = Literal["", "done", "timeout", "abandoned", "failed", "retrying"]
@@ -23,8 +25,20 @@ Path: TypeAlias = tuple[tuple[str, int], ...]
 """From the outermost step inwards: a name, and how often it was used before. A child job has its key as its name."""
 
 
+class CallRound(Struct, frozen=True, array_like=True, gc=False):
+    """The state of one call of a step that has not succeeded yet."""
+
+    number: int = 0
+    """It is part of the call's id."""
+    sent_ms: int = 0
+    """When it was first sent with that id, if it may have been applied."""
+
+
 class Entry(Struct, omit_defaults=True, gc=False):
-    """A step, a wait, a child job, a look at another job's result, the job's cancellation, or an adapter's note."""
+    """A step, a wait, a child job, a look at another job's result, the job's cancellation, or a note.
+
+    A note is an adapter's, or stands for an operation; see ``execution/operations.py``.
+    """
 
     kind: EntryKind
     path: Path
@@ -46,10 +60,32 @@ class Entry(Struct, omit_defaults=True, gc=False):
     """The failed tries of a step that has a retry policy."""
     released: int = 0
     """If its outcome no longer stands, so that it runs again: the length of the journal when that was decided."""
+    is_final: bool = False
+    """Whether its function has returned a result that can't be stored. Only an operator releases that failure."""
+    has_result: bool = False
+    """Whether it was abandoned after its function had returned. Its body is the result, for when it is released."""
+    replaces: int | None = None
+    """The index of its first outcome that was released."""
+    compensation: str = ""
+    """For a failure: names an inner step that has acted on it."""
+    calls: dict[str, CallRound] | None = None
+    changed: str = ""
+    """Lists the keys of the agent's state that it has changed without committing them."""
+    site: tuple[str, int] | None = None
+    """The file and the line that have asked for it; only with ``always_replay``."""
+    token: str = ""
+    """The id that an operation has given to its job or signal."""
+    is_set_aside: bool = False
+    """Whether a later attempt has had another operation in its place."""
+    is_accepted: bool = False
+    has_failed: bool = False
+    """These two say of a child whether its submission has succeeded, and how it has ended."""
+    arguments: bytes = b""
+    closure: bytes = b""
     digest: bytes = b""
-    """The digest of a step's arguments; without any, of its closure if other tasks were at work."""
+    """These three are explained in ``execution/digests.py``. The last is that of release 0.4.0."""
     is_shared: bool = False
-    """Whether another task that was alive at the time had used its name."""
+    """Whether another task had used its name."""
     is_ordered: bool = True
     """The remaining fields are explained in ``execution/replay.py``."""
     is_sequential: bool = False
@@ -62,6 +98,22 @@ class Entry(Struct, omit_defaults=True, gc=False):
     def is_wait(self) -> bool:
         """Whether it is a wait for a signal, or a sleep."""
         return self.kind in ("signal", "sleep")
+
+    @property
+    def has_output(self) -> bool:
+        """Whether its body has a result or an exception."""
+        is_result = self.outcome == "done" and self.kind in ("step", "result")
+        return is_result or self.has_result or self.outcome == "failed"
+
+    @property
+    def is_operation(self) -> bool:
+        """Whether it is a submission or a signal without an id."""
+        return bool(self.token)
+
+    @property
+    def fingerprint(self) -> bytes:
+        """See ``Digested``."""
+        return self.closure or self.arguments or self.digest
 
     @property
     def has_ended(self) -> bool:
@@ -96,6 +148,8 @@ class EntryIndex:
     def __init__(self) -> None:
         self._names: dict[Path, Names] = {}
         self.count = 0
+        self.operations = 0
+        """They have a limit of their own, and are not part of ``count``."""
         self.size_bytes = 0
         self.consumed: set[int] = set()
         """The positions in the mailbox of the signals that waits have taken."""
@@ -106,7 +160,10 @@ class EntryIndex:
         entries = self._names.setdefault(entry.path[:-1], {}).setdefault((entry.kind, name), {})
         replaced = entries.get(count)
         entries[count] = entry
-        self.count += replaced is None
+        if entry.token:
+            self.operations += replaced is None
+        else:
+            self.count += replaced is None
         self.size_bytes += size_bytes
         if replaced is not None and replaced.signal is not None:  # the wait was cancelled before it got its signal
             self.consumed.discard(replaced.signal)
@@ -131,6 +188,12 @@ class EntryIndex:
         name, count = path[-1]
         return self.names_in(path[:-1]).get((kind, name), {}).get(count)
 
+    def last_step_or_wait(self, scope: Path) -> int:
+        """The greatest index of those directly inside the step with this path; -1 if there is none."""
+        names = self.names_in(scope).items()
+        others = (counts for (kind, _), counts in names if kind not in ("note", "job", "cancel"))
+        return max((entry.index for counts in others for entry in counts.values()), default=-1)
+
     def final_timeouts(self) -> list[Entry]:
         """The waits for signals that have timed out, and that no step or wait has followed."""
         entries = [entry for entry in self.within(()) if entry.kind != "note"]
@@ -144,6 +207,8 @@ def label_of(entry: Entry) -> str:
     if entry.kind in ("job", "result"):
         agent, _, job_id = split_key(entry.path[-1][0])
         return f"job {job_id!r} of {agent}"
+    if entry.kind == "note":
+        return entry.path[-1][0]
     return f"{'step' if entry.kind == 'step' else 'wait'} {entry.name!r}"
 
 
@@ -151,7 +216,12 @@ def label_of(entry: Entry) -> str:
 
 
 def with_entries(
-    job: DurableMessage, appended: Sequence[Entry], *, has_cleaned_up: bool, has_approvals: bool
+    job: DurableMessage,
+    appended: Sequence[Entry],
+    warnings: tuple[JobWarning, ...],
+    *,
+    has_cleaned_up: bool,
+    has_approvals: bool,
 ) -> DurableMessage:
     """The job with what its header says of its journal. Any event of an attempt may share a write with new entries."""
     # ``retry()`` cuts the journal at ``first_outcome``. After a clean-up, no step's effect can be relied on.
@@ -172,6 +242,8 @@ def with_entries(
         first_outcome=first_outcome,
         has_steps=has_steps,
         has_approvals=job.has_approvals or has_approvals,
+        has_operations=job.has_operations or not job.entries,
+        warnings=warnings,
     )
 
 
@@ -195,7 +267,8 @@ def released_by(releasing: Releasing, raised: Sequence[Entry], entries: Sequence
     # A task group cancels the siblings of a step that fails. Nothing would cancel them once it succeeds.
     first = min((entry.index for entry in raised if entry.outcome == "failed"), default=NEVER_MS)
     siblings = [one for one in entries if one.outcome == "abandoned" and one.seen and one.seen[-1] < first < one.index]
-    return [*raised, *siblings, *(unused_failures(entries) if releasing is Releasing.UNUSED else ())]
+    unused = unused_failures(entries) if releasing is Releasing.UNUSED else ()
+    return [one for one in (*raised, *siblings, *unused) if not one.is_final]
 
 
 def unused_failures(entries: Iterable[Entry]) -> list[Entry]:
@@ -215,16 +288,49 @@ def unused_failures(entries: Iterable[Entry]) -> list[Entry]:
     return [one for one, after in zip(failures, followers, strict=True) if after is None or not after.follows(one)]
 
 
-def check_not_acted_on(job: DurableMessage, entries: Sequence[Entry]) -> None:
-    """Raises JobError if steps have acted on the failure that ``resume()`` would undo."""
-    replayed = {entry.path for entry in entries if entry.kind == "step" and entry.has_ended}
-    for failure in entries:
-        is_inside_replayed_step = any(failure.path[:level] in replayed for level in range(1, len(failure.path)))
-        if not failure.released or failure.outcome == "done" or is_inside_replayed_step:
+def released_by_resuming(job: DurableMessage, entries: Sequence[Entry], names: Collection[str]) -> list[int]:
+    """The indexes of what ``resume(rerun=names)`` releases, besides what the job's last attempt has.
+
+    Raises JobError if a name is no failure's, or if steps have acted on a failure that would be undone unasked.
+    """
+    failures = [one for one in entries if one.outcome in ("failed", "abandoned")]
+    finished = {one.path for one in entries if one.kind == "step" and one.outcome == "done" and not one.released}
+    failures = [one for one in failures if not _is_inside(one, finished)]
+    named = [one for one in failures if rerun_name_of(one) in names]
+    if unknown := set(names) - set(map(rerun_name_of, named)):
+        known = _listed([repr(rerun_name_of(one)) for one in failures]) or "none"
+        raise JobError(f"{job.label} has no failed step {min(unknown)!r} to run again; it has {known}")
+    paths = {one.path for one in named}
+    enclosing = {path[:level] for path in paths for level in range(1, len(path))}
+    named += [one for one in failures if one.path in enclosing or (one.released and _is_inside(one, paths))]
+    final = [one for one in unused_failures(entries) if one.is_final]
+    rerun = {one.index for one in (*named, *released_by(Releasing.RAISED, named, entries), *final)}
+    replayed = {one.path for one in entries if one.kind == "step" and one.has_ended and one.index not in rerun}
+    for failure in failures:
+        if (
+            not failure.released
+            or failure.index in rerun
+            or failure.index in job.rerun
+            or _is_inside(failure, replayed)
+        ):
             continue
         if later := [one for one in entries if one.index < failure.released and one.follows(failure)]:
-            names = ", ".join(map(label_of, later[:10])) + (", ..." if len(later) > 10 else "")
             raise JobError(
-                f"{job.label} can't be resumed: {label_of(failure)} would run again, but {names} acted on its failure."
-                " Submit a new job, or use retry() if that is harmless"
+                f"{job.label} can't be resumed: {label_of(failure)} would run again, but"
+                f" {_listed(list(map(label_of, later)))} acted on its failure. Submit a new job, or use"
+                f" resume(rerun=[{rerun_name_of(failure)!r}]) if that is harmless"
             )
+    return sorted(rerun)
+
+
+def rerun_name_of(failure: Entry) -> str:
+    """How ``resume(rerun=...)`` names it: a look at another job's result has that job's id."""
+    return split_key(failure.path[-1][0])[2] if failure.kind == "result" else failure.name
+
+
+def _is_inside(entry: Entry, steps: Collection[Path]) -> bool:
+    return any(entry.path[:level] in steps for level in range(1, len(entry.path)))
+
+
+def _listed(names: Sequence[str]) -> str:
+    return ", ".join(names[:10]) + (", ..." if len(names) > 10 else "")

@@ -1,14 +1,16 @@
-"""Which stored entry belongs to a step.
+"""Which stored entry belongs to a step, a submission or a signal.
 
-A step is identified by its name, and the count of equal names within the enclosing step. Arguments can't serve alone,
-since prompts contain timestamps; nor can the position among other names, since deploys reorder code. But the count of
-a name that concurrent tasks share depends on their timing outside steps, so there a digest of the arguments decides.
-So does it in a loop whose items come in another order, as those of a set do in another process.
+A step is identified by its name, and the count of equal names within the enclosing step. Arguments can't serve, since
+prompts contain timestamps; nor can the position among other names, since deploys reorder code. But the count of a name
+that concurrent tasks share depends on their timing outside steps, so there a digest of the arguments decides.
+
+*Rejected:* matching the items of one task's loop by their arguments. A loop that passes today's date is not reordered,
+and nothing tells it from one that is.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from enum import Enum, auto
 from typing import Protocol
 
@@ -19,8 +21,8 @@ class Digested(Protocol):
     """A stored step."""
 
     @property
-    def digest(self) -> bytes:
-        """Of its arguments; empty if that is unknown."""
+    def fingerprint(self) -> bytes:
+        """The digest that identifies it among concurrent steps; empty if that is unknown."""
 
 
 class MatchKind(Enum):
@@ -47,14 +49,8 @@ class NameUse(Struct):
     """The least count that has not been claimed."""
     claimed: set[int] = field(default_factory=set)
     """The greater ones that have."""
-    is_reordered: bool = False
-    """Whether a loop's item was found under another count. That proves that its arguments identify it."""
-    guessed: set[bytes] = field(default_factory=set)
-    """The digests of the entries that went to steps with other arguments."""
     by_digest: dict[bytes, list[int]] | None = None
     """A cache: the counts of its stored entries, in descending order."""
-    recurring: set[bytes] = field(default_factory=set)
-    """The digests that several of them have."""
 
     def is_claimed(self, count: int) -> bool:
         """Whether a step of this attempt has it."""
@@ -71,41 +67,35 @@ class NameUse(Struct):
         """One that no entry and no step has, nor any greater one."""
         return max([self.next_count - 1, *stored, *self.claimed]) + 1
 
+    def find(self, stored: Mapping[int, Digested], digest: bytes) -> int | None:
+        """The first unclaimed entry that has this digest. ``stored`` has the entries of the name, by count."""
+        if self.by_digest is None:
+            self.by_digest = {}
+            for count in sorted(stored, reverse=True):
+                self.by_digest.setdefault(stored[count].fingerprint, []).append(count)
+        counts = self.by_digest.get(digest, [])
+        while counts and self.is_claimed(counts[-1]):
+            counts.pop()
+        return counts[-1] if counts else None
+
 
 def match_arguments(use: NameUse, stored: Mapping[int, Digested], digest: bytes) -> Match:
-    """The first unclaimed entry that has this digest. ``stored`` has the entries of one name, by count."""
-    if use.by_digest is None:
-        use.by_digest = {}
-        for count in sorted(stored, reverse=True):
-            use.by_digest.setdefault(stored[count].digest, []).append(count)
-        use.recurring = {one for one, counts in use.by_digest.items() if len(counts) > 1}
-    counts = use.by_digest.get(digest, [])
-    while counts and use.is_claimed(counts[-1]):
-        counts.pop()
-    if counts:
-        return Match(MatchKind.STORED, counts[-1])
+    """For a step of a turn, all of which store their digests when they begin."""
+    if (count := use.find(stored, digest)) is not None:
+        return Match(MatchKind.STORED, count)
     has_unclaimed = use.next_count in stored or not all(map(use.is_claimed, stored))
     return Match(MatchKind.AMBIGUOUS if has_unclaimed else MatchKind.NEW, use.next_count)
 
 
-def match_step(use: NameUse, stored: Mapping[int, Digested], digest: bytes, *, is_loop: bool) -> Match:
-    """For a job's step: the next entry, unless its arguments differ. ``use`` learns whether a loop was reordered."""
-    is_swapped = digest in use.guessed  # too late: another task has taken this one's entry
-    following = stored.get(use.next_count)
-    if not is_swapped and (following is None or following.digest in (b"", digest)):
-        return Match(MatchKind.NEW if following is None else MatchKind.STORED, use.next_count)
-    equal = match_arguments(use, stored, digest)
-    # Arguments that recur in a loop may be a list which its steps change, and which a replay leaves as it was.
-    if equal.kind is MatchKind.STORED and not (is_loop and digest in use.recurring):
-        use.is_reordered = is_loop
-        return equal
-    if use.is_reordered and not is_swapped and digest not in use.recurring:  # a new item
-        return Match(MatchKind.NEW, use.unused_count(stored))
-    return Match(MatchKind.AMBIGUOUS, use.next_count)
+def match_step(use: NameUse, stored: Mapping[int, Digested], digests: Collection[bytes], *, is_shared: bool) -> Match:
+    """For a job's step: the next entry, unless concurrent tasks share its name and another entry has its arguments.
 
-
-def take_next(use: NameUse, stored: Mapping[int, Digested], *, is_loop: bool) -> None:
-    """An ambiguous step takes the next entry. The step that this belonged to will then be ambiguous too."""
+    ``digests`` has those of the step in each form that an entry may have.
+    """
     following = stored.get(use.next_count)
-    if following is not None and not (is_loop and following.digest in use.recurring):
-        use.guessed.add(following.digest)
+    if following is not None and (not following.fingerprint or following.fingerprint in digests):
+        return Match(MatchKind.STORED, use.next_count)
+    counts = [count for digest in digests if is_shared and (count := use.find(stored, digest)) is not None]
+    if counts:
+        return Match(MatchKind.STORED, min(counts))
+    return Match(MatchKind.NEW if following is None else MatchKind.AMBIGUOUS, use.next_count)

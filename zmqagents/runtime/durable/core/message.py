@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from datetime import datetime, timezone
 from enum import Enum, auto
+from itertools import takewhile
 from typing import Literal, TypeAlias
 
 import msgspec
@@ -29,6 +30,8 @@ DETACHED = "@occurrence-"  # in the id of a detached occurrence, between its nam
 DAY_MS = 86_400_000
 NEVER_MS = 253_370_764_800_000  # the year 9999, which a datetime can hold
 SUSPENDED = "suspended"  # the outcome of an attempt that has ended in a wait
+INTERRUPTED = "interrupted"
+LOST = "its process was lost"
 _PENDING = ("queued", "running")
 
 State: TypeAlias = Literal["queued", "running", "succeeded", "failed", "cancelled"]
@@ -122,6 +125,16 @@ class EndedAttempt(Struct, frozen=True, array_like=True, gc=False):
     outcome: str
 
 
+class JobWarning(Struct, frozen=True, array_like=True, gc=False):
+    """Something that a replay could not vouch for; see ``warnings.py``."""
+
+    subject: str
+    """A job has one warning for each."""
+    text: str
+    is_accepted: bool = False
+    """Whether the job was resumed or retried since."""
+
+
 class JobReference(Struct, frozen=True, array_like=True, gc=False):
     """A job, as opposed to a later one with the same id, at one of its attempts."""
 
@@ -213,6 +226,11 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     """Whether it has emptied its mailbox, and is about to commit. Signals wait for that."""
     has_approvals: bool = False
     """Whether it has reached a wait that has approvers."""
+    has_operations: bool = False
+    """Whether only releases that record submissions and signals have written it. Earlier ones drop these three."""
+    warnings: tuple[JobWarning, ...] = ()
+    rerun: tuple[int, ...] = ()
+    """The indexes of the entries that an operator has released."""
     version: int = 0
     """The version of its record; 0 before it is stored."""
     body: bytes | None = None
@@ -361,6 +379,16 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         is_backing_off = 0 < self.changed_ms < self.due_ms  # release 0.2.0 stores no ``changed_ms``
         was_requeued = self.planned_ms > self.started_ms
         return not (self.was_suspended or is_backing_off or was_requeued)
+
+    def was_lost_since(self, time_ms: int) -> bool:
+        """Whether one of its attempts has ended without committing its agent's state since then."""
+        return self.lost_commits > 0 or any(one.outcome == LOST and one.ended_ms >= time_ms for one in self.history)
+
+    @property
+    def cut_off_since_ms(self) -> int | None:
+        """When the latest attempts began, if each of them has ended in the middle of whatever it was doing."""
+        cut_off = list(takewhile(lambda one: one.outcome in (LOST, INTERRUPTED), reversed(self.history)))
+        return cut_off[-1].started_ms if cut_off else None
 
     def header(self) -> DurableMessage:
         """This message without its body."""

@@ -40,6 +40,8 @@ from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.runtime.dispatch.failures import Action, Cause, History, RetryLimits, decide
 from zmqagents.runtime.durable.core.message import (
     DAY_MS,
+    INTERRUPTED,
+    LOST,
     MAX_ERROR_CHARS,
     MAX_LISTED_WAITS,
     SUSPENDED,
@@ -58,7 +60,6 @@ MAX_PARENT_RECHECK_MS = 3_600_000
 DEAD_LETTER_RETENTION_MS = 30 * DAY_MS
 CLEANUP_FAILED = "its clean-up failed: "  # the start of such a job's error
 CANCELLED_LATE = "it was cancelled after its last step had finished, so nothing was cleaned up"
-_LOST = "its process was lost"
 _OUTAGES = (Cause.OUTAGE, Cause.LOST_PEER)
 
 
@@ -190,7 +191,7 @@ class Interrupted(JobEvent, frozen=True):
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         releasing = Releasing.RAISED if self.has_raised else Releasing.NOTHING
-        return Transition(_excused(message, "interrupted", now_ms), releasing=releasing)
+        return Transition(_excused(message, INTERRUPTED, now_ms), releasing=releasing)
 
 
 class Crashed(JobEvent, frozen=True):
@@ -206,11 +207,11 @@ class Crashed(JobEvent, frozen=True):
         blamed = () if message.waits or message.group_size > 1 else (message.runner,)
         lost = tuple(sorted({*message.lost_runners, *blamed} - {self.survivor}))
         after = replace(
-            _ended(message, _LOST, now_ms),
+            _ended(message, LOST, now_ms),
             crashes=message.crashes + len(lost) - len(message.lost_runners),
             lost_runners=lost,
             losses=message.losses + (message.runner not in (*message.lost_runners, self.survivor)),
-            error=_LOST,
+            error=LOST,
         )
         decision = decide(message.work, Cause.CRASH, History(crashes=after.crashes, losses=after.losses))
         is_given_up = decision.action is Action.DEAD_LETTER
@@ -435,8 +436,11 @@ class CleanedUp(JobEvent, frozen=True):
 class Resumed(JobEvent, frozen=True):
     """It is queued again, with all of its retries, its journal and its signals."""
 
+    rerun: Sequence[int] = ()
+    """The indexes of the entries that its next attempt releases."""
+
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
-        return Transition(_resumed(message, now_ms))
+        return Transition(replace(_resumed(message, now_ms), rerun=tuple(sorted({*message.rerun, *self.rerun}))))
 
 
 class Retried(JobEvent, frozen=True):
@@ -501,13 +505,14 @@ def _dead_lettered(message: DurableMessage, error: str, now_ms: int) -> DurableM
 
 
 def _resumed(message: DurableMessage, due_ms: int) -> DurableMessage:
-    fresh = replace(_progressed(message), failures=0, lost_commits=0, losses=0, raised_outages=0)
+    accepted = tuple(replace(one, is_accepted=True) for one in message.warnings)
+    fresh = replace(_progressed(message), failures=0, lost_commits=0, losses=0, raised_outages=0, warnings=accepted)
     return replace(fresh, state="queued", dead=False, blocked=None, due_ms=due_ms, changed_ms=due_ms)
 
 
 def _retried(message: DurableMessage, due_ms: int) -> DurableMessage:
     entries = message.entries if message.first_outcome is None else message.first_outcome
-    return replace(_resumed(message, due_ms), entries=entries, first_outcome=None, planned_ms=due_ms)
+    return replace(_resumed(message, due_ms), entries=entries, first_outcome=None, planned_ms=due_ms, rerun=())
 
 
 def _next_period(reminder: DurableMessage, now_ms: int) -> DurableMessage:

@@ -20,12 +20,13 @@ from zmqagents._platform import environment
 from zmqagents.errors import RemoteCallError, StateError, StateVersionError, StoreError
 from zmqagents.runtime.activations.state_manager import Activation
 from zmqagents.runtime.context import RunningHandler, user_in
-from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status, cause_of
+from zmqagents.runtime.dispatch.delivery import Delivery, Invocation, Outcome, Status, cause_of
 from zmqagents.runtime.dispatch.failures import Cause
 from zmqagents.runtime.durable.core import transitions as t
 from zmqagents.runtime.durable.core.endings import AttemptEnd, HandlerEnd, Interruption, end_of
 from zmqagents.runtime.durable.core.life_cycle import apply
-from zmqagents.runtime.durable.core.message import Body, DurableMessage, Kind, decode_body, encode
+from zmqagents.runtime.durable.core.message import Body, DurableMessage, JobPhase, Kind, decode_body, encode
+from zmqagents.runtime.durable.core.warnings import Doubt
 from zmqagents.runtime.durable.execution.control import HandlerPhase
 from zmqagents.runtime.durable.execution.handler import AttemptHandler, current_attempt
 from zmqagents.runtime.durable.execution.parts import lifetime_s
@@ -55,6 +56,9 @@ class _StoredDelivery(Delivery, eq=False, kw_only=True):
 
     def gate(self) -> Awaitable[None]:
         return self.attempt.start(self.queued)
+
+    def observed(self, activation: Activation, invocation: Invocation) -> Awaitable[Outcome]:
+        return self.attempt.handler.observed(activation, invocation)
 
     def position(self) -> int | None:
         steps = self.attempt.handler.steps
@@ -155,6 +159,8 @@ class Attempt:
             if is_partial:
                 outcome = Outcome(Status.INTERRUPTED, None, asyncio.CancelledError())
             transition = await self._conclude(body, outcome)
+        if transition.message.is_pending and not self._is_exclusive:
+            self._warn_of_changes()
         return await self._commit(transition, activation if transition.keeps_changes else self._roll_back(activation))
 
     # -- before the handler runs -------------------------------------------------------------------------------
@@ -253,6 +259,8 @@ class Attempt:
             case AttemptEnd.INTERRUPTED:
                 if handler.steps is not None and handler.steps.journal.rejection is not None:
                     raise handler.steps.journal.rejection
+                if handler.steps is not None and (lost := handler.steps.journal.failed_commit) is not None:
+                    return self._lost_commit(lost)
                 return self._apply(message, t.Interrupted(has_raised=not handler.is_interrupted()), error)
             case AttemptEnd.TIMED_OUT:
                 timeout = handler.running.error = handler.timeout_error()
@@ -267,12 +275,28 @@ class Attempt:
 
     async def _success(self, body: Body) -> t.Transition:
         record = self.record
+        if (halted := self._halted()) is not None:
+            return halted
         if record.journal is not None and (timeouts := record.journal.final_timeouts()):
             is_empty = await record.journal.close_mailbox(timeouts)
             record.message = record.journal.job
             if not is_empty:
                 return self._apply(record.message, t.SignalMissed())
         return self._apply(record.message, t.Succeeded(encode(body) if record.message.kind is Kind.JOB else None))
+
+    def _halted(self) -> t.Transition | None:
+        warning = self.handler.halting_warning
+        return None if warning is None else self._given_up(f"strict_replay has stopped it: {warning}")
+
+    def _given_up(self, reason: str) -> t.Transition:
+        logger.error("%s is a dead letter: %s", self.record.message.label, reason)
+        return self._apply(self.record.message, t.GivenUp(reason))
+
+    def _warn_of_changes(self) -> None:
+        """The attempt has ended early. Its replay can't see what it has changed after its last stored outcome."""
+        state, steps = self.handler.state, self.handler.steps
+        if state is not None and steps is not None and steps.has_begun_step and state.has_changed():
+            self.handler.warn(Doubt.COMMITTED_CHANGE, "an attempt that ended early")
 
     async def _failure(self, body: Body, status: Status, error: BaseException) -> t.Transition:
         message = self.record.message
@@ -344,8 +368,14 @@ class Attempt:
     ) -> t.Transition:
         """Look the event up, and perform the effects that precede the write. ``error`` has caused it."""
         transition = apply(message, event, now_ms=self._now_ms(), jitter=jitter)
-        if error is not None and self.handler.steps is not None:
-            self.handler.steps.release(error, transition.releasing)
+        if error is not None and (steps := self.handler.steps) is not None:
+            # A clean-up can't wait for an operator.
+            is_rerun = transition.releasing is t.Releasing.RAISED and transition.message.phase is JobPhase.QUEUED
+            if is_rerun and (compensation := steps.compensation(error)):
+                return self._given_up(f"{compensation}. The failure: {self._summary_of(error)}")
+            is_of_step = steps.release(error, transition.releasing)
+            if transition.message.phase is JobPhase.FAILED and transition.message.failures > 1 and not is_of_step:
+                steps.audit.check_retries()
         if (line := transition.log) is not None and line.is_error:
             logger.error(line.template, *line.arguments, exc_info=error)
         elif line is not None:
@@ -362,6 +392,8 @@ class Attempt:
             await steps.journal.retrying(lambda: states.discard_holder(activation, _ROLLED_BACK))
         elif activation is not None:
             states.touch(activation)
+        if (halted := self._halted()) is not None:
+            return await record.write(halted)
         if self.handler.interruption is Interruption.HAND_OVER:
             return await record.write(self._apply(record.message, t.Interrupted()))
         if (delay_ms := self.handler.standing_back_ms) is not None:
@@ -389,11 +421,14 @@ class Attempt:
         except StateError as error:  # if the commit was applied after all, the next write is refused
             if is_responsible and activation.unstorable:
                 failure = self._apply(record.message, t.Failed(Cause.UNSTORABLE, str(error)))
-            elif unavailable_in(error) == THE_STORE:
-                failure = self._outage(Cause.OUTAGE, error)
             else:
-                failure = self._apply(record.message, t.Failed(Cause.LOST_COMMIT, str(error)))
+                failure = self._lost_commit(error)
         return await record.write(failure)
+
+    def _lost_commit(self, error: StateError) -> t.Transition:
+        if unavailable_in(error) == THE_STORE:
+            return self._outage(Cause.OUTAGE, error)
+        return self._apply(self.record.message, t.Failed(Cause.LOST_COMMIT, str(error)))
 
 
 def _jitter() -> float:

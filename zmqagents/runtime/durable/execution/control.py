@@ -21,9 +21,12 @@ from typing import Any, NoReturn, Protocol
 from zmqagents._tasks import create_task
 from zmqagents.runtime.durable.core.entries import Entry, Path
 from zmqagents.runtime.durable.core.message import MAX_LISTED_WAITS, Wait
+from zmqagents.runtime.durable.core.warnings import Doubt
+from zmqagents.runtime.durable.execution.agent_state import AgentState
 from zmqagents.runtime.durable.execution.identities import Identities
 from zmqagents.runtime.durable.execution.journal import Journal
-from zmqagents.runtime.durable.execution.replay import MAX_PAUSE_S, PAUSE_S, SETTLE_TICKS, Order, TimedWait
+from zmqagents.runtime.durable.execution.replay import MAX_PAUSE_S, PAUSE_S, SETTLE_TICKS, Order
+from zmqagents.runtime.durable.execution.stacks import Site, TimedWait, Timer, suspended_frames
 from zmqagents.runtime.durable.execution.waits import Waits
 from zmqagents.runtime.durable.store.journal_records import MAX_CLOSING_S
 
@@ -35,6 +38,11 @@ _CANCELLATION: Path = (("cancel", 0),)
 class Suspendable(Protocol):
     """The attempt, as its steps see it."""
 
+    state: AgentState | None
+    """None unless the agent is persisted."""
+    is_turn: bool
+    replays_always: bool
+
     def is_interrupted(self) -> bool:
         """Whether it has been asked to end at once."""
 
@@ -44,8 +52,14 @@ class Suspendable(Protocol):
     def should_hand_over(self) -> bool:
         """Whether this process is stopping, and another host can continue the job."""
 
+    def must_halt(self) -> bool:
+        """Whether the job has a new warning, and ``strict_replay`` is set."""
+
+    def can_roll_back_alone(self) -> bool:
+        """Whether the job's changes can be undone without those that other callers know to have happened."""
+
     def hand_over(self) -> None:
-        """Cancel the handler, so that another host continues the job."""
+        """Cancel the handler, so that another attempt continues the job, unless it ``must_halt``."""
 
     def abandon(self) -> None:
         """Cancel the handler, since its record is no longer this attempt's."""
@@ -56,8 +70,11 @@ class Suspendable(Protocol):
     def report_idle(self) -> None:
         """The job's header now says that it only waits."""
 
-    def warn_once(self, subject: str, text: str) -> None:
-        """Log what the handler does, unless the same handler was reported for this subject before."""
+    def warn(self, doubt: Doubt, name: str, site: Site | None = None) -> None:
+        """Give the job a warning. By default, its ``site`` is the line of the application that has led here."""
+
+    def timers(self) -> list[Timer]:
+        """Those that the handler has set outside steps."""
 
     def span(self, step: str) -> AbstractContextManager[object]:
         """Surrounds a step that runs."""
@@ -80,7 +97,7 @@ class Control:
         self._journal = journal
         self._handler_task = handler_task
         self.order = Order(journal, (), handler_task, self.on_lost)
-        self.identities = Identities(journal, ())
+        self.identities = Identities(journal, (), handler_task, attempt.warn)
         """These two are for the code outside all steps."""
         self.waits = Waits(journal, self.order, self._on_change, self.on_lost)
         self.phase = HandlerPhase.RUNNING
@@ -155,8 +172,16 @@ class Control:
         """Something new is about to run. This never returns if the handler is about to be cancelled instead."""
         if self.phase is HandlerPhase.CANCELLING:
             await self._park()
-        if is_between_steps and not self.has_handler_ended and self._attempt.should_hand_over():
+        must_halt = self._journal.warnings and self.phase is HandlerPhase.RUNNING and self._attempt.must_halt()
+        if not self.has_handler_ended and (must_halt or (is_between_steps and self._attempt.should_hand_over())):
             self._is_handing_over = True
+            await self._park()
+
+    async def force_replay(self) -> None:
+        """For ``always_replay``: an outermost step has ended. Start over, unless that would cut anything off."""
+        is_busy = self.running_steps or self.submitting or self.has_handler_ended
+        if self.phase is HandlerPhase.RUNNING and not is_busy and self._attempt.can_roll_back_alone():
+            self._attempt.hand_over()
             await self._park()
 
     def begin_effect(self) -> None:
@@ -307,21 +332,21 @@ class Control:
             self._attempt.hand_over()
         elif self.phase is HandlerPhase.RUNNING:
             self.suspended_on = self.waits.open
-            if self._children or self._has_short_timeout() or not self._attempt.suspend():
+            if self._children or not self._try_suspending():
                 pause_s = IDLE_AFTER_S - SUSPEND_AFTER_S
                 self._timer = asyncio.get_running_loop().call_later(pause_s, self._record_idleness)
 
-    def _has_short_timeout(self) -> bool:
-        """A timeout of asyncio stops while the job is suspended, and starts anew in the replay."""
-        timed_waits = map(TimedWait.of, {self._handler_task, *self.asking.values()})
-        timeouts_s = [one.timeout_s for one in timed_waits if one is not None]
-        if timeouts_s:
-            self._attempt.warn_once(
-                "timeout",
-                "waits under a timeout of asyncio, which can't expire while the job is suspended. One of up to"
-                f" {MAX_PAUSE_S:g} s prevents the suspension, and a longer one has no effect: use timeout_s instead",
-            )
-        return any(timeout_s <= MAX_PAUSE_S for timeout_s in timeouts_s)
+    def _try_suspending(self) -> bool:
+        """A timer of asyncio stops while the job is suspended, so a brief timeout is awaited instead."""
+        tasks = [self._handler_task, *self.asking.values()]
+        timers = [Timer(wait.timeout_s, is_timeout=True) for task in tasks if (wait := TimedWait.of(task)) is not None]
+        timers += self._attempt.timers()
+        if any(one.is_timeout and one.remaining_s <= MAX_PAUSE_S for one in timers) or not self._attempt.suspend():
+            return False
+        if timers and self.suspended_on:
+            frames = (frame for task in reversed(tasks) for frame in suspended_frames(task))
+            self._attempt.warn(Doubt.TIMER, f"wait {self.suspended_on[0].name!r}", Site.of(frames))
+        return True
 
     def _record_idleness(self) -> None:
         if not self._journal.waits:

@@ -4,28 +4,34 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from functools import lru_cache
+from pathlib import PurePath
 
 from zmqagents.protocol.causality.ancestry import DETACHED
 from zmqagents.protocol.wire.ids import agent_type_of
+from zmqagents.runtime.activations.persistence import has_state
 from zmqagents.runtime.activations.state_manager import Activation
 from zmqagents.runtime.context import RunningHandler, running_handler
-from zmqagents.runtime.dispatch.delivery import Delivery, LazyToken
+from zmqagents.runtime.dispatch.delivery import Delivery, Invocation, LazyToken, Outcome
 from zmqagents.runtime.dispatch.inbox import is_stored
 from zmqagents.runtime.durable.core.endings import Interruption
 from zmqagents.runtime.durable.core.entries import label_of
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import CancellationSeen
+from zmqagents.runtime.durable.core.warnings import Doubt, with_warning
+from zmqagents.runtime.durable.execution.agent_state import AgentState
 from zmqagents.runtime.durable.execution.control import HandlerPhase
 from zmqagents.runtime.durable.execution.journal import Journal
 from zmqagents.runtime.durable.execution.parts import PartBuffer
 from zmqagents.runtime.durable.execution.record import AttemptRecord, AttemptServices
+from zmqagents.runtime.durable.execution.stacks import Site, Timer, Timers, own_frames
 from zmqagents.runtime.durable.execution.steps import StepRunner
 from zmqagents.runtime.durable.store.approvals import JobRun
+from zmqagents.runtime.events.storage import current_step
 from zmqagents.runtime.telemetry.tracing import SUSPENDED
 
 logger = logging.getLogger("zmqagents")
@@ -55,8 +61,10 @@ class AttemptHandler:
         self.standing_back_ms: int | None = None
         self.missed_entry = ""
         """Names a step or a wait that the handler of a cancelled job has not replayed."""
-        self.cleans_up = True
-        """If False, a cancellation ends the handler at once, also while it replays its journal."""
+        self.is_turn = False
+        """Whether it is a conversation's. A cancellation then ends it at once, also while it replays its journal."""
+        self.state: AgentState | None = None
+        self.replays_always = services.replays_always
         self.shows_message = True
         """Whether approvers see the job's message, if a wait shows them nothing else."""
         self.leave_quarantine: Callable[[], object] = bool
@@ -90,6 +98,15 @@ class AttemptHandler:
         if steps is not None and self._record.message.is_cleaning_up:
             self._begin_cleanup(steps, is_replay=True)
 
+    def observed(self, activation: Activation, invocation: Invocation) -> Awaitable[Outcome]:
+        """See ``Delivery``."""
+        contender, is_exclusive = self.running.contender, self.running.is_exclusive
+        is_interleaved = contender is not None and contender.per_agent == 1 and not is_exclusive
+        states = self._services.states
+        self.state = AgentState(states, activation, is_exclusive=is_exclusive, is_interleaved=is_interleaved)
+        is_repeating = not is_exclusive and self.steps is not None and self.steps.audit.is_behind
+        return self.state.watch_replay(invocation) if is_repeating else invocation
+
     def _create_steps(self, journal: Journal | None = None) -> StepRunner | None:
         """Without a ``journal`` that was loaded, the job has no entries."""
         if self.steps is None and self.parts is not None:
@@ -108,7 +125,7 @@ class AttemptHandler:
         if steps is not None and (has_raised or is_cancelled) and not self.is_interrupted():
             await steps.control.drain()
         elif steps is not None and not self.is_interrupted():
-            self._warn_if_diverged(steps)
+            steps.audit.check_skipped((), steps.control.order, steps.control.identities)
         self._has_ended = True
         if self._timer is not None:
             self._timer.cancel()
@@ -116,7 +133,7 @@ class AttemptHandler:
             steps = self._create_steps()
         if steps is None:
             return
-        if is_cancelled and self.cleans_up and (missed := steps.control.missed_entry()) is not None:
+        if is_cancelled and not self.is_turn and (missed := steps.control.missed_entry()) is not None:
             self.missed_entry = label_of(missed)
         steps.control.close()
         await steps.journal.settle()
@@ -124,11 +141,11 @@ class AttemptHandler:
         if is_cancelled:
             job = apply(job, CancellationSeen(), now_ms=steps.journal.now_ms()).message
         self._record.message = job
-        self._record.may_need_cleanup = self.cleans_up and steps.has_begun_step
+        self._record.may_need_cleanup = not self.is_turn and steps.has_begun_step
 
     def close(self) -> None:
         """Break reference cycles, or a burst of suspensions would hold its memory until a full collection."""
-        self.delivery = None
+        self.delivery = self.state = None
         if self.steps is not None:
             self.steps.control.close()
             self.steps.journal.abort()
@@ -148,7 +165,7 @@ class AttemptHandler:
             return
         if reason is Interruption.CANCEL and self._record.message.is_cleaning_up:  # a late notice of the same
             return
-        may_clean_up = self.cleans_up and self.interruptible and not self.interruption
+        may_clean_up = not self.is_turn and self.interruptible and not self.interruption
         if reason is Interruption.CANCEL and self.steps is not None and may_clean_up:
             self._begin_cleanup(self.steps, is_replay=False)
             return
@@ -183,7 +200,7 @@ class AttemptHandler:
 
     def suspend(self) -> bool:
         """See ``Suspendable``."""
-        if can_suspend := self._can_roll_back_alone():
+        if can_suspend := self.can_roll_back_alone():
             self.interrupt(Interruption.SUSPEND)
         return can_suspend
 
@@ -196,16 +213,18 @@ class AttemptHandler:
     def should_hand_over(self) -> bool:
         """See ``Suspendable``."""
         view = self._services.view
-        if view.is_active:
+        if view.is_active or not view.can_take_over(self.agent, self._record.message.type_name):
             return False
-        return view.can_take_over(self.agent, self._record.message.type_name) and self._can_roll_back_alone()
+        if self.state is None:  # a state that isn't persisted migrates as it is, with the job's changes
+            return not has_state(self._services.class_of(self.agent) or object)
+        return self.can_roll_back_alone() if self.state.is_exclusive else not self.state.may_have_changed()
 
     def hand_over(self) -> None:
         """See ``Suspendable``."""
         self.interrupt(Interruption.HAND_OVER)
 
-    def _can_roll_back_alone(self) -> bool:
-        """Whether the job's changes can be undone without those that other callers know to have happened."""
+    def can_roll_back_alone(self) -> bool:
+        """See ``Suspendable``."""
         others = None if self.activation is None else self.activation.other_changes
         if others is not None and others.is_mixed and not others.has_warned:
             others.has_warned = True
@@ -224,6 +243,10 @@ class AttemptHandler:
     def report_idle(self) -> None:
         """See ``Suspendable``."""
         self._services.notify_home(self._record.message)
+
+    def timers(self) -> list[Timer]:
+        """See ``Suspendable``."""
+        return self._services.timers.of(self)
 
     def span(self, step: str) -> AbstractContextManager[object]:
         """See ``Suspendable``."""
@@ -266,30 +289,38 @@ class AttemptHandler:
 
     # -- warnings ----------------------------------------------------------------------------------------------
 
-    def warn_if_repeated(self, what: str) -> None:
-        """The handler does this outside a step. Log that, once per handler, if an earlier attempt has done it too."""
-        steps = self.steps
-        if steps is not None and steps.is_replay and self.runs_this_code() and steps.is_repeating:
-            self.warn_once(what, f"makes {what} outside a step, so each replay repeats it: put it into a step")
-
-    def warn_once(self, subject: str, text: str) -> None:
+    def warn(self, doubt: Doubt, name: str, site: Site | None = None) -> None:
         """See ``Suspendable``."""
-        agent_type, type_name = agent_type_of(self.agent), self._record.message.type_name
-        if (agent_type, type_name, subject) not in self._services.warned:
-            self._services.warned.add((agent_type, type_name, subject))
-            logger.warning("the handler of %r for %.100r %s", agent_type, type_name, text)
+        if (steps := self._create_steps()) is None:
+            return
+        journal, site = steps.journal, site or Site.of(own_frames())
+        warning = doubt.about(name, "" if site is None else f"{PurePath(site.file).name}, line {site.line}")
+        earlier, journal.warnings = journal.warnings, with_warning(journal.warnings, warning)
+        is_stored = journal.warnings is not earlier
+        self._services.warnings.add(journal.job, doubt, warning.text, site, is_stored=is_stored)
+        if is_stored and steps.control.is_recording:
+            journal.write_soon()
 
-    def _warn_if_diverged(self, steps: StepRunner) -> None:
-        """The handler has returned. A conversation's turn, which has no clean-up, skips steps by design."""
-        job = self._record.message
-        was_retried = job.error is not None or job.planned_ms > 0
-        if self.cleans_up and not was_retried and (skipped := steps.control.order.undelivered_steps()):
-            self.warn_once(
-                "branch",
-                f"has finished job {job.id!r} without step {skipped[0].name!r}, which an earlier attempt had run."
-                " Unless a deploy has removed it, code outside steps has decided differently: read the agent's state,"
-                " the time and whatever else can vary in a step",
-            )
+    def must_halt(self) -> bool:
+        """See ``Suspendable``."""
+        return self.halting_warning is not None
+
+    @property
+    def halting_warning(self) -> str | None:
+        """The first warning that makes the job a dead letter."""
+        if not self._services.is_strict or self.steps is None or self.steps.journal.is_cancelled:
+            return None
+        return next((one.text for one in self.steps.journal.warnings if not one.is_accepted), None)
+
+
+def _owner_of_timer(context: Context) -> AttemptHandler | None:
+    """One that a step has left behind, as a client's pool does, delays nothing of the handler."""
+    return None if context.get(current_step) else context.get(current_attempt)
+
+
+def new_timers() -> Timers:
+    """For the attempts of one process."""
+    return Timers(_owner_of_timer)
 
 
 def current_steps() -> StepRunner | None:

@@ -13,11 +13,11 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
-from msgspec import Struct
+from msgspec import DecodeError, Struct
 from msgspec.structs import replace
 
 from zmqagents._tasks import create_task
-from zmqagents.errors import StoreError
+from zmqagents.errors import StateError, StoreError
 from zmqagents.runtime.durable.core.entries import (
     Entry,
     EntryIndex,
@@ -33,6 +33,7 @@ from zmqagents.runtime.durable.store.approvals import OpenRequest, read_requests
 from zmqagents.runtime.durable.store.journal_records import (
     Mailbox,
     Signal,
+    decode_output,
     ends_wait,
     entry_write,
     mailbox_of,
@@ -96,11 +97,16 @@ class Journal:
         self.is_cancelled = job.is_cleaning_up
         self.has_cleaned_up = False
         self._is_closing = job.is_closing
-        """These four are for the header, with the next write."""
+        self.warnings = job.warnings
+        """These five are for the header, with the next write."""
+        self.loaded_count = job.entries
+        """The length of the journal when this attempt began."""
         self.is_lost = False
         """Whether a write has failed for good, so that the attempt must end."""
         self.rejection: StoreError | None = None
         """The latest permanent error, which another attempt would meet too."""
+        self.failed_commit: StateError | None = None
+        """Why a step could not be committed with the agent's state."""
         self.writes_begun = 0
         self.entries = EntryIndex()
         self._has_published = False
@@ -129,10 +135,17 @@ class Journal:
     async def load(self) -> None:
         """Read what earlier attempts have stored. Raises StoreError if the attempt is abandoned."""
         self.mailbox_read_ms = self.now_ms()
-        entries, self.mailbox = await self.retrying(lambda: read_journal(self._records.store, self.job))
-        for entry, body in entries:
-            self.entries.add(entry, len(body))
-            self._bodies[entry.index] = body
+        try:
+            entries, self.mailbox = await self.retrying(lambda: read_journal(self._records.store, self.job))
+            for entry, body in entries:
+                if entry.has_output:  # the handler would take an error in its replay for the failure of its step
+                    decode_output(body)
+                self.entries.add(entry, len(body))
+                self._bodies[entry.index] = body
+        except DecodeError as error:
+            raise StoreError(f"its journal is damaged: {error}", is_permanent=True) from error
+        if rerun := set(self.job.rerun):
+            self.release(entry for entry, _ in entries if entry.index in rerun)
         if self.job.planned_ms:  # ``retry()`` undoes the failures that the rest of the journal doesn't depend on
             self.release(one for one in unused_failures(self.entries.within(())) if one.epoch != self.job.planned_ms)
 
@@ -180,7 +193,7 @@ class Journal:
         entry.epoch = self.job.planned_ms
         self.entries.add(entry, len(body))
         self._unwritten.append((entry, body))
-        if len(entry.path) > 1:  # a further try of the enclosing step replays it
+        if len(entry.path) > 1 or entry.has_result:  # a further try of the enclosing step replays it
             self._bodies[entry.index] = body
 
     def copy(self, entries: Sequence[tuple[Entry, bytes]]) -> None:
@@ -194,7 +207,8 @@ class Journal:
         for entry, body in copied:
             seen = tuple(bisect_right(indexes, index) - 1 for index in entry.seen)
             batch = None if entry.batch is None else bisect_left(indexes, entry.batch)
-            self.append(replace(entry, seen=seen, batch=batch, released=bisect_left(indexes, entry.released)), body)
+            released = bisect_left(indexes, entry.released)
+            self.append(replace(entry, seen=seen, batch=batch, released=released, replaces=None), body)
         self.release(unused_failures(self.entries.within(())))
 
     def change_request(self, write: Write) -> None:
@@ -218,6 +232,9 @@ class Journal:
         for entry in [one for one in entries if not one.released]:
             entry.released = self.job.entries + len(self._unwritten)
             self.amend(entry)
+            child = self.entries.find("job", ((entry.path[-1][0], 0),)) if entry.kind == "result" else None
+            if child is not None and child.has_failed:  # if it was submitted without an id, the retry gets a new one
+                self.release([child])
 
     # -- writing -----------------------------------------------------------------------------------------------
 
@@ -239,6 +256,41 @@ class Journal:
         written = asyncio.Event()
         self.write_soon(written.set)
         await written.wait()
+
+    async def hold(self) -> None:
+        """Wait until no write is in progress, and begin none until ``unhold`` or ``write_with_state``."""
+        await self.settle()
+        self._writer = asyncio.get_running_loop().create_future()
+
+    def unhold(self) -> None:
+        """Write what has been asked for meanwhile."""
+        self._end_hold()
+        self._end_write([])
+
+    def write_with_state(self, step: Entry, commit: Callable[[list[Write]], asyncio.Future[None]]) -> None:
+        """End ``hold`` with a write in the transaction of the agent's state, which ``step`` has changed."""
+        callbacks, self._after_next_write = self._after_next_write, []
+        self.writes_begun += 1
+        changes = self._changes(self._next_header())
+        self._end_hold()
+        self._writer = commit(changes.writes)
+        self._writer.add_done_callback(partial(self._committed_with_state, step, changes, callbacks))
+
+    def _end_hold(self) -> None:
+        if self._writer is not None and not self._writer.done():
+            self._writer.set_result(None)
+
+    def _committed_with_state(
+        self, step: Entry, changes: _Changes, callbacks: _Callbacks, commit: asyncio.Future[None]
+    ) -> None:
+        error = None if commit.cancelled() else commit.exception()
+        if commit.cancelled() or error is not None:
+            step.outcome = ""  # the attempt's last write has the other entries, but not the state
+            self.failed_commit = error if isinstance(error, StateError) else None
+            self.is_lost = True
+        else:
+            self._forget_written(changes)
+        self._end_write(callbacks)
 
     def _write_next(self, _previous: object = None) -> None:
         """Only a write that must wait for something else, or has failed once, gets a task."""
@@ -282,11 +334,14 @@ class Journal:
 
     def _next_changes(self) -> _Changes | None:
         job = self.job
-        has_new_header = self.waits != job.waits or self._is_closing != job.is_closing
+        has_new_header = self.waits != job.waits or self._is_closing != job.is_closing or self.warnings != job.warnings
         if self.is_lost or not (self._unwritten or self._amended or self._requests or has_new_header):
             return None
-        after = self._after(job, JournalWritten(self.waits, self._is_closing, self._has_progressed()))
-        return self._changes(self._after(after, CancellationSeen()) if self.is_cancelled else after)
+        return self._changes(self._next_header())
+
+    def _next_header(self) -> DurableMessage:
+        after = self._after(self.job, JournalWritten(self.waits, self._is_closing, self._has_progressed()))
+        return self._after(after, CancellationSeen()) if self.is_cancelled else after
 
     def _after(self, job: DurableMessage, event: JobEvent) -> DurableMessage:
         return apply(job, event, now_ms=self.now_ms()).message
@@ -306,7 +361,9 @@ class Journal:
             writes.setdefault(mailbox.key, mailbox)
         entries = [entry_write(self._prefix, entry, body) for entry, body in self._changed_entries()]
         appended = [entry for entry, _ in self._unwritten]
-        after = with_entries(after, appended, has_cleaned_up=self.has_cleaned_up, has_approvals=bool(self.guarded))
+        after = with_entries(
+            after, appended, self.warnings, has_cleaned_up=self.has_cleaned_up, has_approvals=bool(self.guarded)
+        )
         write, stored = replacement(self.job, after)
         return [write, *writes.values(), *entries], stored
 
@@ -401,14 +458,15 @@ class Journal:
     def abort(self) -> None:
         """The attempt's task ends."""
         self.is_lost = True
-        self.rejection = None  # its traceback refers to this
+        self.rejection = self.failed_commit = None  # their tracebacks refer to this
         if self._writer is not None:
             self._writer.cancel()
 
     async def retrying(self, request: Callable[[], Awaitable[T]]) -> T:
         """Wait out an outage. Raises StoreError if the attempt is abandoned, or if the request is rejected."""
+        essential_for = f"the clean-up of {self.job.label}" if self.is_cancelled else ""  # it can't be resumed
         try:
-            return await retrying(request, lambda _: not self._is_abandoned())
+            return await retrying(request, lambda _: not self._is_abandoned(), essential_for=essential_for)
         except StoreError as error:
             if error.is_permanent:
                 self.rejection = error

@@ -18,7 +18,6 @@ class AdapterNotes:
         self._journal = journal
         self._outcomes = outcomes
         self._control = control
-        self._stored_entries = journal.job.entries
         self._now_ms = journal.now_ms
 
     def release_steps(self, paths: Iterable[tuple[str, ...]]) -> None:
@@ -36,11 +35,12 @@ class AdapterNotes:
     def earlier(self) -> list[Any]:
         """See ``notes``."""
         entries = self._journal.entries.names_in(()).get(("note", ""), {}).values()
-        earlier = (entry for entry in entries if entry.index < self._stored_entries)
+        earlier = (entry for entry in entries if entry.index < self._journal.loaded_count)
         return [self._outcomes.decode_note(self._journal.body_of(entry)) for entry in earlier]
 
     def has_stored_steps(self) -> bool:
         """Whether an earlier attempt has stored a step."""
         return any(
-            entry.kind == "step" and entry.index < self._stored_entries for entry in self._journal.entries.within(())
+            entry.kind == "step" and entry.index < self._journal.loaded_count
+            for entry in self._journal.entries.within(())
         )

@@ -27,6 +27,7 @@ class StepPolicy(NamedTuple):
     retry: RetryPolicy | None = None
     timeout_s: float | None = None
     is_ordered: bool = True
+    commits: bool = False
 
     async def call(self, function: Callable[[], Any], name: str) -> Any:
         """Make one try."""
@@ -87,7 +88,7 @@ class OutcomeCodec:
         """The result, the exception and the parts. Raises SerializationError."""
         output = decode_output(body)
         if entry.outcome == "failed":
-            return None, load_failure(json_text.decode(output.result[2])), output.parts
+            return None, self.decode_failure(body), output.parts
         if entry.kind == "result":
             return output.result, None, []
         try:
@@ -98,6 +99,10 @@ class OutcomeCodec:
                 f"the stored result of step {entry.name!r} can't be read: {error}. Import its class before the step"
                 f"{where}, or rename the step if it may run again"
             ) from error
+
+    def decode_failure(self, body: bytes) -> BaseException:
+        """The exception in the body of an entry that has failed."""
+        return load_failure(json_text.decode(decode_output(body).result[2]))
 
     def encode_note(self, note: Any, free_bytes: int) -> bytes:
         """Raises MessageTooLargeError."""

@@ -6,11 +6,13 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
+from typing import Any
 
 import msgspec
-from msgspec import Struct, field
+from msgspec import Struct
 
 from zmqagents.errors import StoreError
+from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.activations.state_manager import Activation, StateManager
 from zmqagents.runtime.cluster.presence import has_withdrawn
 from zmqagents.runtime.cluster.view import ClusterView
@@ -21,6 +23,8 @@ from zmqagents.runtime.durable.core.message import DurableMessage, Kind, decode_
 from zmqagents.runtime.durable.core.transitions import AttemptStarted, CleanupMissed, GivenUp, Transition
 from zmqagents.runtime.durable.execution.journal import Journal
 from zmqagents.runtime.durable.execution.parts import PartBuffers
+from zmqagents.runtime.durable.execution.stacks import Timers
+from zmqagents.runtime.durable.execution.warning_log import WarningLog
 from zmqagents.runtime.durable.hosts.absent_types import Announcements
 from zmqagents.runtime.durable.store.occurrences import dead_letter_of, end_detached, give_up
 from zmqagents.runtime.durable.store.retries import retrying
@@ -47,8 +51,11 @@ class AttemptServices(Struct, frozen=True):
     telemetry: Telemetry
     notify_home: Callable[[DurableMessage], None]
     """Makes the message's home read its record again."""
-    warned: set[tuple[str, str, str]] = field(default_factory=set)
-    """The agent types and message types of the handlers that were warned of, with the subject."""
+    class_of: Callable[[AgentKey], type[Any] | None]
+    warnings: WarningLog
+    timers: Timers
+    is_strict: bool
+    replays_always: bool
 
 
 class AttemptRecord:

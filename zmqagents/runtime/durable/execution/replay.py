@@ -18,7 +18,8 @@ loop. A batch is the outcomes that shared a write. Entries record what a replay 
     leaves no entry, so a replay withholds the outcome until it has timed out again.
 
 Entries that were overtaken retain their order among themselves: a deploy that adds a step in front of a race must not
-change its winner.
+change its winner. The new outcome of a step that was released waits for no entry that followed its old one, since the
+handler may have no reason to ask for that any more.
 
 *Rejected:* a deterministic event loop, as Temporal has, because handlers run on the application's loop with its
 libraries; and detecting that the tasks are idle, which needs the loop's private queue and never holds on a busy one.
@@ -27,44 +28,20 @@ libraries; and detecting that the tasks are idle, which needs the loop's private
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from types import CoroutineType
-from typing import Any, NamedTuple
+from typing import Any
 
 from msgspec import Struct
 
 from zmqagents.runtime.durable.core.entries import Entry, Path
 from zmqagents.runtime.durable.execution.journal import Journal
+from zmqagents.runtime.durable.execution.stacks import TimedWait
 
 SETTLE_TICKS = 16  # each level of gather, wait or wait_for passes an outcome on in two or three
 PAUSE_S = 1.0  # the least that a replay waits for the handler to ask for the next entry, or to cancel it
 MAX_PAUSE_S = 10.0  # the most that it waits to be asked; each further pause of an attempt is half as long
 TIMEOUT_POLL_S = 0.02
-
-_TIMED_WAITS = (asyncio.wait.__code__, asyncio.wait_for.__code__)
-
-
-class TimedWait(NamedTuple):
-    """A call of ``asyncio.wait`` or ``asyncio.wait_for`` that has a timeout."""
-
-    call: CoroutineType[Any, Any, Any]
-    timeout_s: float
-
-    @classmethod
-    def of(cls, task: asyncio.Task[Any] | None) -> TimedWait | None:
-        """The one that the task is in, if any."""
-        call: object = None if task is None else task.get_coro()
-        while isinstance(call, CoroutineType) and call.cr_frame is not None:
-            if call.cr_code in _TIMED_WAITS and (timeout_s := call.cr_frame.f_locals.get("timeout")) is not None:
-                return cls(call, timeout_s)
-            call = call.cr_await
-        return None
-
-    @property
-    def has_ended(self) -> bool:
-        """Whether the call has returned or raised."""
-        return self.call.cr_frame is None
 
 
 class _Slot(Struct, eq=False):
@@ -116,7 +93,8 @@ class Order:
         self._is_pause_over = False
         self.is_sequential = True
         self.seen = -1
-        """The greatest index of an outcome that the handler has got."""
+        self.seen_ms = 0
+        """The greatest index of an outcome that the handler has got, and the latest time of one."""
 
     @property
     def is_replaying(self) -> bool:
@@ -165,8 +143,8 @@ class Order:
         self._settle()
         await self._await_delivery(slot)
 
-    async def record(self, entry: Entry, body: bytes = b"", *, must_write: bool = True) -> None:
-        """Append a new outcome, and wait until it is written and delivered.
+    def record(self, entry: Entry, body: bytes = b"", *, must_write: bool = True) -> Awaitable[None]:
+        """Append a new outcome now. Await the result, until it is written and delivered.
 
         An outcome that a replay would arrive at by itself needs no write of its own, unless tasks are racing.
         """
@@ -183,7 +161,7 @@ class Order:
             self._journal.write_soon(partial(self._written, slot), at_once=self.is_sequential)
         else:
             self._advance()
-        await self._await_delivery(slot)
+        return self._await_delivery(slot)
 
     async def barrier(self, wait: Entry | None) -> None:
         """Wait until all outcomes so far are delivered, and the tasks have settled. ``wait`` is the one that asks."""
@@ -196,6 +174,7 @@ class Order:
     def saw(self, entry: Entry) -> None:
         """The handler has cancelled a step or a wait, which is an outcome too."""
         self.seen = max(self.seen, entry.index)
+        self.seen_ms = max(self.seen_ms, entry.ended_ms)
 
     def close(self) -> None:
         """The enclosing step or the handler has ended. The tasks that it has left behind get their outcomes."""
@@ -291,7 +270,7 @@ class Order:
             return False
         # The only task has skipped the step, so nobody is left to ask for it.
         is_skipped = self.is_sequential and head.entry.is_sequential
-        if not (is_skipped or waiter.entry.overtakes or self._is_pause_over):
+        if not (is_skipped or waiter.entry.overtakes or self._is_pause_over or self._lacks_only_sequels(waiter)):
             missing = next(slot.entry for slot in self._batch_at(head) if slot.delivery is None)
             self._pause_for(min(self._time_to_reach_s(missing) + PAUSE_S, MAX_PAUSE_S) / 2 ** min(self._pauses, 30))
             return False
@@ -307,6 +286,12 @@ class Order:
                 self._deliver([one for one in self._batch_at(waiter) if one.delivery is not None and not one.is_over])
                 break
         return True
+
+    def _lacks_only_sequels(self, waiter: _Slot) -> bool:
+        """Whether all that the handler has yet to ask for, before this outcome, followed the one that it replaces."""
+        replaced = waiter.entry.replaces
+        missing = (slot.entry for slot in self._slots[self._cursor : waiter.position] if slot.delivery is None)
+        return replaced is not None and all(entry.seen and entry.seen[-1] >= replaced for entry in missing)
 
     def _deliver(self, batch: list[_Slot]) -> None:
         self._end_pause()

@@ -14,20 +14,33 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
-from msgspec import Struct, field
+from msgspec import Struct
 from msgspec.structs import replace
 
-from zmqagents.errors import JobError, StoreError
-from zmqagents.runtime.durable.core.entries import Ending, Entry, EntryKind, Path, released_by
+from zmqagents.errors import JobError, StateError, StoreError
+from zmqagents.runtime.durable.core.entries import (
+    MAX_STEPS,
+    Ending,
+    Entry,
+    EntryKind,
+    Path,
+    label_of,
+    released_by,
+    rerun_name_of,
+)
 from zmqagents.runtime.durable.core.message import Payload, Wait, WaitKind
 from zmqagents.runtime.durable.core.transitions import Releasing
+from zmqagents.runtime.durable.execution.agent_state import MAX_KEYS, AgentState
+from zmqagents.runtime.durable.execution.audit import ReplayAudit
 from zmqagents.runtime.durable.execution.control import Control, HandlerPhase, Suspendable
-from zmqagents.runtime.durable.execution.identities import Identities, digest_of
+from zmqagents.runtime.durable.execution.digests import Arguments, is_self_contained
+from zmqagents.runtime.durable.execution.identities import Identities
 from zmqagents.runtime.durable.execution.journal import MAX_JOURNAL_BYTES, Journal
 from zmqagents.runtime.durable.execution.notes import AdapterNotes
-from zmqagents.runtime.durable.execution.outcomes import NO_POLICY, OutcomeCodec, StepPolicy, raised_from
+from zmqagents.runtime.durable.execution.outcomes import NO_POLICY, OutcomeCodec, StepPolicy
 from zmqagents.runtime.durable.execution.parts import MAX_JOB_BYTES, PartBuffer, size_of
 from zmqagents.runtime.durable.execution.replay import Order
+from zmqagents.runtime.durable.execution.scopes import Scope
 from zmqagents.runtime.durable.execution.waits import WaitEnd
 from zmqagents.runtime.durable.store.approvals import Approval, ApprovalAsked, Content
 from zmqagents.runtime.durable.store.journal_records import GuardedWait
@@ -36,47 +49,14 @@ from zmqagents.runtime.events.storage import current_step, step_prefix
 from zmqagents.runtime.serialization.failures import is_failure
 from zmqagents.state.records import Write
 
-MAX_STEPS = 50_000  # steps, waits and children of one job; further children work, but are not recorded
 MIN_SUSPENDING_PAUSE_MS = 2_000  # between the tries of a step; a shorter pause costs less than a replay
-
-
-class _Scope(Struct, eq=False):
-    """A running step, or the handler around all steps."""
-
-    journal: Journal
-    owner: asyncio.Task[Any] | None = None
-    outer: _Scope | None = None
-    path: Path = ()
-    seen: tuple[int, ...] = ()
-    inside: tuple[Order, Identities] | None = None
-    """Created by the first step or wait in it."""
-    failures: dict[int, tuple[BaseException, Entry]] = field(default_factory=dict)
-    """By ``id``: the exceptions that its steps have raised."""
-    awaited: int = 0
-    """Inner steps and child jobs. While there are any, a step does nothing by itself."""
-    has_ended: bool = False
-    is_discarded: bool = False
-    on_wait: Callable[[], None] | None = None
-    """Set if a wait may leave the step, which is then discarded."""
-    parts: deque[Payload] | None = None
-    parts_bytes: int = 0
-
-    def begin_awaiting(self, control: Control) -> None:
-        self.awaited += 1
-        if self.awaited == 1 and self.outer is not None and not self.has_ended:
-            control.add_active(-1)
-
-    def end_awaiting(self, control: Control) -> None:
-        self.awaited -= 1
-        if not self.awaited and self.outer is not None and not self.has_ended:
-            control.add_active(1)
 
 
 class _Asking(Struct, eq=False):
     """Surrounds a step or a wait. Raises CancelledError unless it may begin."""
 
     control: Control
-    scope: _Scope
+    scope: Scope
     is_outermost: bool
 
     def __enter__(self) -> None:
@@ -97,7 +77,7 @@ class _Asking(Struct, eq=False):
         control.add_active(-1)
 
 
-_scope: ContextVar[_Scope | None] = ContextVar("zmqagents_step", default=None)
+_scope: ContextVar[Scope | None] = ContextVar("zmqagents_step", default=None)
 
 
 class StepRunner:
@@ -111,28 +91,32 @@ class StepRunner:
         self.journal = journal
         self.codec = codec
         self.control = Control(attempt, journal, task)
-        self._outcomes = OutcomeCodec(codec)
+        self.outcomes = OutcomeCodec(codec)
         self._parts = parts
         self._now_ms = journal.now_ms
-        self._root = _Scope(journal, inside=(self.control.order, self.control.identities))
-        self.notes = AdapterNotes(journal, self._outcomes, self.control)
-        self.is_replay = journal.job.entries > 0
+        self._root = Scope(journal, inside=(self.control.order, self.control.identities))
+        self.notes = AdapterNotes(journal, self.outcomes, self.control)
+        self.audit = ReplayAudit(attempt, journal, self.control)
         self.has_begun_step = False
         self._has_finished_step = False
-        self.running: dict[_Scope, Entry] = {}
+        self._undelivered: dict[Path, bytes] = {}
+        self.running: dict[Scope, Entry] = {}
         """The steps whose functions are running, for inspection. The journal has a step only once it has ended."""
 
     # -- steps -------------------------------------------------------------------------------------------------
 
     async def step(self, name: str, function: Callable[[], Any], policy: StepPolicy = NO_POLICY) -> Any:
         """See ``zmqagents.step``."""
-        scope = self._current_scope()
+        scope = self.current_scope()
         if scope is self._root:
             name = step_prefix.get()() + name
         with self._asked(scope):
             entry, stored = await self._begin(scope, "step", name, function)
             if stored is not None and stored.has_ended and await self._has_replayed(scope, stored):
                 return self._outcome_of(scope, stored)
+            if stored is not None and stored.has_result:  # only its delivery was cancelled
+                function, policy = partial(self._outcome_of, scope, stored), StepPolicy(is_ordered=policy.is_ordered)
+                self._retain_result(entry, self.journal.body_of(stored))
             entry.is_ordered = policy.is_ordered
             retrying = stored if stored is not None and stored.outcome == "retrying" else None
             phase = self.control.phase
@@ -143,61 +127,83 @@ class StepRunner:
                 raise
 
     async def _try_until_end(
-        self, scope: _Scope, entry: Entry, function: Callable[[], Any], policy: StepPolicy, retrying: Entry | None
+        self, scope: Scope, entry: Entry, function: Callable[[], Any], policy: StepPolicy, retrying: Entry | None
     ) -> Any:
         control = self.control
-        order = self._inside(scope)[0]
+        order = self.inside(scope)[0]
         timed_wait = order.timed_wait()
         while True:
             if retrying is not None:
                 await self._pause(scope, retrying)
                 entry.tries = retrying.tries
             await self._admit(scope, entry)
-            result, error, inner = await self._try(scope, entry, function, policy)
+            call = partial(self._commit, scope, entry, function) if policy.commits else function
+            result, error, inner = await self._try(scope, entry, call, policy)
+            if policy.commits and error is None:
+                break
             if control.is_closed and not self._attempt.is_interrupted():  # in a task that has outlived the handler
                 break
             control.check_running()  # the function may have suppressed a cancellation, so its work may be partial
             if inner.is_discarded:
+                self._retain_calls(entry)
                 break
             if not entry.digest and not order.is_sequential:  # another task has joined meanwhile
-                entry.digest = digest_of(function)
+                Arguments(function, scope.owner).describe(entry, is_concurrent=True)
             pause_ms = None if error is None else policy.pause_ms(error, entry.tries)
             if error is None or pause_ms is None:
                 entry.outlasts_timeout = timed_wait is not None and timed_wait.has_ended
-                await self._end(scope, entry, result, error, inner.parts or ())
+                error = await self._end(scope, entry, result, error, inner.parts or ())
                 break
             retrying = await self._count_try(entry, error, pause_ms, retrying)
+        if self._attempt.replays_always and self._is_outermost(scope) and entry.is_ordered and not inner.is_discarded:
+            control.check_running()
+            await control.force_replay()
         if error is not None:
             raise error
         return result
 
-    async def _admit(self, scope: _Scope, entry: Entry) -> None:
+    def _is_outermost(self, scope: Scope) -> bool:
+        """Whether it is outside all steps, and no node of a graph is waiting for its steps."""
+        return scope is self._root and not step_prefix.get()()
+
+    def _retain_calls(self, discarded: Entry) -> None:
+        """A step that is not stored must still give its calls their ids."""
+        if discarded.calls:
+            self.journal.append(replace(discarded))
+
+    async def _admit(self, scope: Scope, entry: Entry) -> None:
         """Returns once a step may have its effect."""
         if max(entry.seen) >= self.journal.job.entries:  # what the handler has seen must hold before it acts on it
             await self._flush()
         if scope is self._root:
             self.control.check_may_begin(asyncio.current_task())
-        is_outermost = scope is self._root and not step_prefix.get()()  # else a graph's node is waiting for it
-        await self.control.admit(is_between_steps=is_outermost and self._has_finished_step)
+        await self.control.admit(is_between_steps=self._has_finished_step and self._is_outermost(scope))
         self._check_capacity(entry)
         self.control.begin_effect()
 
     async def _try(
-        self, scope: _Scope, entry: Entry, function: Callable[[], Any], policy: StepPolicy
-    ) -> tuple[Any, BaseException | None, _Scope]:
+        self, scope: Scope, entry: Entry, function: Callable[[], Any], policy: StepPolicy
+    ) -> tuple[Any, BaseException | None, Scope]:
         """Call the function once. Returns its result or its exception, and the scope that it ran in."""
-        inner = _Scope(self.journal, asyncio.current_task(), scope, entry.path, entry.seen)
+        inner = Scope(self.journal, asyncio.current_task(), scope, entry, entry.path, entry.seen)
         name = entry.name
         scope_token = _scope.set(inner)
         path_token = current_step.set(repr(entry.path))
         self.has_begun_step = True
         self.control.running_steps += 1
         self.running[inner] = entry
+        is_watched = self._attempt.state is not None and scope is self._root and not is_self_contained(function)
         try:
             with self._attempt.span(name):
-                return await policy.call(function, name), None, inner
+                call = policy.call(function, name)
+                result = await (self.audit.watch_step(entry, call) if is_watched and not policy.commits else call)
+            if self.journal.entries.names_in(entry.path):
+                self.audit.check_skipped(entry.path, *self.inside(inner))
+            return result, None, inner
         except BaseException as error:
+            inner.end_calls(entry, has_failed=is_failure(error))
             if self.control.is_recording:
+                entry.compensation = inner.compensation(error)[1]
                 self._release(inner, error, Releasing.UNUSED)  # for the steps inside it, this is an attempt that fails
             if is_failure(error):
                 return None, error, inner
@@ -216,32 +222,99 @@ class StepRunner:
             current_step.reset(path_token)
 
     async def _end(
-        self, scope: _Scope, entry: Entry, result: Any, error: BaseException | None, parts: Iterable[Payload] = ()
-    ) -> None:
-        """Store the outcome of a step or of another job, and wait until it is delivered."""
-        body = self._outcomes.encode(entry, result, error, parts)
-        if entry.kind == "step":
-            self._check_capacity(entry, len(body))
-        order, identities = self._inside(scope)
-        identities.reserve_running(entry)
-        ended = replace(entry, ended_ms=self._now_ms(), outcome="done" if error is None else "failed")
-        if error is not None:
-            scope.failures[id(error)] = error, ended
+        self, scope: Scope, entry: Entry, result: Any, error: BaseException | None, parts: Iterable[Payload] = ()
+    ) -> BaseException | None:
+        """Store the outcome of a step or of another job, and wait until it is delivered. Returns its exception."""
+        try:
+            body = self._encode(entry, result, error, parts)
+        except Exception as unstorable:  # noqa: BLE001 - a custom serializer may raise anything
+            entry.is_final = error is None  # it has had its effect, and another try would end the same way
+            error = error or unstorable
+            body = self.outcomes.encode(entry, None, error, ())
+        ended = self._ended(scope, entry, error)
         if ended.is_ordered:
-            await order.record(ended, body)
+            delivery = self.inside(scope)[0].record(ended, body)
         else:
             self.journal.append(ended, body)
-            await self._flush()
+            delivery = self._flush()
+        await self._deliver(scope, entry, ended, body, delivery)
+        return error
+
+    def _encode(
+        self, entry: Entry, result: Any, error: BaseException | None = None, parts: Iterable[Payload] = ()
+    ) -> bytes:
+        body = self.outcomes.encode(entry, result, error, parts)
+        if entry.kind == "step":
+            self._check_capacity(entry, len(body))
+        return body
+
+    def _ended(self, scope: Scope, entry: Entry, error: BaseException | None) -> Entry:
+        self.inside(scope)[1].reserve_running(entry)
+        if error is None:
+            return replace(
+                entry, ended_ms=self._now_ms(), outcome="done", calls=None, compensation="", has_result=False
+            )
+        failed = replace(entry, ended_ms=self._now_ms(), outcome="failed")
+        scope.add_failure(error, failed)
+        return failed
+
+    async def _deliver(self, scope: Scope, entry: Entry, ended: Entry, body: bytes, delivery: Awaitable[None]) -> None:
+        try:
+            await delivery
+        except asyncio.CancelledError:
+            if ended.outcome == "done" and entry.kind == "step":
+                self._retain_result(entry, body)
+            raise
         if scope is self._root and self.control.phase is not HandlerPhase.RUNNING:
             await self.control.check_not_cut_off(ended)
         self._has_finished_step |= entry.kind == "step"
+
+    def _retain_result(self, entry: Entry, body: bytes) -> None:
+        """If the handler abandons a step whose function has returned, no retry may call that again."""
+        entry.has_result = True
+        self._undelivered[entry.path] = body
+
+    async def _commit(self, scope: Scope, entry: Entry, function: Callable[[], Any]) -> Any:
+        """Call the function of a step with ``commit=True``. If it returns, store the step with the agent's state."""
+        state = self._attempt.state
+        if state is None or not state.may_commit or self._attempt.is_turn:
+            raise RuntimeError(
+                f"step {entry.name!r} has commit=True, which takes an agent of your own with save_state and load_state,"
+                " that is persisted, and a handler that doesn't interleave with per_agent=1"
+            )
+        await self.journal.hold()
+        try:
+            await self._check_may_commit(state, entry)
+            result, body, snapshot = await state.change(function, partial(self._encode, entry))
+        except BaseException:
+            self.journal.unhold()
+            raise
+        ended = self._ended(scope, entry, None)
+        delivery = self.inside(scope)[0].record(ended, body)
+        self.journal.write_with_state(ended, partial(state.commit, snapshot))
+        await self._deliver(scope, entry, ended, body, delivery)
+        return result
+
+    async def _check_may_commit(self, state: AgentState, entry: Entry) -> None:
+        try:
+            keys = await state.uncommitted_keys()
+        except StateError as error:  # no failure of the step, so the attempt ends
+            self.journal.failed_commit = error
+            self.control.on_lost()
+            raise asyncio.CancelledError from None
+        self.control.check_running()
+        if keys:
+            raise RuntimeError(
+                f"step {entry.name!r} would also commit this attempt's changes to {', '.join(keys[:MAX_KEYS])}, which"
+                " a replay makes again: make them in steps with commit=True too, or after the last of those"
+            )
 
     async def _count_try(self, entry: Entry, error: BaseException, pause_ms: int, earlier: Entry | None) -> Entry:
         """Store a failed try that is not the last. It takes the place of the previous one."""
         now_ms = self._now_ms()
         tries = entry.tries + 1
         retrying = replace(entry, ended_ms=now_ms, outcome="retrying", tries=tries, deadline_ms=now_ms + pause_ms)
-        body = self._outcomes.encode(entry, None, error, ())
+        body = self.outcomes.encode(entry, None, error, ())
         if earlier is None:
             self.journal.append(retrying, body)
         else:
@@ -249,7 +322,7 @@ class StepRunner:
         await self._flush()
         return retrying
 
-    async def _pause(self, scope: _Scope, retrying: Entry) -> None:
+    async def _pause(self, scope: Scope, retrying: Entry) -> None:
         """Wait for a step's next try. Suspending would cut an enclosing step off, and a clean-up can't suspend."""
         control = self.control
         await control.admit()
@@ -263,20 +336,20 @@ class StepRunner:
 
     def discard(self) -> None:
         """See ``discard_step``."""
-        self._current_scope().is_discarded = True
+        self.current_scope().is_discarded = True
 
     def allow_waits(self, on_wait: Callable[[], None]) -> None:
         """See ``allow_waits``."""
-        self._current_scope().on_wait = on_wait
+        self.current_scope().on_wait = on_wait
 
     async def send(self, part: Any) -> None:
         """See ``send_part``."""
         self._send_encoded(self.codec.encode(part))
-        is_replayed = self._current_scope() is self._root
+        is_replayed = self.current_scope() is self._root
         await (asyncio.sleep(0) if is_replayed else self._parts.pace())  # lets readers and cancellation in
 
     def _send_encoded(self, part: Payload) -> None:
-        scope = self._current_scope()
+        scope = self.current_scope()
         while scope.outer is not None:
             scope.parts = scope.parts or deque()
             scope.parts.append(part)
@@ -313,9 +386,9 @@ class StepRunner:
         return None if ended.signal is None or mailbox is None else mailbox.signals[ended.signal].value
 
     @contextmanager
-    def _asked_to_wait(self, subject: str) -> Iterator[_Scope]:
+    def _asked_to_wait(self, subject: str) -> Iterator[Scope]:
         """As ``_asked``. Every wait stands outside all steps."""
-        innermost = scope = self._current_scope()
+        innermost = scope = self.current_scope()
         while scope.outer is not None and scope.on_wait is not None:
             scope.is_discarded = True
             scope.on_wait()
@@ -385,39 +458,11 @@ class StepRunner:
 
     # -- other jobs --------------------------------------------------------------------------------------------
 
-    async def submit(self, key: str, request: Callable[[], Awaitable[None]]) -> None:
-        """Submit a child. Its entry is written first, so that no crash hides it from ``cancel(children=True)``."""
-        control, journal = self.control, self.journal
-        with control.activity():
-            is_at_cancellation = control.phase is HandlerPhase.CANCELLING and not control.is_behind()
-            if (
-                control.is_recording
-                and journal.entries.find("job", ((key, 0),)) is None
-                and journal.entries.count < MAX_STEPS
-            ):
-                # During a replay it is an earlier child again, under a random id; unless only the cancellation is left.
-                if is_at_cancellation or not control.order.is_replaying:
-                    await control.admit()
-                control.begin_effect()
-                seen = self._current_scope().seen[:1] or (control.order.seen,)
-                journal.append(Entry("job", ((key, 0),), self._now_ms(), seen=seen))
-                await self._flush()
-            elif is_at_cancellation:
-                # If the submission was cut off, ``cancel(children=True)`` has found no child. None may begin now.
-                [child] = await journal.read_jobs([key])
-                if child is None:
-                    await control.admit()
-            control.submitting += 1
-            try:
-                await request()
-            finally:
-                control.submitting -= 1
-
     async def result(self, key: str, fetch: Callable[[], Awaitable[Payload]]) -> Payload:
         """Await another job without suspending. What ``fetch`` returns or raises is stored, as for a step."""
         if self.control.has_handler_ended or not self.control.is_recording:
             return await fetch()
-        scope = self._current_scope()
+        scope = self.current_scope()
         with self._asked(scope):
             entry, stored = await self._begin(scope, "result", key)
             if stored is not None and stored.has_ended and await self._has_replayed(scope, stored):
@@ -443,7 +488,7 @@ class StepRunner:
             with self._abandonable(scope, entry):
                 return await self._fetch(scope, entry, partial(read, await self._until_end(wait, entry)))
 
-    async def _fetch(self, scope: _Scope, entry: Entry, fetch: Callable[[], Awaitable[Payload]]) -> Payload:
+    async def _fetch(self, scope: Scope, entry: Entry, fetch: Callable[[], Awaitable[Payload]]) -> Payload:
         control, journal = self.control, self.journal
         # Steps need the rest of the journal. Without an entry, a replay looks the job up again.
         has_capacity = journal.entries.count < MAX_STEPS and journal.entries.size_bytes < MAX_JOURNAL_BYTES // 2
@@ -458,41 +503,36 @@ class StepRunner:
             await self._end(scope, entry, payload, None)
         return payload
 
-    def child_finished(self, key: str) -> None:
-        """The handler sees a job finish. The first time, that is progress."""
-        entry = self.journal.entries.find("job", ((key, 0),))
-        if self.control.is_recording and entry is not None and not entry.outcome:
-            self.journal.append(replace(entry, ended_ms=self._now_ms(), outcome="done"))
-
     @contextmanager
     def reading_child(self, key: str) -> Iterator[None]:
         """Surrounds a wait for another job's next part."""
-        with self._awaiting(self._current_scope()), self.control.awaiting_child(key):
+        with self._awaiting(self.current_scope()), self.control.awaiting_child(key):
             yield
 
     # -- what steps, waits and results have in common ----------------------------------------------------------
 
-    def _current_scope(self) -> _Scope:
+    def current_scope(self) -> Scope:
+        """The innermost running step of the calling code, or else the handler."""
         scope = _scope.get()
         return scope if scope is not None and scope.journal is self.journal else self._root
 
-    def _inside(self, scope: _Scope) -> tuple[Order, Identities]:
+    def inside(self, scope: Scope) -> tuple[Order, Identities]:
+        """What orders and names the entries in a scope."""
         if scope.inside is None:
             order = Order(self.journal, scope.path, scope.owner, self.control.on_lost)
-            scope.inside = order, Identities(self.journal, scope.path)
+            scope.inside = order, Identities(self.journal, scope.path, scope.owner, self._attempt.warn)
         return scope.inside
 
     @property
     def is_repeating(self) -> bool:
         """Whether the calling code is outside all steps, and an earlier attempt has got further."""
-        is_outside = self._current_scope() is self._root and not step_prefix.get()()
-        return is_outside and (self.control.order.is_replaying or self.control.has_unreached_wait())
+        return self.journal.loaded_count > 0 and self._is_outermost(self.current_scope()) and self.audit.is_behind
 
-    def _asked(self, scope: _Scope) -> _Asking:
+    def _asked(self, scope: Scope) -> _Asking:
         return _Asking(self.control, scope, is_outermost=scope is self._root)
 
     @contextmanager
-    def _awaiting(self, scope: _Scope) -> Iterator[None]:
+    def _awaiting(self, scope: Scope) -> Iterator[None]:
         scope.begin_awaiting(self.control)
         try:
             yield
@@ -500,42 +540,55 @@ class StepRunner:
             scope.end_awaiting(self.control)
 
     async def _begin(
-        self, scope: _Scope, kind: EntryKind, name: str, function: Callable[[], Any] | None = None
+        self, scope: Scope, kind: EntryKind, name: str, function: Callable[[], Any] | None = None
     ) -> tuple[Entry, Entry | None]:
         """A new entry with its path, and the stored one that has this path."""
-        order, identities = self._inside(scope)
+        order, identities = self.inside(scope)
         order.enter()
         now_ms = self._now_ms()
         entry = Entry(kind, (), now_ms, seen=(*scope.seen, order.seen), elapsed_ms=now_ms - self.journal.job.started_ms)
-        stored = await identities.claim(entry, name, function, is_sequential=order.is_sequential)
+        arguments = None if function is None else Arguments(function, scope.owner)
+        stored = await identities.claim(entry, name, arguments, is_sequential=order.is_sequential)
+        if kind == "step":
+            scope.note_beginning(entry, entry.seen[-1])
+        if stored is not None:
+            entry.calls = stored.calls
+            entry.replaces = stored.index if stored.released and stored.replaces is None else stored.replaces
+        if self._attempt.replays_always:
+            entry.site = self.audit.site_of(function)
+        if self.journal.loaded_count:
+            self.audit.check_caught_up()
         return entry, stored
 
-    async def _has_replayed(self, scope: _Scope, stored: Entry) -> bool:
+    async def _has_replayed(self, scope: Scope, stored: Entry) -> bool:
         """Wait until a stored outcome is due. Returns False if the handler no longer cancels what it abandoned."""
         if scope is self._root:
             await self.control.check_not_cut_off(stored)
         try:
-            await self._inside(scope)[0].replay(stored)
+            await self.inside(scope)[0].replay(stored)
         except asyncio.CancelledError as cancelled:
             if stored.outcome == "abandoned":
-                scope.failures[id(cancelled)] = cancelled, stored
+                scope.add_failure(cancelled, stored)
             raise
         self.control.check_running()
+        self.audit.check_caught_up()
         return stored.outcome != "abandoned"
 
-    def _outcome_of(self, scope: _Scope, stored: Entry) -> Any:
+    def _outcome_of(self, scope: Scope, stored: Entry) -> Any:
         """Return or raise what is stored."""
-        result, error, parts = self._outcomes.decode(stored, self.journal.body_of(stored))
+        result, error, parts = self.outcomes.decode(stored, self.journal.body_of(stored))
+        if stored.changed:
+            self.audit.check_not_lost(stored)
         for part in parts:
             self._send_encoded(part)
         self._has_finished_step |= stored.kind == "step"
         if error is not None:
-            scope.failures[id(error)] = error, stored
+            scope.add_failure(error, stored)
             raise error
         return result
 
     @contextmanager
-    def _abandonable(self, scope: _Scope, entry: Entry) -> Iterator[None]:
+    def _abandonable(self, scope: Scope, entry: Entry) -> Iterator[None]:
         """See ``_abandon``."""
         phase = self.control.phase
         try:
@@ -544,7 +597,7 @@ class StepRunner:
             self._abandon(scope, entry, phase, cancelled)
             raise
 
-    def _abandon(self, scope: _Scope, entry: Entry, phase: HandlerPhase, cancelled: asyncio.CancelledError) -> None:
+    def _abandon(self, scope: Scope, entry: Entry, phase: HandlerPhase, cancelled: asyncio.CancelledError) -> None:
         """If the handler has cancelled a step or wait that began in ``phase``, store that: a replay must not end it."""
         control = self.control
         is_by_handler = control.is_recording and control.phase is phase and not control.has_handler_ended
@@ -552,10 +605,10 @@ class StepRunner:
             now_ms = self._now_ms()
             elapsed_ms = now_ms - self.journal.job.started_ms
             abandoned = replace(entry, ended_ms=now_ms, outcome="abandoned", elapsed_ms=elapsed_ms)
-            self.journal.append(abandoned)
+            self.journal.append(abandoned, self._undelivered.pop(entry.path, b""))
             self.journal.write_soon()
-            self._inside(scope)[0].saw(abandoned)
-            scope.failures[id(cancelled)] = cancelled, abandoned
+            self.inside(scope)[0].saw(abandoned)
+            scope.add_failure(cancelled, abandoned)
 
     async def _flush(self) -> None:
         await self.journal.flush()
@@ -571,11 +624,18 @@ class StepRunner:
 
     # -- releasing failures ------------------------------------------------------------------------------------
 
-    def release(self, error: BaseException, releasing: Releasing) -> None:
-        """The attempt has failed with this exception."""
-        if releasing is not Releasing.NOTHING:
-            self._release(self._root, error, releasing)
+    def release(self, error: BaseException, releasing: Releasing) -> bool:
+        """The attempt has failed with this exception. Returns whether that is the failure of a step."""
+        return releasing is not Releasing.NOTHING and self._release(self._root, error, releasing)
 
-    def _release(self, scope: _Scope, error: BaseException, releasing: Releasing) -> None:
-        raised = [scope.failures[id(one)][1] for one in raised_from(error) if id(one) in scope.failures]
+    def _release(self, scope: Scope, error: BaseException, releasing: Releasing) -> bool:
+        raised = scope.raised(error)
         self.journal.release(released_by(releasing, raised, list(self.journal.entries.within(scope.path))))
+        return bool(raised)
+
+    def compensation(self, error: BaseException) -> str:
+        """If the job has acted on this exception, says so, and how to continue it."""
+        failures, sequel = self._root.compensation(error)
+        way_out = f"resume(rerun={[rerun_name_of(one) for one in failures[:4]]!r})" if failures else "resume()"
+        subject = f"the failure of {label_of(failures[0])}" if failures else "a failure"
+        return sequel and f"{sequel} may have compensated for {subject}. If that is harmless, use {way_out}"

@@ -15,16 +15,26 @@ from autogen_core.exceptions import MessageDroppedException
 from msgspec.structs import replace
 
 from zmqagents._tasks import create_task
-from zmqagents.errors import CallTimeoutError, JobNotFoundError, StateError, StateStoreError, StoreError
+from zmqagents.errors import (
+    CallTimeoutError,
+    JobNotFoundError,
+    MessageTooLargeError,
+    SerializationError,
+    StateError,
+    StateStoreError,
+    StoreError,
+)
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
-from zmqagents.protocol.wire.records import REACHES_STORE
+from zmqagents.protocol.wire.records import REACHES_STORE, REPLAYS, RERUNS
 from zmqagents.runtime import validation
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.context import User, add_user, current_deadline_s, running_handler
 from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions
-from zmqagents.runtime.durable.core.message import Body, DurableMessage, JobReference, Kind, RetryPolicy
+from zmqagents.runtime.durable.core.message import Body, DurableMessage, JobReference, RetryPolicy
+from zmqagents.runtime.durable.execution.digests import digest_of_message, digest_of_value
 from zmqagents.runtime.durable.execution.handler import current_steps
+from zmqagents.runtime.durable.execution.operations import JobOperations, new_id
 from zmqagents.runtime.durable.jobs.continuity import Continuity
 from zmqagents.runtime.durable.jobs.server import (
     JOB_STATUS,
@@ -37,7 +47,6 @@ from zmqagents.runtime.durable.jobs.server import (
     Submission,
 )
 from zmqagents.runtime.durable.store.retries import retrying
-from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.runtime.limits.limiter import Limiter
 from zmqagents.runtime.operations.long_polls import LongPolls
@@ -193,20 +202,31 @@ class JobClient:
         self,
         message: Any,
         recipient: AgentId,
-        job_id: str,
+        job_id: str | None,
         sender: AgentId | None,
         options: JobOptions,
         user: User | None,
-    ) -> None:
-        """Return once the job is stored."""
+    ) -> str:
+        """Return the job's id once it is stored."""
         steps = current_steps()
-        with self._telemetry.submitting(recipient, message, job_id):
-            if steps is None:
-                await self._submit(message, recipient, job_id, sender, options, user, parent=None)
-                return
-            parent = steps.journal.job.reference
-            request = partial(self._submit, message, recipient, job_id, sender, options, user, parent=parent)
-            await steps.submit(key_of(str(recipient), Kind.JOB, job_id), request)
+        parent = None if steps is None else steps.journal.job.reference
+
+        async def request(identifier: str) -> None:
+            with self._telemetry.submitting(recipient, message, identifier):
+                await self._submit(message, recipient, identifier, sender, options, user, parent=parent)
+
+        if steps is None:
+            await request(job_id := job_id or new_id())
+            return job_id
+        digest = self.digest_of(message) if job_id is None else b""
+        return await JobOperations(steps).submit(str(recipient), job_id, digest, request)
+
+    def digest_of(self, message: Any) -> bytes:
+        """Equal messages have the same one in every process."""
+        try:
+            return digest_of_message(message, self.codec.encode)
+        except (SerializationError, MessageTooLargeError):  # the request reports it, unless an intervention replaces it
+            return digest_of_value(message)
 
     async def _submit(
         self,
@@ -374,13 +394,15 @@ class JobClient:
             current = self._current_home(agent)
             home = current or await self._home_of(agent)
             try:
+                if isinstance(request, JobRequest) and request.rerun and self.view.lacks(home, RERUNS):
+                    current, home = None, self._newer_host(home, agent, "resume(rerun=...)", RERUNS, "0.5.0")
                 if current is not None:
                     result = await self._send(home, operation, request)
                     self._last_home = home
                     self._last_response_s = self._now_s()
                     return result
                 if operation.code in _NEED_REPLAY and self.view.lacks_replay(home):
-                    home = self._newer_host(home, agent, _NEED_REPLAY[operation.code])
+                    home = self._newer_host(home, agent, _NEED_REPLAY[operation.code], REPLAYS, "0.4.0")
                 if self.view.lacks_steps(home):
                     return await self._ask_older_home(home, agent, operation, request)
                 return await self._send(home, operation, request)
@@ -390,12 +412,12 @@ class JobClient:
                 rerouting = rerouting or Rerouting(self._node, agent, began_s, POLL_S)
                 await rerouting.failed(home, error)
 
-    def _newer_host(self, home: NodeId, agent: AgentKey, feature: str) -> NodeId:
-        """A process with the store, to stand in for a home of release 0.3.0 or earlier."""
-        hosts = (host for host in self.view.hosts(agent_type_of(agent)) if not self.view.lacks_replay(host))
+    def _newer_host(self, home: NodeId, agent: AgentKey, wanted: str, feature: str, release: str) -> NodeId:
+        """A process with the store, to stand in for a home that lacks a feature."""
+        hosts = (host for host in self.view.hosts(agent_type_of(agent)) if not self.view.lacks(host, feature))
         newer = self._node.node_id if self._has_store else next(hosts, None)
         if newer is None:
-            raise self._too_old(home, agent, feature, "0.4.0")
+            raise self._too_old(home, agent, wanted, release)
         return newer
 
     async def _ask_older_home(

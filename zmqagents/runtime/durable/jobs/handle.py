@@ -8,12 +8,11 @@ from contextlib import aclosing, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
 from functools import partial
-from typing import Any, Literal, TypeVar, get_args, overload
+from typing import Any, Literal, TypeVar, cast, get_args, overload
 
 from autogen_core import AgentId, UnknownPayload
 
 from zmqagents._awaiting import must_be_awaited
-from zmqagents._platform import environment
 from zmqagents._text import check_text
 from zmqagents.errors import (
     CallTimeoutError,
@@ -35,7 +34,9 @@ from zmqagents.runtime.durable.core.message import (
     Wait,
     WaitKind,
 )
+from zmqagents.runtime.durable.execution.effects import refuse_while_suspending
 from zmqagents.runtime.durable.execution.handler import current_attempt, current_steps
+from zmqagents.runtime.durable.execution.operations import JobOperations, new_id
 from zmqagents.runtime.durable.execution.parts import JOB_PARTS, NUMBERS_PER_ATTEMPT, PartsBatch, PartsRequest
 from zmqagents.runtime.durable.execution.waits import WaitEnd
 from zmqagents.runtime.durable.hosts.absent_types import as_final
@@ -108,6 +109,8 @@ class JobStatus:
     """The instance id of the process of the latest attempt."""
     waiting_for: tuple[JobWait, ...] = ()
     """Up to 16 waits of a waiting job, or of a running one that only awaits other jobs."""
+    warnings: tuple[str, ...] = ()
+    """What a replay could not vouch for. Each names the step or the key, and what to change."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,6 +155,7 @@ def status_of(job: DurableMessage) -> JobStatus:
         updated=updated,
         host=job.host or None,
         waiting_for=tuple(map(_wait_of, job.waits)),
+        warnings=tuple(one.text for one in job.warnings),
     )
 
 
@@ -242,7 +246,8 @@ class Job:
         Args:
             name: Signals of one name are consumed in the order of their arrival.
             value: What the wait returns: any value that a message can be.
-            signal_id: Makes a repeat harmless, also after the job has finished. The first value stands.
+            signal_id: Makes a repeat harmless, also after the job has finished. The first value stands. In a
+                job, a signal without one is sent only once too.
             user: Who sends it, for a wait with ``approvers``; by default ``current_user()``.
 
         Raises:
@@ -254,13 +259,23 @@ class Job:
             MessageTooLargeError: The value is over half of ``max_message_bytes``.
         """
         check_name(name)
-        signal_id = environment.current.token_hex(8) if signal_id is None else signal_id
-        validation.check("signal_id", signal_id, str, "a string, or leave it out")
-        if not check_text("the signal id", signal_id):
-            raise ValueError("signal_id is empty: write a string, or leave it out")
+        if signal_id is not None:
+            validation.check("signal_id", signal_id, str, "a string, or leave it out")
+            if not check_text("the signal id", signal_id):
+                raise ValueError("signal_id is empty: write a string, or leave it out")
+        refuse_while_suspending()
         client = await self._connect()
-        signal = Signal(name, signal_id, client.codec.encode(value), user=as_user(user))
-        await client.ask(SIGNAL_JOB, SignalRequest(self._key, self.id, signal))
+        payload, sender = client.codec.encode(value), as_user(user)
+
+        def request(identifier: str) -> Awaitable[None]:
+            signal = Signal(name, identifier, payload, user=sender)
+            return client.ask(SIGNAL_JOB, SignalRequest(self._key, self.id, signal))
+
+        if signal_id is None and (steps := current_steps()) is not None:
+            subject = f"the signal {name!r} to job {self.id!r} of {self._key}"
+            await JobOperations(steps).signal(subject, client.digest_of(value), request)
+        else:
+            await request(signal_id or new_id())
 
     async def cancel(self, *, children: bool = False) -> bool:
         """Cancel the job. Its handler gets ``CancelledError``, and may run steps to clean up.
@@ -272,8 +287,7 @@ class Job:
             False if the job has succeeded or failed already.
         """
         validation.check("children", children, bool, "True or False")
-        if (attempt := current_attempt.get()) is not None and attempt.will_continue():
-            raise asyncio.CancelledError  # as a step does: the caller takes a suspension for its own cancellation
+        refuse_while_suspending()
         if not children:
             return await self._ask(CANCEL_JOB)
         await self._children()  # raises before anything is cancelled if no host can list them
@@ -310,16 +324,29 @@ class Job:
         """
         return await self._ask(RETRY_JOB)
 
-    async def resume(self) -> bool:
+    async def resume(self, *, rerun: Collection[str] = ()) -> bool:
         """Continue a failed job or a dead letter where it failed, with its steps, signals and waits.
+
+        That accepts its warnings so far, so ``strict_replay`` doesn't stop it for them again.
+
+        Args:
+            rerun: The names of failed steps that run again too, although later steps have followed them.
 
         Returns:
             False for any other job.
 
         Raises:
-            JobError: Later steps have acted on the failure, as a compensation does. The message names them.
+            JobError: Later steps have acted on the failure, as a compensation does. The message names them. Or
+                ``rerun`` has a name that is no failed step's.
         """
-        return await self._ask(RESUME_JOB)
+        names = cast("object", rerun)
+        if (
+            isinstance(names, str)
+            or not isinstance(names, Collection)
+            or not all(isinstance(one, str) for one in names)
+        ):
+            raise validation.wrong("rerun", rerun, "a list of the names of steps, such as ['ship']")
+        return await (await self._connect()).ask(RESUME_JOB, JobRequest(self._key, self.id, rerun=tuple(rerun)))
 
     async def result(self, timeout_s: float | None = None) -> Any:
         """Wait for the job, across restarts of its hosts and of the store.
@@ -359,7 +386,7 @@ class Job:
 
     def _result_in(self, client: JobClient, report: JobReport) -> Payload:
         if (steps := current_steps()) is not None:
-            steps.child_finished(self._record_key)
+            JobOperations(steps).child_finished(self._record_key, has_failed=report.job.phase is not JobPhase.SUCCEEDED)
         if report.job.phase is JobPhase.CANCELLED:
             raise JobCancelledError(f"{report.job.label} was cancelled")
         if report.result is not None:
@@ -431,6 +458,9 @@ class Job:
             with nullcontext() if steps is None else steps.reading_child(self._record_key):
                 read = partial(self._next_parts, has_attempt_ended=has_attempt_ended)
                 runner, batch = await self._as_child(client, read, runner, after, reported_starts)
+            if isinstance(batch, DurableMessage) and not batch.is_pending:
+                await self.result()  # raises its exception, which a calling job stores
+                return
             if isinstance(batch, DurableMessage):
                 reported_starts = batch.starts
                 yield status_of(batch)
@@ -455,8 +485,8 @@ class Job:
     ) -> tuple[bytes, PartsBatch | DurableMessage]:
         """Parts and the process that has them, first asking ``runner``. There are none if the job has succeeded.
 
-        Or else the job, if it is queued again after more than ``reported_starts`` attempts. ``has_attempt_ended``
-        says that ``after`` is the last part of its attempt.
+        Or else the job, if it has failed, or is queued again after more than ``reported_starts`` attempts.
+        ``has_attempt_ended`` says that ``after`` is the last part of its attempt.
         """
         request = JobRequest(self._key, self.id, nested=running_handler() is not None)
         wanted, pause_s = PartsRequest(request.key, after), 0.0
@@ -473,7 +503,7 @@ class Job:
                 return runner, batch
             has_attempt_ended |= batch.ended and batch.first == after + 1
             if job is not None and not job.is_pending:
-                await self._fetch(client)  # raises its exception
+                return runner, job
             if job is not None and job.is_idle and reported_starts is not None and job.starts > reported_starts:
                 return runner, job
             await asyncio.sleep(pause_s)
@@ -509,7 +539,7 @@ async def wait_for_job(job: Job, timeout_s: float | None = None) -> Any:
     Outside a job, it only waits.
 
     Args:
-        job: Usually a child. Submit it with a fixed ``job_id``, so that a replay finds the same one.
+        job: Usually a child.
         timeout_s: Counts from when the calling job first reached this wait. The other job is not cancelled.
 
     Raises:

@@ -43,12 +43,12 @@ from zmqagents.runtime.durable.scheduler.scheduler import DUE_MESSAGES, MESSAGE_
 from zmqagents.runtime.durable.store.approvals import Answer, OpenRequest, decide, read_inbox, send_signal
 from zmqagents.runtime.durable.store.journal_records import (
     Signal,
-    check_resumable,
     lacks_a_child,
     not_found,
     read_children,
     read_history,
     read_journal,
+    resumption_of,
 )
 from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import Codec
@@ -263,6 +263,8 @@ class JobRequest(Struct, omit_defaults=True):
     """Whether a handler waits for the job."""
     seen: int | None = None
     """With ``wait``, for a reader of parts: also respond if the job is at a host, or no longer has this version."""
+    rerun: tuple[str, ...] = ()
+    """For RESUME_JOB: the names of failed steps."""
 
     @property
     def key(self) -> str:
@@ -480,8 +482,7 @@ class JobServer:
         job = await self._get(request)
         if not allows(job, Resumed):
             return False
-        await check_resumable(self._records.store, job)
-        return await self._queue_again(job, Resumed())
+        return await self._queue_again(job, await resumption_of(self._records.store, job, request.rerun))
 
     async def _queue_again(self, job: DurableMessage, event: JobEvent) -> bool:
         applied, latest = await self._records.apply(job, event)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import itertools
+import logging
 import math
 from collections.abc import Awaitable, Callable, Iterable
 from datetime import datetime, timedelta, timezone
@@ -16,6 +17,7 @@ from zmqagents.errors import UnsupportedError
 from zmqagents.runtime import validation
 from zmqagents.runtime.context import current_user, running_handler
 from zmqagents.runtime.durable.core.message import NEVER_MS
+from zmqagents.runtime.durable.core.warnings import Doubt
 from zmqagents.runtime.durable.execution.control import HandlerPhase
 from zmqagents.runtime.durable.execution.handler import current_attempt, current_steps, warn_if_step_is_repeated
 from zmqagents.runtime.durable.execution.outcomes import NO_POLICY, StepPolicy, StoredJournal
@@ -24,6 +26,7 @@ from zmqagents.runtime.durable.jobs.client import Retry, policy_of
 from zmqagents.runtime.durable.store.approvals import ApprovalAsked, Content, JobRun, check_group, to_json
 from zmqagents.runtime.serialization.failures import is_failure
 
+logger = logging.getLogger("zmqagents")
 P = ParamSpec("P")
 T = TypeVar("T")
 
@@ -41,13 +44,16 @@ class StepCall(Protocol):
 
 
 class _Step(StepCall, Protocol):
-    def options(self, *, retry: Retry | None = None, timeout_s: float | None = None) -> StepCall: ...
+    def options(
+        self, *, retry: Retry | None = None, timeout_s: float | None = None, commit: bool = False
+    ) -> StepCall: ...
 
 
 async def _step(name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     """Call a function and store its result or exception, so that later attempts of this job get that instead.
 
     ``step.options(retry=Retry(...), timeout_s=...)`` returns the same function with retries and a timeout for each try.
+    With ``commit=True``, what a sync function changes in its persisted agent is committed together with the step.
     Outside a job, nothing is stored.
 
     Args:
@@ -62,18 +68,24 @@ async def _step(name: str, function: Callable[..., Any], /, *args: Any, **kwargs
 
     Raises:
         Exception: What the function raised, now or in an earlier attempt.
-        SerializationError: The result can't be stored.
+        SerializationError: The result can't be stored. The step has still run, and no retry runs it again.
         MessageTooLargeError: The result is over half of ``max_message_bytes``.
         JobError: The job has reached its limit of steps.
+        RuntimeError: A step with ``commit=True`` can't commit here.
     """
     return await _run_step(NO_POLICY, name, function, *args, **kwargs)
 
 
-def _options(*, retry: Retry | None = None, timeout_s: float | None = None) -> StepCall:
+def _options(*, retry: Retry | None = None, timeout_s: float | None = None, commit: bool = False) -> StepCall:
     """Return ``step`` with these options. Raises TypeError or ValueError for an invalid one."""
     if timeout_s is not None and not validation.as_milliseconds("timeout_s", timeout_s):
         raise ValueError(f"timeout_s={timeout_s}: write more than 0 seconds, or leave it out")
-    policy = StepPolicy(None if retry is None else policy_of(retry), None if timeout_s is None else float(timeout_s))
+    validation.check("commit", commit, bool, "True or False")
+    if commit and timeout_s is not None:
+        raise ValueError("timeout_s can't interrupt the synchronous function of a step with commit=True: leave it out")
+    policy = StepPolicy(
+        None if retry is None else policy_of(retry), None if timeout_s is None else float(timeout_s), commits=commit
+    )
     return cast("StepCall", partial(_step_with_options, policy))
 
 
@@ -86,6 +98,8 @@ async def _run_step(policy: StepPolicy, name: str, function: Callable[..., Any],
     call = partial(function, *args, **kwargs)
     if (steps := current_steps()) is not None:
         return await steps.step(name, call, policy)
+    if policy.commits:
+        raise RuntimeError(f"step {name!r} has commit=True outside the handler of a job: use runtime.submit")
     warn_if_step_is_repeated()
     for tries in itertools.count():
         try:
@@ -216,12 +230,6 @@ def _steps_for(function: str, name: str, deadline_of: Callable[[int], int]) -> S
     return steps
 
 
-def warn_if_repeated(what: str) -> None:
-    """The caller is about to have an effect. Log that if it is a replay that has had it before."""
-    if (attempt := current_attempt.get()) is not None:
-        attempt.warn_if_repeated(what)
-
-
 # -- for the host of conversations and its adapters ----------------------------------------------------------------
 
 
@@ -237,13 +245,22 @@ def all_hosts_read_notes() -> bool:
     return attempt is not None and attempt.runs_this_code() and attempt.all_hosts_replay()
 
 
-def forgo_cleanup() -> None:
-    """The job takes no steps after a cancellation. Raises CancelledError if it runs only to clean up."""
+def begin_turn() -> None:
+    """The job is a turn, which has no clean-up. Raises CancelledError if it runs only to clean up."""
     attempt = current_attempt.get()
     if attempt is not None and attempt.runs_this_code():
-        attempt.cleans_up = False
+        attempt.is_turn = True
         if attempt.steps is not None and attempt.steps.control.phase is not HandlerPhase.RUNNING:
             raise asyncio.CancelledError
+
+
+def warn_of_tool_change(text: str) -> None:
+    """A replay has lost what a tool has changed, or may repeat it. Outside a job, that is only logged."""
+    attempt = current_attempt.get()
+    if attempt is not None and attempt.runs_this_code():
+        attempt.warn(Doubt.LOST_TOOL_CHANGE, text)
+    else:
+        logger.warning("%s", text)
 
 
 def hide_message() -> None:

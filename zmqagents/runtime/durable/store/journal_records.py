@@ -16,6 +16,7 @@ Hiding the whole job would make it vanish for that release's clients. A released
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Collection
 from typing import NamedTuple
 
 import msgspec
@@ -25,7 +26,7 @@ from msgspec.structs import replace
 from zmqagents.errors import AlreadyDecidedError, JobError, JobFinishedError, JobNotFoundError, NotApproverError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.context import User, user_prefix
-from zmqagents.runtime.durable.core.entries import Entry, Path, check_not_acted_on, outlasts_requeueing
+from zmqagents.runtime.durable.core.entries import Entry, Path, outlasts_requeueing, released_by_resuming
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import (
     MAX_LISTED_WAITS,
@@ -36,7 +37,7 @@ from zmqagents.runtime.durable.core.message import (
     Wait,
     encode,
 )
-from zmqagents.runtime.durable.core.transitions import Rechecked, Transition, Woken
+from zmqagents.runtime.durable.core.transitions import Rechecked, Resumed, Transition, Woken
 from zmqagents.runtime.durable.store.schema import ENTRIES, MAILBOX, OWNED, journal_of, split_key
 from zmqagents.runtime.durable.store.storage import PAGE, MessageStore, message_of, new_version, replacement
 from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
@@ -194,9 +195,9 @@ async def read_journal(store: RecordStore, job: DurableMessage) -> tuple[list[tu
     return list(latest.values()), mailbox_of(job, records[0])
 
 
-async def check_resumable(store: RecordStore, job: DurableMessage) -> None:
-    """As ``check_not_acted_on``, for the stored journal."""
-    check_not_acted_on(job, [entry for entry, _ in (await read_journal(store, job))[0]])
+async def resumption_of(store: RecordStore, job: DurableMessage, rerun: Collection[str] = ()) -> Resumed:
+    """The event that resumes a job. Raises JobError; see ``released_by_resuming``."""
+    return Resumed(released_by_resuming(job, [entry for entry, _ in (await read_journal(store, job))[0]], rerun))
 
 
 async def _read_named_children(store: RecordStore, job: DurableMessage) -> list[DurableMessage | None]:

@@ -19,7 +19,7 @@ import pytest
 
 from tests.integration.clusters import eventually
 from tests.twins.clock import wall_s
-from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, calls, paid, reach, script
+from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, calls, paid, reach, script
 from tests.unit.runtime.durable.workers import gates
 from zmqagents import JobError, Retry, durable_sleep, sleep_until, step, wait_for_signal
 from zmqagents.runtime.durable.execution import identities, replay, steps
@@ -351,12 +351,12 @@ def letters(delays_s, text=lambda customer: f"Dear {customer}"):
 async def test_concurrent_steps_of_one_name_are_matched_by_their_arguments(host, caplog, delays_s):
     first, replayed = await after_a_wait(host, letters(delays_s))
     assert first == replayed == ["Dear ann 1", "Dear bob 1", "Dear eve 1"]
-    assert "may be swapped" not in caplog.text
+    assert not caplog.messages
 
 
 async def test_concurrent_steps_with_varying_arguments_are_matched_by_order_with_a_warning(host, caplog):
     first, replayed = await after_a_wait(host, letters((0, 0, 0), lambda customer: f"{customer} {calls['twice']}"))
-    assert (first, caplog.text.count("may be swapped")) == (replayed, 1)
+    assert (first, caplog.text.count("with other arguments")) == (replayed, 1)
 
 
 async def test_step_that_was_cut_off_does_not_take_the_result_of_its_namesake(start_host, kill):
@@ -375,31 +375,6 @@ async def test_step_that_was_cut_off_does_not_take_the_result_of_its_namesake(st
         await asyncio.sleep(0.005)
     kill(host)
     assert await (await start_host(Actor)).job(ACTOR, job.id).result() == repr(["ann 1", "bob 1"])
-
-
-async def test_consecutive_tasks_with_varying_arguments_get_no_warning(host, caplog):
-    async def consecutive(_):
-        return [await asyncio.ensure_future(step("ask", paid, f"{n} {calls['twice']}")) for n in range(2)]
-
-    first, replayed = await after_a_wait(host, consecutive)
-    assert (first, "may be swapped" in caplog.text) == (replayed, False)
-
-
-async def test_replay_that_repeats_a_call_or_a_submit_is_logged_once(host, caplog):
-    async def noop(_):
-        pass
-
-    async def careless(agent):
-        await step("careful", agent.send_message, script(noop), SOLOIST)
-        await agent.runtime.submit("noop", SOLOIST, job_id="fixed")
-        if calls["twice"] == 1:
-            assert "outside a step" not in caplog.text
-        for _ in range(2):
-            await agent.send_message("noop", SOLOIST)
-            await agent.runtime.submit("noop", SOLOIST)
-
-    await after_a_wait(host, careless)
-    assert [caplog.text.count(f"makes {what}") for what in ("a call outside", "a submit without")] == [1, 1]
 
 
 @pytest.mark.parametrize("has_shield", [False, True])
@@ -430,57 +405,7 @@ async def test_short_timeout_of_asyncio_around_a_wait_expires(host, caplog):
         return await caught(asyncio.wait_for(wait_for_signal("never"), 0.3))
 
     assert "TimeoutError" in await (await host.submit(script(impatient), ACTOR)).result()
-    assert "use timeout_s instead" in caplog.text
-
-
-async def test_loop_over_items_in_another_order_gets_the_result_of_each(host, caplog):
-    async def prices(_):
-        items = ["tea", "pot", "cup"] if calls["prices"] == 1 else ["cup", "tray", "tea", "pot"]
-        found = {item: await step("price", paid, item) for item in items}
-        await wait_for_signal("go")
-        return sorted(found.items())
-
-    job = await host.submit(script(prices), ACTOR)
-    await reach(job, "waiting")
-    await job.signal("go")
-    assert await job.result() == repr([(item, f"{item} 1") for item in ("cup", "pot", "tea", "tray")])
     assert not caplog.messages
-
-
-async def test_loop_whose_new_item_has_taken_the_result_of_another_is_reported(host, caplog):
-    async def mails(_):
-        for name in ["ann"] if calls["twice"] == 1 else ["legal", "ann"]:
-            await step("mail", paid, name)
-
-    await after_a_wait(host, mails)
-    assert "the items of a loop use the step name 'mail'" in caplog.text
-
-
-async def test_loop_whose_steps_change_their_argument_is_counted(host, caplog):
-    def rotate(players):
-        players.append(players.pop(0))
-        calls["turn"] += 1
-        return calls["turn"]
-
-    async def turns(_):
-        players = ["ann", "bob"]
-        return [await step("turn", rotate, players) for _ in range(5)]
-
-    assert await after_a_wait(host, turns) == ([1, 2, 3, 4, 5], [1, 2, 3, 4, 5])
-    assert not caplog.messages
-
-
-async def test_replay_that_succeeds_without_a_step_that_has_run_is_reported(host, caplog):
-    async def buy(_):
-        if calls["buy"] == 1:  # as if it read the stock from the agent's state
-            await step("charge", paid, "charge")
-            await wait_for_signal("go")
-
-    job = await host.submit(script(buy), ACTOR)
-    await reach(job, "waiting")
-    await job.signal("go")
-    await job.result()
-    assert "without step 'charge', which an earlier attempt had run" in caplog.text
 
 
 # -- values

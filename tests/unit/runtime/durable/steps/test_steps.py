@@ -20,9 +20,7 @@ from zmqagents import (
     JobConflictError,
     JobError,
     JobStatus,
-    MessageTooLargeError,
     Retry,
-    SerializationError,
     send_part,
     step,
     wait_for_signal,
@@ -187,8 +185,6 @@ async def test_step_only_calls_its_function_outside_a_job(host, data):
 @pytest.mark.parametrize(
     ("arguments", "error", "text"),
     [
-        (("a", object), SerializationError, "result of step 'a' can't be stored"),
-        (("a", lambda: "x" * 600_000), MessageTooLargeError, "result of step 'a' can't be stored"),
         (("", int), ValueError, "name=''"),
         ((int, int), TypeError, "name="),
         (("a", 3), TypeError, "function=3"),

@@ -1,0 +1,74 @@
+"""What a replay can't vouch for. A warning names the step or the key, and what to change; it changes no result."""
+
+from __future__ import annotations
+
+from enum import Enum
+
+from zmqagents._text import abridged
+from zmqagents.runtime.durable.core.message import JobWarning
+
+MAX_WARNINGS = 8  # in the job's header, which every scan reads
+MAX_NAME_CHARS = 160
+_MORE = JobWarning("more", "the job has further warnings, which only the log has")
+_COMMIT = "make the change in a step with step.options(commit=True), or after the last step and wait"
+_VARYING = "read the time, the agent's state and whatever else can vary in a step"
+
+
+class Doubt(Enum):
+    """The kinds of warnings, each with its text."""
+
+    OTHER_ARGUMENTS = (
+        "{} was replayed with other arguments than it had, and has got its stored outcome all the same: "
+        f"{_VARYING}, or put the item into the step's name"
+    )
+    OTHER_MESSAGE = (
+        f"{{}} was replayed with another message, which was not sent; the first one stands: {_VARYING}, or pass an id"
+    )
+    INDISTINGUISHABLE = (
+        "{} can't be told from a concurrent step with its name, so their outcomes may be swapped: put the item into"
+        " the step's name"
+    )
+    SKIPPED = f"{{}} had its effect in an earlier attempt, but the job has finished without it: {_VARYING}"
+    SKIPPED_COMPENSATION = (
+        "{} acted on a failure that a retry has undone since: if it compensates, raise another exception `from None`;"
+        " if it only reports, move it into the step that fails"
+    )
+    LOST_CHANGE = (
+        "{} of the agent's state, but that was lost with its attempt, and a replay doesn't run the step: use"
+        " step.options(commit=True), or change the state from the step's result"
+    )
+    REPEATED_CHANGE = f"the replay has changed {{}} of the agent's state again: {_COMMIT}"
+    COMMITTED_CHANGE = f"{{}} has committed changes to the agent's state, which its replay makes again: {_COMMIT}"
+    TIMER = (
+        "the job was suspended at {} under a timeout or timer of asyncio, which can't expire then: use timeout_s or"
+        " durable_sleep"
+    )
+    REPEATED_EFFECT = "the replay has repeated {} outside a step: put it into a step"
+    EFFECT_OF_SUSPENSION = (
+        "{} was made while the handler was cancelled only to continue later, as by a suspension: put it into a step"
+    )
+    EXPIRED_CALL = (
+        "{} has repeated a call after the callee may have forgotten its outcome, so it may have been applied twice:"
+        " submit a job instead"
+    )
+    UNRECORDED = "{} was not recorded, since the journal is full, so a replay repeats it: pass an id"
+    FUTILE_RETRIES = (
+        "{} failed, and no retry runs it again, since the job has gone on from that: use resume(rerun=...), and raise"
+        " `from` the step's exception or raise an exception group"
+    )
+    LOST_TOOL_CHANGE = "{}"
+
+    def about(self, name: str, place: str) -> JobWarning:
+        """``name`` is that of a step or a key, and ``place`` a line of the application, if that is known."""
+        name = abridged(name, 2 * MAX_NAME_CHARS if self is Doubt.LOST_TOOL_CHANGE else MAX_NAME_CHARS)
+        # The items of a loop, whose names differ, would crowd out all else.
+        subject = f"{self.name} {place or name}"
+        return JobWarning(subject, self.value.format(name) + (f" ({place})" if place else ""))
+
+
+def with_warning(warnings: tuple[JobWarning, ...], new: JobWarning) -> tuple[JobWarning, ...]:
+    """The same tuple if the job has one with that subject already."""
+    subjects = [one.subject for one in warnings]
+    if new.subject in subjects or _MORE.subject in subjects:
+        return warnings
+    return (*warnings, new if len(warnings) < MAX_WARNINGS - 1 else _MORE)

@@ -1,0 +1,236 @@
+"""A job and the state of its persisted agent: steps that commit it, and changes that a replay would get wrong.
+
+With ``per_agent=1`` an unfinished attempt is rolled back, so what a step has changed is lost. Without it, the changes
+are committed, so a replay repeats those that were made outside steps. Both are found by comparing snapshots. A
+difference counts only where no other code can have made it, so a warning is never due to a neighbour.
+
+A step that commits runs while neither its journal nor its agent can begin another write. Then its entry and the state
+share one transaction, and each is never stored without the other.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from typing import Any, TypeVar
+from weakref import WeakSet
+
+from zmqagents.errors import SerializationError, StateError
+from zmqagents.runtime.activations.interleaving import EndStep, Stepwise, snapshot_of
+from zmqagents.runtime.activations.persistence import present_state, state_of
+from zmqagents.runtime.activations.rollback import changed_keys, members_of_state
+from zmqagents.runtime.activations.state_manager import Activation, StateManager
+from zmqagents.state.records import Write
+
+T = TypeVar("T")
+
+MAX_RESUMPTIONS = 16  # that are observed one by one, since each costs two snapshots
+MAX_KEYS = 4  # that a warning names
+
+_unobservable: WeakSet[type[Any]] = WeakSet()
+"""The agent classes whose ``save_state`` has waited or failed in the middle of a handler."""
+
+
+def _snapshot(activation: Activation) -> bytes | None:
+    if type(activation.agent) in _unobservable:
+        return None
+    if (state := snapshot_of(activation.agent)) is None:
+        _unobservable.add(type(activation.agent))
+    return state
+
+
+class ChangeWatch:
+    """Finds the keys of the state that a piece of code changes.
+
+    Args:
+        is_undisturbed: Whether no other task of the job can change the state, or its changes count too.
+    """
+
+    def __init__(self, activation: Activation, is_undisturbed: Callable[[], bool]) -> None:
+        self._activation = activation
+        self._is_undisturbed = is_undisturbed
+        self._last = _snapshot(activation)
+        self._solitude = activation.solitude
+        self._resumptions = 0
+        self._is_running = False
+        self._changes: dict[Any, tuple[bytes | None, bytes | None]] = {}
+        """By key: its value before the code first changed it, and after it last did."""
+
+    @property
+    def is_alone(self) -> bool:
+        """Whether all changes since the last snapshot are that code's."""
+        is_only_handler = self._solitude is not None and self._solitude == self._activation.solitude
+        return is_only_handler and self._is_undisturbed()
+
+    def begin_resumption(self) -> EndStep:
+        """For ``Stepwise``. Nothing else runs until the code is suspended again."""
+        if self._resumptions >= MAX_RESUMPTIONS:
+            return None
+        if self._resumptions:
+            self.compare()
+        self._resumptions += 1
+        self._is_running = True
+        return self._end_resumption
+
+    def _end_resumption(self) -> None:
+        if self._last is not None:
+            self.compare()
+        self._is_running = False
+
+    def compare(self) -> None:
+        """Account for what has changed since the last snapshot."""
+        before, is_own = self._last, self._is_running or self.is_alone
+        self.skip()
+        if is_own and before is not None and self._last not in (None, before):
+            old, new = members_of_state(before), members_of_state(self._last or b"")
+            for key in old | new:
+                if old.get(key) != new.get(key):
+                    self._changes[key] = self._changes.get(key, (old.get(key),))[0], new.get(key)
+
+    def skip(self) -> None:
+        """Ignore it instead."""
+        self._last = _snapshot(self._activation)
+        self._solitude = self._activation.solitude
+
+    def close(self) -> str:
+        """Stop, and list the keys that have ended up with another value."""
+        self.compare()
+        self._resumptions = MAX_RESUMPTIONS
+        self._last = None
+        return ", ".join([repr(key) for key, (old, new) in self._changes.items() if old != new][:MAX_KEYS])
+
+
+class AgentState:
+    """For one attempt whose agent is persisted. Create it just before the handler runs."""
+
+    def __init__(
+        self, states: StateManager, activation: Activation, *, is_exclusive: bool, is_interleaved: bool
+    ) -> None:
+        self._states = states
+        self._activation = activation
+        self.is_exclusive = is_exclusive
+        self.may_commit = not is_interleaved
+        """Else it would commit half of what the lock's holder does."""
+        self._watches: list[ChangeWatch] = []
+        self.replay_watch: ChangeWatch | None = None
+        self._base = activation.digest
+        """The hash of the state without the handler's changes. It lacks others' uncommitted changes too."""
+        if not is_exclusive and not activation.was_saved:  # a state may change as it is loaded, or be new
+            if activation.initial_digest is None:
+                activation.initial_digest = hash(_snapshot(activation))
+            self._base = activation.initial_digest
+        self._solitude = activation.solitude_of_next
+
+    # -- changes ---------------------------------------------------------------------------------------------------
+
+    def may_have_changed(self) -> bool:
+        """For an agent without a lock: whether the handler may have made a change that a replay would repeat."""
+        state = _snapshot(self._activation)
+        return state is None or hash(state) != self._base
+
+    def has_changed(self) -> bool:
+        """Whether it certainly has. Ask once it has ended."""
+        was_alone = self._solitude is not None and self._solitude == self._activation.handlers_begun
+        return was_alone and type(self._activation.agent) not in _unobservable and self.may_have_changed()
+
+    def watch_replay(self, handler: Coroutine[Any, Any, T]) -> Awaitable[T]:
+        """Observe the handler until ``end_replay``."""
+        watch = self.replay_watch = ChangeWatch(self._activation, lambda: True)
+        self._watches.append(watch)
+        return Stepwise(handler, watch.begin_resumption)
+
+    def end_replay(self) -> str:
+        """The handler has got as far as an earlier attempt. Lists the keys that it has changed on the way."""
+        watch, self.replay_watch = self.replay_watch, None
+        return "" if watch is None else self.end_watch(watch)
+
+    def watch_step(self, is_sequential: Callable[[], bool]) -> ChangeWatch:
+        """A step begins. ``is_sequential`` says that no other task of the job has taken part so far."""
+        self._watches.append(ChangeWatch(self._activation, is_sequential))
+        return self._watches[-1]
+
+    def end_watch(self, watch: ChangeWatch) -> str:
+        """Lists the keys that were changed."""
+        self._watches.remove(watch)
+        return watch.close()
+
+    # -- steps that commit -----------------------------------------------------------------------------------------
+
+    async def uncommitted_keys(self) -> list[str]:
+        """Wait until ``change`` may begin. Returns the keys that the lock's holder has changed. Raises StateError."""
+        activation = self._activation
+        while activation.saving is not None and not activation.ended:
+            await self._states.wait_for_snapshot(activation)
+        others = activation.other_changes
+        if not self.is_exclusive or others is None:
+            return []
+        if others.base is None:
+            is_undisturbed = others.state is None and not others.running
+            if is_undisturbed and hash(await self._save()) == activation.digest:
+                return []
+            await others.load_base()
+        present = await self._save()
+        keys = changed_keys(others.with_running() or others.state or others.base, present)
+        if keys is None:
+            raise StateError(f"the committed state of {activation.key} can't be read")
+        return keys
+
+    async def _save(self) -> bytes:
+        try:
+            return await state_of(self._activation.agent)
+        except Exception as error:
+            raise StateError(f"save_state() of {self._activation.key} failed: {error!r}") from error
+
+    async def change(self, function: Callable[[], Any], encode: Callable[[Any], T]) -> tuple[Any, T, bytes]:
+        """Call the function. Returns its result, also encoded, and the state, which ``commit`` must get at once.
+
+        If it raises, or either can't be stored, the state is restored.
+        """
+        activation = self._activation
+        with self._states.snapshots_held(activation):
+            before = await state_of(activation.agent)
+            for watch in self._watches:
+                watch.compare()
+            try:
+                result = _call_synchronously(function)
+                encoded, after = encode(result), await self._storable_state()
+            except BaseException:
+                await self._restore(before)
+                raise
+            finally:
+                for watch in self._watches:
+                    watch.skip()
+        if hash(before) == self._base:
+            self._base = hash(after)
+        if activation.other_changes is not None:
+            activation.other_changes.start_from(after)
+        return result, encoded, after
+
+    async def _storable_state(self) -> bytes:
+        state = await state_of(self._activation.agent)
+        if len(state) > self._states.max_bytes:
+            raise SerializationError(f"the state would have {len(state):,} bytes, which is over max_message_bytes")
+        return state
+
+    async def _restore(self, state: bytes) -> None:
+        activation, agent = self._activation, self._activation.agent
+        try:
+            if snapshot_of(agent) != state:
+                await agent.load_state(await present_state(activation.key, type(agent), state))
+        except BaseException:
+            self._states.discard(activation, "the changes of a step that failed could not be undone")
+            raise
+
+    def commit(self, state: bytes, writes: Sequence[Write]) -> asyncio.Future[None]:
+        """The future raises StateError, and the activation has then ended."""
+        return self._states.commit_state(self._activation, state, writes)
+
+
+def _call_synchronously(function: Callable[[], Any]) -> Any:
+    result = function()
+    if inspect.isawaitable(result):
+        if inspect.iscoroutine(result):
+            result.close()  # else a warning would follow the error
+        raise TypeError("a step with commit=True needs a synchronous function: do what has to wait in another step")
+    return result

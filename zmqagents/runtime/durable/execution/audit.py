@@ -1,0 +1,104 @@
+"""Compares an attempt with the earlier ones, and gives the job a warning where its own code defeats replay."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from functools import partial
+from typing import Any, TypeVar
+
+from zmqagents.runtime.activations.interleaving import Stepwise
+from zmqagents.runtime.durable.core.entries import Entry, Path, label_of, rerun_name_of
+from zmqagents.runtime.durable.core.warnings import Doubt
+from zmqagents.runtime.durable.execution.control import Control, Suspendable
+from zmqagents.runtime.durable.execution.identities import Identities
+from zmqagents.runtime.durable.execution.journal import Journal
+from zmqagents.runtime.durable.execution.replay import Order
+from zmqagents.runtime.durable.execution.scopes import Scope, StepCall
+from zmqagents.runtime.durable.execution.stacks import Site, own_frames
+from zmqagents.state.store import OUTCOMES_KEPT_S
+
+T = TypeVar("T")
+
+
+class ReplayAudit:
+    """For one attempt. A conversation's turn skips steps and changes its agent by design, and has its own checks."""
+
+    def __init__(self, attempt: Suspendable, journal: Journal, control: Control) -> None:
+        self._attempt = attempt
+        self._journal = journal
+        self._control = control
+        self.warn = attempt.warn
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether an earlier attempt has got further."""
+        return self._control.order.is_replaying or self._control.has_unreached_wait()
+
+    def site_of(self, function: Callable[[], Any] | None) -> Site | None:
+        """The line that asks for a step. One that is a task of its own has none, so that of its function serves."""
+        code = getattr(function.func, "__code__", None) if isinstance(function, partial) else None
+        return Site.of(own_frames()) or (None if code is None else Site(code.co_filename, code.co_firstlineno))
+
+    # -- the agent's state -----------------------------------------------------------------------------------------
+
+    def check_caught_up(self) -> None:
+        """The handler has got a stored outcome, or reached a wait. If that was the last, its replay is over."""
+        state = self._attempt.state
+        if state is not None and state.replay_watch is not None and not self.is_behind and (keys := state.end_replay()):
+            self.warn(Doubt.REPEATED_CHANGE, keys)
+
+    async def watch_step(self, step: Entry, call: Coroutine[Any, Any, T]) -> T:
+        """Await an outermost step's function, and note in its entry what it changes."""
+        state, order = self._attempt.state, self._control.order
+        if state is None or self._attempt.is_turn:
+            return await call
+        watch = state.watch_step(lambda: order.is_sequential)
+        try:
+            return await (call if watch.is_alone else Stepwise(call, watch.begin_resumption))
+        finally:
+            step.changed = state.end_watch(watch) or step.changed
+
+    def check_not_lost(self, replayed: Entry) -> None:
+        """The step has changed the agent's state when it ran."""
+        state = self._attempt.state
+        if state is not None and (state.is_exclusive or self._journal.job.was_lost_since(replayed.ended_ms)):
+            self.warn(Doubt.LOST_CHANGE, f"{label_of(replayed)} has changed {replayed.changed}", _site_in(replayed))
+
+    # -- steps -----------------------------------------------------------------------------------------------------
+
+    def check_skipped(self, scope: Path, order: Order, identities: Identities) -> None:
+        """The handler, or the step with this path, has returned."""
+        if self._attempt.is_turn or not (scope or self._journal.loaded_count):
+            return
+        entries = [one for counts in self._journal.entries.names_in(scope).values() for one in counts.values()]
+        operations = (one for one in entries if one.is_operation and one.outcome != "failed")
+        skipped = [*order.undelivered_steps(), *(one for one in operations if not identities.is_claimed(one))]
+        undone = {one.replaces for one in entries if one.replaces is not None}
+        for entry in skipped:
+            followed = {index for index in undone if entry.seen and index <= entry.seen[-1]}
+            if followed.isdisjoint(self._journal.job.rerun):  # else an operator has asked for that
+                self.warn(Doubt.SKIPPED_COMPENSATION if followed else Doubt.SKIPPED, label_of(entry), _site_in(entry))
+
+    def check_retries(self) -> None:
+        """The job has used up its retries, and its last exception was no step's."""
+        standing = (one for one in self._journal.entries.within(()) if one.outcome == "failed" and not one.released)
+        names = [repr(rerun_name_of(one)) for one in standing if len(one.path) == 1]
+        if names and not self._attempt.is_turn:
+            self.warn(Doubt.FUTILE_RETRIES, f"step {', '.join(names[:10])}")
+
+    def check_not_expired(self, scope: Scope, step: Entry, call: StepCall) -> None:
+        """A step is about to make a call, which its callee may have applied before."""
+        journal = self._journal
+        sent_ms = call.round.sent_ms
+        # No entry shows a step that was cut off, but it is one that follows no outcome of this attempt.
+        if not sent_ms and max(step.seen) < journal.loaded_count and (since_ms := journal.job.cut_off_since_ms):
+            outer = scope.outer
+            while outer is not None:
+                sent_ms = max(sent_ms, since_ms, 0 if outer.inside is None else outer.inside[0].seen_ms)
+                outer = outer.outer
+        if sent_ms and journal.now_ms() - sent_ms > OUTCOMES_KEPT_S * 1_000:
+            self.warn(Doubt.EXPIRED_CALL, label_of(step))
+
+
+def _site_in(entry: Entry) -> Site | None:
+    return None if entry.site is None else Site(*entry.site)

@@ -1,0 +1,269 @@
+"""Digests of a step's arguments, by which a replay recognizes a concurrent step, and notices that any step has changed.
+
+A digest covers all plain data, however large. Any other value, such as a client, is *opaque*: it is not digested, and
+is equal only to itself within one attempt.
+
+A function without arguments gets them through its closure. The variables of the job's own code count as arguments.
+Any others may be a cache or a log that outlives the attempt, so they serve only to tell concurrent steps apart.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import datetime as dt
+import hashlib
+import inspect
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from decimal import Decimal
+from enum import Enum
+from fractions import Fraction
+from functools import partial
+from itertools import islice
+from pathlib import PurePath
+from types import FunctionType, NoneType
+from typing import Any
+from uuid import UUID
+
+import msgspec
+from autogen_core import AgentId, TopicId
+from pydantic import BaseModel
+
+from zmqagents.runtime.durable.core.entries import Entry
+from zmqagents.runtime.durable.core.message import Payload
+from zmqagents.runtime.durable.execution.stacks import own_frames, suspended_frames
+
+_NOTHING = b"\0"  # the digest of no arguments; an empty one is unknown
+_PLAIN = frozenset([str, bytes, int, float, bool, NoneType])
+_SCALARS = (str, bytes, int, float, NoneType, Enum, UUID, Decimal, dt.date, dt.time, dt.timedelta, PurePath)
+_IDS = (AgentId, TopicId)
+_TEXTUAL = (*_SCALARS, *_IDS, complex, Fraction, range)
+_encode = msgspec.msgpack.encode
+
+
+def digest_of(data: bytes) -> bytes:
+    """Eight bytes suffice among the steps of one name."""
+    return hashlib.blake2b(data, digest_size=8).digest()
+
+
+def digest_of_value(value: Any) -> bytes:
+    """That of the plain data in a value."""
+    return _Digester(None, covers_closures=False).digest(value)
+
+
+def digest_of_message(message: Any, encode: Callable[[Any], Payload]) -> bytes:
+    """That of all of a message. Its payload serves only for opaque values, since it has sets in any order."""
+    digester = _Digester(None, covers_closures=False)
+    digest = digester.digest((type(message).__name__, message))
+    return digest_of(encode(message)[2]) if digester.opaque else digest
+
+
+def is_self_contained(call: Callable[[], Any]) -> bool:
+    """Whether it is a plain function with scalar arguments, which can reach no object of its caller."""
+    if not isinstance(call, partial) or type(call.func) is not FunctionType or call.func.__closure__:
+        return False
+    return not call.func.__defaults__ and _PLAIN.issuperset(map(type, (*call.args, *call.keywords.values())))
+
+
+class Arguments:
+    """Those of one step. ``owner`` is the task that runs the enclosing step, or the handler."""
+
+    __slots__ = ("_call", "_owner", "opaque")
+
+    def __init__(self, call: Callable[[], Any], owner: asyncio.Task[Any] | None) -> None:
+        self._call = call if isinstance(call, partial) else partial(call)
+        self._owner = owner
+        self.opaque: list[Any] = []
+        """What ``describe`` has left out, for a concurrent step."""
+
+    def describe(self, entry: Entry, *, is_concurrent: bool) -> None:
+        """Set the entry's digests."""
+        call = self._call
+        has_arguments = bool(call.args or call.keywords)
+        if not entry.arguments:  # else the step has begun, and may have changed them
+            entry.arguments = _plain_digest(call) or self._digest(_Digester(self._owner, covers_closures=False))
+        if is_concurrent:
+            digester = _Digester(self._owner, covers_closures=True)
+            whole = _plain_digest(call) or self._digest(digester)
+            entry.closure = whole if digester.has_foreign_closure else b""
+            entry.digest = digest_of_0_4_0(call)
+            self.opaque = [*digester.opaque, *(_identity_of(call.func) if has_arguments else ())]
+
+    def _digest(self, digester: _Digester) -> bytes:
+        call = self._call
+        if call.args or call.keywords:
+            return digester.digest((call.args, call.keywords))
+        members = digester.members_of(call.func)
+        return digester.digest(members) if members else _NOTHING
+
+    def digest_of_0_4_0(self) -> bytes:
+        """To compare with an entry of that release."""
+        return digest_of_0_4_0(self._call)
+
+
+def are_identical(ones: list[Any], others: list[Any]) -> bool:
+    """Whether two steps have the same opaque values."""
+    return len(ones) == len(others) and all(
+        one is other or (type(one) in _PLAIN and type(other) is type(one) and one == other)
+        for one, other in zip(ones, others, strict=True)
+    )
+
+
+def _plain_digest(call: partial[Any]) -> bytes:
+    """The usual case, in a fifth of the time. Empty for any other."""
+    if call.args and not call.keywords and _PLAIN.issuperset(map(type, call.args)):
+        try:
+            return digest_of(_encode(call.args))
+        except (OverflowError, UnicodeEncodeError):  # a huge integer, or a lone surrogate
+            pass
+    return b""
+
+
+def _identity_of(function: Any) -> list[Any]:
+    """Methods and nested functions are created anew for each use."""
+    if isinstance(function, FunctionType):
+        return [function.__code__, *(function.__defaults__ or ()), *(value for _, value in _closure_of(function))]
+    if inspect.isroutine(function) and hasattr(function, "__self__"):
+        return [function.__name__, function.__self__]
+    return [function]
+
+
+def _closure_of(function: FunctionType) -> Iterator[tuple[str, Any]]:
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # not assigned yet
+            yield name, cell.cell_contents
+
+
+class _Digester:
+    """With ``covers_closures``, it also digests the closures and the objects of functions from outside the job."""
+
+    def __init__(self, owner: asyncio.Task[Any] | None, *, covers_closures: bool) -> None:
+        self._owner = owner
+        self._covers_closures = covers_closures
+        self.has_foreign_closure = False
+        self.opaque: list[Any] = []
+
+    def digest(self, value: Any) -> bytes:
+        known = len(self.opaque)
+        try:
+            return digest_of(_encode(value, enc_hook=self.members_of, order="deterministic"))
+        except Exception:  # noqa: BLE001 - keys that can't be sorted, a huge integer, a cycle, a property that raises
+            del self.opaque[known:]
+            return self._walk(value, set())
+
+    def _walk(self, value: Any, enclosing: set[int]) -> bytes:
+        """Many times slower, but it takes any value."""
+        if isinstance(value, _TEXTUAL):
+            text = hex(value) if type(value) is int else repr(value)  # ``repr`` refuses very long integers
+            return digest_of(text.encode(errors="surrogatepass"))
+        if id(value) in enclosing:
+            return _NOTHING
+        enclosing.add(id(value))
+        try:
+            members = _items_of(value)
+            digests = [self._walk(one, enclosing) for one in members or [self.members_of(value)]]
+            return digest_of(b"".join(sorted(digests) if isinstance(value, (dict, set, frozenset)) else digests))
+        except Exception:  # noqa: BLE001 - an application's object may raise anything, or be nested too deeply
+            self.opaque.append(value)
+            return _NOTHING
+        finally:
+            enclosing.remove(id(value))
+
+    def members_of(self, value: Any) -> Any:
+        """What stands for a value that msgspec doesn't encode. None for an opaque one."""
+        if isinstance(value, _TEXTUAL):
+            return str(value)
+        if isinstance(value, BaseModel):  # without cached properties, which the result of a replayed step lacks
+            return [*(vars(value).get(name) for name in type(value).model_fields), value.model_extra]
+        if isinstance(value, (Mapping, deque)):
+            return dict(value) if isinstance(value, Mapping) else list(value)
+        if isinstance(value, partial):
+            return value.func, value.args, value.keywords
+        if isinstance(value, FunctionType):
+            return self._captured_by(value)
+        if inspect.ismethod(value) and self._covers_closures:
+            self.has_foreign_closure = True
+            self.opaque.append(value.__name__)
+            return [value.__self__]
+        if hasattr(type(value), "SerializeToString"):  # Protobuf
+            return value.SerializeToString(deterministic=True)
+        if hasattr(type(value), "tolist"):  # an array
+            return value.tolist()
+        self.opaque += _identity_of(value)
+        return None
+
+    def _captured_by(self, function: FunctionType) -> list[Any]:
+        self.opaque.append(function.__code__)
+        if not function.__closure__ and not function.__defaults__:
+            return []
+        frames = [frame.f_code for frame in (*own_frames(), *suspended_frames(self._owner))]
+        if any(function.__code__ in code.co_consts for code in frames):  # the job's code has just defined it
+            captured = list(function.__defaults__ or ())
+            for name, value in _closure_of(function):
+                (captured if any(name in code.co_cellvars for code in frames) else self.opaque).append(value)
+            return captured
+        if not self._covers_closures:
+            return []
+        self.has_foreign_closure = True
+        return [function.__defaults__, *(value for _, value in _closure_of(function))]
+
+
+def _items_of(value: Any) -> list[Any] | None:
+    """Those of a container that msgspec encodes, with its length, so that the list is not empty."""
+    if isinstance(value, (dict, list, tuple, set, frozenset, bytearray)):
+        return [len(value), *(value.items() if isinstance(value, dict) else value)]
+    if isinstance(value, msgspec.Struct):
+        return [0, *msgspec.structs.astuple(value)]
+    if dataclasses.is_dataclass(value) and not isinstance(value, type):
+        return [0, *(getattr(value, member.name) for member in dataclasses.fields(value))]
+    return None
+
+
+# -- release 0.4.0 -------------------------------------------------------------------------------------------------
+# Its entries have only this digest. Concurrent steps still store it, for a host of that release.
+
+_MAX_VALUES_0_4_0 = 256
+
+
+def digest_of_0_4_0(call: partial[Any]) -> bytes:
+    """A hash of the first values among a call's arguments, or else in its function's closure."""
+    if plain := _plain_digest(call):
+        return plain
+    digest = hashlib.blake2b(digest_size=8)
+    pending: list[Any] = [call]
+    for _ in range(_MAX_VALUES_0_4_0):
+        if not pending:
+            break
+        value = pending.pop(0)
+        if isinstance(value, bytes):
+            digest.update(value + b"\0")
+        elif isinstance(value, (*_SCALARS, *_IDS)):
+            text = hex(value) if type(value) is int else str(value)
+            digest.update(text.encode(errors="replace") + b"\0")
+        else:
+            digest.update(b"\1")
+            with suppress(Exception):  # an application's object may raise anything, and is then opaque
+                pending += islice(_members_in_0_4_0(value), _MAX_VALUES_0_4_0)
+    return digest.digest()
+
+
+def _members_in_0_4_0(value: Any) -> Iterator[Any]:
+    if isinstance(value, partial):
+        yield from (value.args, value.keywords) if value.args or value.keywords else (value.func,)
+    elif isinstance(value, (list, tuple)):
+        yield from value
+    elif isinstance(value, (set, frozenset)):
+        yield from sorted(repr(item) for item in value if isinstance(item, _SCALARS))
+    elif isinstance(value, Mapping):
+        yield from value.items()
+    elif isinstance(value, BaseModel):
+        yield from vars(value).values()
+    elif dataclasses.is_dataclass(value) and not isinstance(value, type):
+        yield from (getattr(value, member.name) for member in dataclasses.fields(value))
+    elif inspect.ismethod(value):
+        yield value.__self__
+    elif isinstance(value, FunctionType):
+        yield value.__defaults__
+        yield from (captured for _, captured in _closure_of(value))

@@ -1,0 +1,67 @@
+"""What the runtime's own methods ask of the job whose handler calls them: calls, events and reminders."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import Coroutine
+from typing import Any
+from uuid import UUID
+
+from msgspec.structs import replace
+
+from zmqagents.runtime.calls.client import Call
+from zmqagents.runtime.dispatch.delivery import denies_execution
+from zmqagents.runtime.durable.core.warnings import Doubt
+from zmqagents.runtime.durable.execution.handler import current_attempt
+from zmqagents.runtime.durable.execution.scopes import StepCall
+
+
+def refuse_while_suspending() -> None:
+    """Raises CancelledError, as a step does, if the caller may be taking a suspension for its job's cancellation."""
+    if (attempt := current_attempt.get()) is not None and attempt.will_continue():
+        raise asyncio.CancelledError
+
+
+def warn_if_repeated(what: str) -> None:
+    """The caller is about to have an effect that no entry records."""
+    attempt = current_attempt.get()
+    if attempt is not None and attempt.steps is not None and attempt.runs_this_code() and attempt.steps.is_repeating:
+        attempt.warn(Doubt.REPEATED_EFFECT, what)
+
+
+def as_call_of_job(call: Call, work: Coroutine[Any, Any, Any], *, needs_id: bool) -> Coroutine[Any, Any, Any]:
+    """What to await in place of ``work``, which sends the call. In a step, the call gets an id; see ``scopes.py``."""
+    attempt = current_attempt.get()
+    if attempt is None or attempt.steps is None or not attempt.runs_this_code():
+        return work
+    steps = attempt.steps
+    scope, job = steps.current_scope(), steps.journal.job
+    if scope.entry is None or scope.has_ended:
+        if attempt.will_continue():
+            attempt.warn(Doubt.EFFECT_OF_SUSPENSION, f"a call to {call.key}")
+        elif steps.is_repeating:
+            attempt.warn(Doubt.REPEATED_EFFECT, f"a call to {call.key}")
+        return work
+    if not needs_id or attempt.is_interrupted():
+        return work
+    step_call = scope.new_call(scope.entry, call.key, call.message)
+    steps.audit.check_not_expired(scope, scope.entry, step_call)
+    identity = job.key, job.created_us, job.planned_ms, scope.path, step_call.name, step_call.round.number
+    digest = hashlib.blake2b(repr(identity).encode(), digest_size=16).digest()
+    call.message_id = str(UUID(bytes=digest, version=5))  # unlike a generated id, it makes a callee store its outcome
+    return _tracked(call, work, step_call, steps.journal.now_ms())
+
+
+async def _tracked(call: Call, work: Coroutine[Any, Any, Any], step_call: StepCall, now_ms: int) -> Any:
+    earlier = step_call.round
+    step_call.round = replace(earlier, sent_ms=earlier.sent_ms or now_ms)
+    try:
+        response = await work
+    except BaseException as error:
+        step_call.has_outcome = call.has_raised
+        if denies_execution(error):
+            step_call.round = earlier
+        raise
+    step_call.has_outcome = True
+    return response

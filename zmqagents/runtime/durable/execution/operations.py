@@ -1,0 +1,216 @@
+"""What a job does to other jobs: submissions and signals.
+
+A submission or a signal without an id is an *operation*. Its entry has a random id, and is written before the request,
+so every replay sends the same id, or nothing once the request is known to have ended. Operations are stored as notes,
+which earlier releases skip. They have no place in the order of outcomes, and make no failure stand.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Protocol, TypeAlias
+
+from msgspec.structs import replace
+
+from zmqagents._platform import environment
+from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.durable.core.entries import MAX_STEPS, Entry
+from zmqagents.runtime.durable.core.message import JobPhase, Kind
+from zmqagents.runtime.durable.core.warnings import Doubt
+from zmqagents.runtime.durable.execution.audit import ReplayAudit
+from zmqagents.runtime.durable.execution.control import Control, HandlerPhase
+from zmqagents.runtime.durable.execution.identities import Identities
+from zmqagents.runtime.durable.execution.journal import Journal
+from zmqagents.runtime.durable.execution.outcomes import OutcomeCodec
+from zmqagents.runtime.durable.execution.replay import Order
+from zmqagents.runtime.durable.execution.scopes import Scope
+from zmqagents.runtime.durable.store.schema import key_of
+from zmqagents.runtime.serialization.failures import is_failure
+
+Request: TypeAlias = Callable[[str], Awaitable[None]]
+"""Sends a submission or a signal under this id."""
+
+
+class Steps(Protocol):
+    """What operations need of ``StepRunner``."""
+
+    journal: Journal
+    control: Control
+    outcomes: OutcomeCodec
+    audit: ReplayAudit
+
+    @property
+    def is_repeating(self) -> bool:
+        """Whether an earlier attempt has got further than the calling code."""
+
+    def current_scope(self) -> Scope:
+        """That of the calling code."""
+
+    def inside(self, scope: Scope) -> tuple[Order, Identities]:
+        """What orders and names the entries in a scope."""
+
+
+def new_id() -> str:
+    """For a job or a signal that was given none."""
+    return environment.current.token_hex(16)
+
+
+class JobOperations:
+    """For one call of the handler's code."""
+
+    def __init__(self, steps: Steps) -> None:
+        self._steps = steps
+        self._journal = steps.journal
+        self._control = steps.control
+
+    async def submit(self, agent: AgentKey, job_id: str | None, digest: bytes, request: Request) -> str:
+        """Submit a child, and return its id. ``digest`` is that of the message, if there is no ``job_id``."""
+
+        async def submit_as(child_id: str) -> None:
+            await self._submit(key_of(agent, Kind.JOB, child_id), lambda: request(child_id))
+
+        with self._control.activity():
+            if job_id is not None:
+                await submit_as(job_id)
+                return job_id
+            return await self._once(f"the submit to {agent}", digest, submit_as, child_of=agent)
+
+    async def signal(self, subject: str, digest: bytes, request: Request) -> None:
+        """Send a signal that has no id. ``subject`` names it and its job."""
+
+        async def send_as(signal_id: str) -> None:
+            if self._control.is_recording:
+                await self._admit()
+                await self._flush()
+            await request(signal_id)
+
+        with self._control.activity():
+            await self._once(subject, digest, send_as)
+
+    async def _once(self, name: str, digest: bytes, perform: Request, *, child_of: AgentKey = "") -> str:
+        """Perform an operation, unless an earlier attempt has. Returns its id."""
+        steps, journal = self._steps, self._journal
+        if not self._control.is_recording:
+            return await _unrecorded(perform)
+        scope = steps.current_scope()
+        entry, stored = await self._claim(scope, name, digest)
+        scope.note_beginning(entry, entry.seen[-1])
+        if stored is None and journal.entries.operations >= MAX_STEPS:
+            steps.audit.warn(Doubt.UNRECORDED, name)
+            return await _unrecorded(perform)
+        if stored is not None and child_of and await self._needs_new_child(stored, child_of):
+            stored = None
+        if stored is None and not journal.job.has_operations and steps.is_repeating:  # an earlier release has run it
+            steps.audit.warn(Doubt.REPEATED_EFFECT, name)
+        if stored is not None and stored.has_ended:
+            return self._replayed(scope, entry, stored)
+        entry.token = new_id() if stored is None else stored.token
+        if stored is not None and not stored.outcome:
+            if stored.arguments != digest:  # the request that was cut off may have arrived
+                steps.audit.warn(Doubt.OTHER_MESSAGE, name)
+            entry = stored
+        else:
+            journal.append(entry)
+        await self._perform(scope, entry, perform)
+        return entry.token
+
+    async def _claim(self, scope: Scope, name: str, digest: bytes) -> tuple[Entry, Entry | None]:
+        order, identities = self._steps.inside(scope)
+        entry = Entry("note", (), self._journal.now_ms(), seen=(*scope.seen, order.seen), arguments=digest)
+        # The replay of a cancelled job may get further than the job did, and must not take its clean-up's entries.
+        is_cleaning_up = self._control.phase is HandlerPhase.CLEANING_UP
+        return entry, await identities.claim_operation(entry, f"{name} in the clean-up" if is_cleaning_up else name)
+
+    async def _needs_new_child(self, stored: Entry, agent: AgentKey) -> bool:
+        """Whether the child has failed, and the job is to try again."""
+        key = key_of(agent, Kind.JOB, stored.token)
+        child = self._journal.entries.find("job", ((key, 0),))
+        if child is None or child.outcome or stored.epoch == self._journal.job.planned_ms:
+            return child is not None and child.released > 0
+        # The job was retried by hand before it saw the child end, as after ``cancel(children=True)``.
+        [job] = await self._journal.read_jobs([key])
+        if job is not None and job.has_outcome and job.phase is not JobPhase.SUCCEEDED:
+            return True
+        stored.epoch = self._journal.job.planned_ms  # a later replay must not decide otherwise
+        self._journal.amend(stored)
+        return False
+
+    def _replayed(self, scope: Scope, entry: Entry, stored: Entry) -> str:
+        if stored.arguments != entry.arguments:
+            self._steps.audit.warn(Doubt.OTHER_MESSAGE, entry.path[-1][0])
+        if stored.outcome == "done":
+            return stored.token
+        error = self._steps.outcomes.decode_failure(self._journal.body_of(stored))
+        scope.add_failure(error, stored)
+        raise error
+
+    async def _perform(self, scope: Scope, entry: Entry, perform: Request) -> None:
+        journal = self._journal
+        try:
+            await perform(entry.token)
+        except BaseException as error:
+            if is_failure(error) and self._control.is_recording:
+                failed = replace(entry, ended_ms=journal.now_ms(), outcome="failed")
+                journal.append(failed, self._steps.outcomes.encode(entry, None, error, ()))
+                scope.add_failure(error, failed)
+                await self._flush()
+            raise
+        if self._control.is_recording:  # it needs no write of its own, since a repeat is harmless
+            entry.outcome = "done"
+            journal.amend(entry)
+
+    async def _submit(self, key: str, request: Callable[[], Awaitable[None]]) -> None:
+        """The child's entry is written first, so that no crash hides it from ``cancel(children=True)``."""
+        control, journal = self._control, self._journal
+        scope = self._steps.current_scope()
+        entry = journal.entries.find("job", ((key, 0),))
+        child = Entry("job", ((key, 0),), journal.now_ms(), seen=scope.seen[:1] or (control.order.seen,))
+        scope.note_beginning(child, self._steps.inside(scope)[0].seen)
+        if entry is not None and await self._has_ended_earlier(entry):
+            return
+        if control.is_recording and entry is None:
+            if journal.entries.count < MAX_STEPS:
+                await self._admit()
+                journal.append(entry := child)
+            await self._flush()
+        elif control.phase is HandlerPhase.CANCELLING and not control.is_behind():
+            # If the submission was cut off, ``cancel(children=True)`` has found no child. None may begin now.
+            [stored] = await journal.read_jobs([key])
+            if stored is None:
+                await control.admit()
+        control.submitting += 1
+        try:
+            await request()
+        finally:
+            control.submitting -= 1
+        if entry is not None:
+            entry.is_accepted = True
+
+    async def _has_ended_earlier(self, child: Entry) -> bool:
+        """Whether an earlier attempt has seen the child finish. Its record may be gone by now."""
+        if not child.outcome or child.index >= self._journal.loaded_count:
+            return False
+        # If the request was refused, as for an id that another message has, it must be refused again.
+        return child.is_accepted or await self._journal.read_jobs([child.path[0][0]]) == [None]
+
+    async def _admit(self) -> None:
+        control = self._control
+        # The replay of a cancelled job has to get past an operation that an earlier release has not recorded.
+        if self._journal.job.has_operations or not control.is_behind():
+            await control.admit()
+        control.begin_effect()
+
+    async def _flush(self) -> None:
+        await self._journal.flush()
+        self._control.check_running()
+
+    def child_finished(self, key: str, *, has_failed: bool) -> None:
+        """The handler sees a job finish. The first time, that is progress."""
+        entry = self._journal.entries.find("job", ((key, 0),))
+        if self._control.is_recording and entry is not None and not entry.outcome:
+            self._journal.append(replace(entry, ended_ms=self._journal.now_ms(), outcome="done", has_failed=has_failed))
+
+
+async def _unrecorded(perform: Request) -> str:
+    await perform(identifier := new_id())
+    return identifier

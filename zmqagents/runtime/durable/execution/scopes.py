@@ -1,0 +1,170 @@
+"""A running step, or the handler around all steps: what happens in it besides its steps and waits.
+
+**Calls.** A call in a step gets an id that its repeat gets too, so a persisted callee applies it once. The id changes
+only if the callee has responded and the step has then failed, since that step's retry wants a new response.
+
+**Compensation.** An outage runs a job again by itself, which is wrong once the job has acted on the failure. A step or
+a child that begins after it has done so, unless its task was under way before and the exception never passed through
+it, as with the siblings in a batch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections import Counter, deque
+from collections.abc import Callable, Iterator
+from traceback import walk_tb
+from types import FrameType
+from typing import Any, NamedTuple
+
+from msgspec import Struct, field
+
+from zmqagents._tasks import create_task
+from zmqagents.runtime.durable.core.entries import CallRound, Entry, Path, label_of
+from zmqagents.runtime.durable.core.message import Payload
+from zmqagents.runtime.durable.execution.control import Control
+from zmqagents.runtime.durable.execution.digests import digest_of_value
+from zmqagents.runtime.durable.execution.identities import Identities
+from zmqagents.runtime.durable.execution.journal import Journal
+from zmqagents.runtime.durable.execution.outcomes import raised_from
+from zmqagents.runtime.durable.execution.replay import Order
+from zmqagents.runtime.durable.execution.stacks import may_be_older, outermost_frame
+from zmqagents.runtime.serialization.failures import is_failure, members_of
+
+
+class Failure(NamedTuple):
+    """An exception that a step has raised."""
+
+    error: BaseException
+    entry: Entry
+    marker: asyncio.Task[Any] | None = None
+    """A task that was created when it failed."""
+
+
+class _Sequel(NamedTuple):
+    """A step or a child that has begun after a failure."""
+
+    entry: Entry
+    seen: int
+    task: asyncio.Task[Any] | None
+    frame: FrameType | None
+    handled: BaseException | None
+    """The exception in whose ``except`` or ``finally`` block it began."""
+
+
+class StepCall(Struct, eq=False):
+    """A call that a step makes."""
+
+    name: str
+    round: CallRound
+    has_outcome: bool = False
+    """Whether the callee's response or exception has arrived."""
+
+
+class Scope(Struct, eq=False):
+    """``entry`` and ``outer`` are None for the handler."""
+
+    journal: Journal
+    owner: asyncio.Task[Any] | None = None
+    outer: Scope | None = None
+    entry: Entry | None = None
+    path: Path = ()
+    seen: tuple[int, ...] = ()
+    inside: tuple[Order, Identities] | None = None
+    """Created by the first step, wait or operation in it."""
+    failures: dict[int, Failure] = field(default_factory=dict)
+    """By the ``id`` of the exception."""
+    sequels: list[_Sequel] | None = None
+    calls: list[StepCall] | None = None
+    call_counts: Counter[bytes] | None = None
+    awaited: int = 0
+    """Inner steps and child jobs. While there are any, a step does nothing by itself."""
+    has_ended: bool = False
+    is_discarded: bool = False
+    on_wait: Callable[[], None] | None = None
+    """Set if a wait may leave the step, which is then discarded."""
+    parts: deque[Payload] | None = None
+    parts_bytes: int = 0
+
+    def begin_awaiting(self, control: Control) -> None:
+        """An inner step begins, or a wait for a child."""
+        self.awaited += 1
+        if self.awaited == 1 and self.outer is not None and not self.has_ended:
+            control.add_active(-1)
+
+    def end_awaiting(self, control: Control) -> None:
+        """It has ended."""
+        self.awaited -= 1
+        if not self.awaited and self.outer is not None and not self.has_ended:
+            control.add_active(1)
+
+    # -- calls -----------------------------------------------------------------------------------------------------
+
+    def new_call(self, step: Entry, recipient: str, message: Any) -> StepCall:
+        """Calls are counted by their content, since those of concurrent tasks may come in another order."""
+        if self.calls is None or self.call_counts is None:
+            self.calls, self.call_counts = [], Counter()
+        content = digest_of_value((recipient, type(message).__name__, message))
+        name = f"{content.hex()}.{self.call_counts[content]}"
+        self.call_counts[content] += 1
+        self.calls.append(StepCall(name, (step.calls or {}).get(name, CallRound())))
+        return self.calls[-1]
+
+    def end_calls(self, step: Entry, *, has_failed: bool) -> None:
+        """The step has ended without a result. Its entry gets the rounds of its next try."""
+        if self.calls:
+            step.calls = (step.calls or {}) | {
+                call.name: CallRound(call.round.number + 1) if call.has_outcome and has_failed else call.round
+                for call in self.calls
+            }
+
+    # -- compensation ----------------------------------------------------------------------------------------------
+
+    def add_failure(self, error: BaseException, entry: Entry) -> None:
+        """One of its steps is about to raise this."""
+        marker = create_task(asyncio.sleep(0)) if is_failure(error) else None
+        self.failures[id(error)] = Failure(error, entry, marker)
+
+    def note_beginning(self, entry: Entry, seen: int) -> None:
+        """A step or a child begins, or is replayed. ``seen`` is the latest outcome of this scope so far."""
+        handled = sys.exc_info()[1]
+        if self.failures or handled is not None:
+            task = asyncio.current_task()
+            self.sequels = self.sequels or []
+            self.sequels.append(_Sequel(entry, seen, task, outermost_frame(task), handled))
+
+    def raised(self, error: BaseException) -> list[Entry]:
+        """Those of its steps whose failures this exception is, was raised from, or has as members."""
+        return [self.failures[id(one)].entry for one in raised_from(error) if id(one) in self.failures]
+
+    def compensation(self, error: BaseException) -> tuple[list[Entry], str]:
+        """The steps whose failures are in this exception, and the first step or child that has acted on any of it."""
+        failures: list[Entry] = []
+        label = ""
+        for one, frames in _with_frames(error, frozenset()) if self.failures or self.sequels else ():
+            failure = self.failures.get(id(one))
+            if failure is not None:
+                failures.append(failure.entry)
+                label = label or failure.entry.compensation
+            for sequel in self.sequels or () if not label else ():
+                if sequel.handled is one or (failure is not None and _follows(sequel, failure, frames)):
+                    label = label_of(sequel.entry)
+                    break
+        return failures, label
+
+
+def _follows(sequel: _Sequel, failure: Failure, frames: frozenset[FrameType]) -> bool:
+    if sequel.seen < failure.entry.index or sequel.task is None or failure.marker is None:
+        return False
+    return sequel.frame in frames or may_be_older(failure.marker, sequel.task)
+
+
+def _with_frames(
+    error: BaseException, outer: frozenset[FrameType]
+) -> Iterator[tuple[BaseException, frozenset[FrameType]]]:
+    """The exception and the members of a group, each with the frames that it has passed through."""
+    frames = outer.union(frame for frame, _ in walk_tb(error.__traceback__))
+    yield error, frames
+    for member in members_of(error):
+        yield from _with_frames(member, frames)

@@ -1,0 +1,137 @@
+"""What can be seen of a handler's tasks from outside: their frames, their age, and the timers that they wait under."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable, Iterable, Iterator
+from contextvars import Context
+from types import CoroutineType, FrameType
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
+
+SCAN_S = 0.05  # for which one scan of a loop's timers serves all jobs; a job is suspended after 0.1 s of idleness
+
+_TIMED_WAITS = (asyncio.wait.__code__, asyncio.wait_for.__code__)
+_LIBRARIES = frozenset(["zmqagents", "asyncio", "autogen_core", "contextlib"])
+_LOOPS = frozenset(["asyncio.events", "asyncio.runners", "uvloop"])
+_TIMER_PACKAGES = frozenset(["asyncio", "_asyncio", "anyio", "async_timeout"])
+
+
+# -- frames --------------------------------------------------------------------------------------------------------
+
+
+def own_frames() -> Iterator[FrameType]:
+    """Those of the application in the running task, innermost first."""
+    frame: FrameType | None = sys._getframe(1)  # noqa: SLF001
+    while frame is not None and frame.f_globals.get("__name__") not in _LOOPS:
+        if _is_application(frame):
+            yield frame
+        frame = frame.f_back
+
+
+def suspended_frames(task: asyncio.Task[Any] | None) -> list[FrameType]:
+    """Those of the application in a task that is not running, innermost first."""
+    frames = (call.cr_frame for call in _calls_of(task) if not call.cr_running)
+    return [frame for frame in frames if frame is not None and _is_application(frame)][::-1]
+
+
+def _calls_of(task: asyncio.Task[Any] | None) -> Iterator[CoroutineType[Any, Any, Any]]:
+    call: object = None if task is None else task.get_coro()
+    while call is not None:
+        if isinstance(call, CoroutineType) and call.cr_frame is not None:
+            yield call
+        call = getattr(call, "cr_await", None)
+
+
+def _is_application(frame: FrameType) -> bool:
+    return str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES
+
+
+class Site(NamedTuple):
+    """A line of the application."""
+
+    file: str
+    line: int
+
+    @classmethod
+    def of(cls, frames: Iterable[FrameType]) -> Site | None:
+        """Where the first of these frames is."""
+        return next((cls(frame.f_code.co_filename, frame.f_lineno) for frame in frames), None)
+
+
+# -- age -----------------------------------------------------------------------------------------------------------
+
+
+def may_be_older(task: asyncio.Task[Any], other: asyncio.Task[Any]) -> bool:
+    """Whether the task was created before the other. Only the default names of tasks tell that."""
+    number, other_number = (one.get_name().removeprefix("Task-") for one in (task, other))
+    return not (number.isdecimal() and other_number.isdecimal()) or int(number) < int(other_number)
+
+
+def outermost_frame(task: asyncio.Task[Any] | None) -> FrameType | None:
+    """An exception that has passed through the task has this frame in its traceback."""
+    return next((call.cr_frame for call in _calls_of(task)), None)
+
+
+# -- timers --------------------------------------------------------------------------------------------------------
+
+
+class TimedWait(NamedTuple):
+    """A call of ``asyncio.wait`` or ``asyncio.wait_for`` that has a timeout. It is found on any event loop."""
+
+    call: CoroutineType[Any, Any, Any]
+    timeout_s: float
+
+    @classmethod
+    def of(cls, task: asyncio.Task[Any] | None) -> TimedWait | None:
+        """The one that the task is in, if any."""
+        for call in _calls_of(task):
+            frame = call.cr_frame if call.cr_code in _TIMED_WAITS else None
+            if frame is not None and (timeout_s := frame.f_locals.get("timeout")) is not None:
+                return cls(call, timeout_s)
+        return None
+
+    def wraps(self, task: asyncio.Task[Any] | None) -> bool:
+        """Whether it is a ``wait_for`` of this task. Before Python 3.12, that creates one for a coroutine."""
+        return self.call.cr_frame is not None and self.call.cr_frame.f_locals.get("fut") is task
+
+    @property
+    def has_ended(self) -> bool:
+        """Whether the call has returned or raised."""
+        return self.call.cr_frame is None
+
+
+class Timer(NamedTuple):
+    """One that ``asyncio.sleep``, ``asyncio.timeout`` or the like has set."""
+
+    remaining_s: float
+    is_timeout: bool
+    """Whether it ends an ``async with`` block. Any other may be set again and again."""
+
+
+class Timers:
+    """Finds timers by the owner of the context in which they were set. Only asyncio's own loop shows them."""
+
+    def __init__(self, owner_of: Callable[[Context], object]) -> None:
+        self._owner_of = owner_of
+        self._scanned_s = -SCAN_S
+        self._by_owner: WeakKeyDictionary[Any, list[tuple[float, bool]]] = WeakKeyDictionary()
+
+    def of(self, owner: object) -> list[Timer]:
+        """Those that were pending within the last ``SCAN_S``."""
+        loop = asyncio.get_running_loop()
+        if loop.time() - self._scanned_s >= SCAN_S:
+            self._scan(getattr(loop, "_scheduled", ()))
+            self._scanned_s = loop.time()
+        return [Timer(at_s - loop.time(), is_timeout) for at_s, is_timeout in self._by_owner.get(owner, ())]
+
+    def _scan(self, handles: Iterable[Any]) -> None:
+        self._by_owner.clear()
+        for handle in handles:
+            context, callback = getattr(handle, "_context", None), getattr(handle, "_callback", None)
+            if context is None or callback is None or (owner := self._owner_of(context)) is None:
+                continue
+            module = getattr(callback, "__module__", None) or type(getattr(callback, "__self__", None)).__module__
+            if module.partition(".")[0] in _TIMER_PACKAGES:  # the runtime and clients set timers of their own
+                self._by_owner.setdefault(owner, []).append((handle.when(), module == "asyncio.timeouts"))

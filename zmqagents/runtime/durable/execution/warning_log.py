@@ -1,0 +1,35 @@
+"""Reports the warnings of jobs in one process: to the log, to a metric, and to a test."""
+
+from __future__ import annotations
+
+import logging
+from collections import Counter
+from collections.abc import Callable
+
+from zmqagents.protocol.wire.ids import agent_type_of
+from zmqagents.runtime.durable.core.message import DurableMessage
+from zmqagents.runtime.durable.core.warnings import Doubt
+from zmqagents.runtime.durable.execution.stacks import Site
+from zmqagents.runtime.identities import without_uuids
+
+logger = logging.getLogger("zmqagents")
+
+
+class WarningLog:
+    """``counts`` has the number of warnings by agent type."""
+
+    def __init__(self, counts: Counter[str]) -> None:
+        self._counts = counts
+        self._logged: set[tuple[str, str, Doubt]] = set()
+        self.listener: Callable[[str, Site | None], None] | None = None
+
+    def add(self, job: DurableMessage, doubt: Doubt, text: str, site: Site | None, *, is_stored: bool) -> None:
+        """Each kind is logged once for each handler. ``is_stored`` is False for a repeat, or one beyond the limit."""
+        agent_type = without_uuids(agent_type_of(job.agent))
+        if (agent_type, job.type_name, doubt) not in self._logged:
+            self._logged.add((agent_type, job.type_name, doubt))
+            logger.warning("%s: %s. This is logged once for each handler", job.label, text)
+        if is_stored:
+            self._counts[agent_type] += 1
+            if self.listener is not None:
+                self.listener(f"{job.label}: {text}", site)
