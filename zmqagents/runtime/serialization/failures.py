@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from types import NoneType
 from typing import Any
 
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry, RemoteTraceback
+from zmqagents.runtime.serialization.http_errors import dump_http, involves_http, load_http, masker_of
 from zmqagents.runtime.serialization.names import describe, is_class, loaded_by_key, may_have_moved, subclasses
 from zmqagents.runtime.serialization.tagged.compiler import reading_own
 from zmqagents.runtime.serialization.values import VALUE_SERIALIZERS
@@ -29,7 +30,7 @@ _ARGS = "args"
 
 
 class StoredAttribute:
-    """Stands in for an attribute that can't be stored, such as an HTTP response. It has that one's plain fields."""
+    """Stands in for an attribute that can't be stored, such as a connection. It has that one's plain fields."""
 
     def __init__(self, fields: Mapping[str, Any]) -> None:
         vars(self).update(fields)
@@ -51,8 +52,21 @@ def members_of(error: BaseException) -> list[BaseException]:
     return [one for one in members if isinstance(one, BaseException)] if isinstance(members, tuple) else []
 
 
-def dump_failure(error: BaseException, depth: int = MAX_DEPTH) -> dict[str, Any]:
-    """The exception as JSON data."""
+def dump_failure(error: BaseException) -> dict[str, Any]:
+    """The exception as JSON data, without the secrets of HTTP errors."""
+    stored: dict[str, Any] = _masked(_dump(error, MAX_DEPTH), masker_of(error))
+    return stored
+
+
+def _masked(data: Any, mask: Callable[[str], str]) -> Any:
+    if isinstance(data, dict):
+        return {key: _masked(item, mask) for key, item in data.items()}
+    if isinstance(data, list):
+        return [_masked(item, mask) for item in data]
+    return mask(data) if isinstance(data, str) else data
+
+
+def _dump(error: BaseException, depth: int) -> dict[str, Any]:
     frame = ExceptionRegistry().encode(0, ErrorCode.RAISED, error)
     bases = {cls for one in _with_members(error) for cls in type(one).__mro__}
     classes = {_lineage(cls) for cls in bases if issubclass(cls, BaseException)}  # it may have mixins
@@ -63,10 +77,22 @@ def dump_failure(error: BaseException, depth: int = MAX_DEPTH) -> dict[str, Any]
         "classes": sorted(classes),
         "values": [_dump_values(one, depth) for one in _with_members(error)],
     }
-    cause = error.__cause__
-    if depth and cause is not None and is_failure(cause) and not isinstance(cause, RemoteTraceback):
-        stored["cause"] = dump_failure(cause, depth - 1)
+    if depth and (cause := _cause_of(error)) is not None:
+        stored["cause"] = _dump(cause, depth - 1)
+    if involves_http(error):
+        stored["http"] = [{"parts": dump_http(one)} for one in _with_members(error)]
+        for one, values, http in zip(_with_members(error), stored["values"], stored["http"], strict=True):
+            for name in http["parts"].keys() & values.keys():
+                if isinstance(values[name], dict):
+                    values[name].pop("body", None)  # that of a request may be a form with a password
+            if depth and one is not error and (cause := _cause_of(one)) is not None:
+                http["cause"] = _dump(cause, depth - 1)
     return stored
+
+
+def _cause_of(error: BaseException) -> BaseException | None:
+    cause = error.__cause__
+    return cause if cause is not None and is_failure(cause) and not isinstance(cause, RemoteTraceback) else None
 
 
 def load_failure(stored: Mapping[str, Any]) -> BaseException:
@@ -81,12 +107,38 @@ def load_failure(stored: Mapping[str, Any]) -> BaseException:
     error = ExceptionRegistry(classes.values()).decode(frame, "an earlier attempt")
     if (cls := classes.get(stored["name"])) is not None and not isinstance(error, cls):
         error = _unchecked(cls, stored["text"], detail) or error
+    if "http" in stored:
+        error = _with_own_classes(error, {**detail, "name": stored["name"]}, classes, iter(stored["http"]))
     for one, values in zip(_with_members(error), stored["values"], strict=False):
         _load_values(one, values)
+    for one, http in zip(_with_members(error), stored.get("http", ()), strict=False):
+        load_http(one, http["parts"])
+        if "cause" in http:
+            BaseException.__setattr__(one, "__cause__", load_failure(http["cause"]))
     # It may be a frozen dataclass.
     BaseException.__setattr__(error, "__context__", RemoteTraceback(f"in an earlier attempt:\n{trace}"))
     if "cause" in stored:
         BaseException.__setattr__(error, "__cause__", load_failure(stored["cause"]))
+    return error
+
+
+def _with_own_classes(
+    error: BaseException,
+    detail: Mapping[str, Any],
+    classes: Mapping[str, type[BaseException]],
+    http: Iterator[Mapping[str, Any]],
+) -> BaseException:
+    """Replace the stand-ins for HTTP errors that the registry could not print without their requests or files."""
+    has_parts = bool(next(http, {}).get("parts"))
+    if "members" in detail:  # which are read-only, so the group is built again
+        with suppress(Exception):  # an application's group may take other arguments
+            members = zip(members_of(error), detail["members"], strict=True)
+            args = error.args[0], [_with_own_classes(one, its, classes, http) for one, its in members]
+            group = type(error).__new__(type(error), *args)
+            vars(group).update(vars(error))
+            return group
+    elif has_parts and (cls := classes.get(detail["name"])) is not None and type(error) is not cls:
+        return _unchecked(cls, vars(error).get("message", ""), detail) or error
     return error
 
 
@@ -140,7 +192,7 @@ def _dump_values(error: BaseException, depth: int) -> dict[str, Any]:
         if type(value) in _SCALARS:
             continue
         if isinstance(value, BaseException) and is_failure(value) and depth:  # such as the reason of a URLError
-            dumped[name] = [dump_failure(value, depth - 1)]
+            dumped[name] = [_dump(value, depth - 1)]
             continue
         with suppress(Exception):  # an application's object may raise anything
             payload = bytes(_TAGGED.write([value]))

@@ -32,6 +32,7 @@ from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.schema import NOTICE, NOTICES, POSITIONS, position_of, queue_of
 from zmqagents.runtime.operations.flow_control import limit_bytes
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
+from zmqagents.runtime.serialization.http_errors import masker_of
 from zmqagents.runtime.serialization.names import is_current, is_message_class, loaded_class, may_have_moved, subclasses
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.serialization.state import decode_state, encode_state
@@ -409,9 +410,10 @@ class Codec:
             return False
 
     def encode_error(self, error: BaseException) -> tuple[str, str, bytes]:
-        """The stored form of an exception: class name, text and detail."""
+        """The stored form of an exception: class name, text and detail, without the secrets of HTTP errors."""
         frame = self._exceptions.encode(0, ErrorCode.RAISED, error, self.max_bytes // 2)
-        return frame.exception, frame.text[: self.max_bytes // 16], frame.payload
+        mask = masker_of(error)
+        return frame.exception, mask(frame.text)[: self.max_bytes // 16], mask(frame.payload.decode()).encode()
 
     def decode_error(self, stored: tuple[str, str, bytes]) -> BaseException:
         """The exception, or a RemoteCallError if its class is not registered."""

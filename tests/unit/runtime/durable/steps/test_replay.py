@@ -15,6 +15,7 @@ from decimal import Decimal
 from typing import NamedTuple
 from urllib.error import HTTPError, URLError
 
+import httpx
 import pytest
 
 from tests.integration.clusters import eventually
@@ -111,6 +112,30 @@ async def test_replayed_exception_of_urllib_takes_the_same_branch(host, error):
 
     first, replayed = await after_a_wait(host, get)
     assert first == replayed
+
+
+def get_price():
+    request = httpx.Request("GET", "http://ann:hunter2@shop/price?key=hunter2")
+    httpx.Response(429, headers={"Retry-After": "7"}, request=request).raise_for_status()
+
+
+async def test_replayed_http_error_says_how_long_to_back_off(host):
+    async def get(_):
+        try:
+            await step("get", get_price)
+        except httpx.HTTPStatusError as error:
+            return error.response.headers["retry-after"]
+
+    assert list(await after_a_wait(host, get)) == ["7", "7"]
+
+
+async def test_job_that_fails_with_an_http_error_stores_no_credentials(host, data):
+    async def get(_):
+        await step("get", get_price)
+
+    await reach(await host.submit(script(get), ACTOR), "failed")
+    assert "shop/price" in repr(data.records)
+    assert "hunter2" not in repr(data.records)
 
 
 @pytest.mark.skipif(sys.version_info < (3, 11), reason="no task groups")
