@@ -575,7 +575,9 @@ class ZmqAgentRuntime(AgentRuntime):
                 schedule and message again changes nothing.
             timezone: The IANA time zone of ``cron``, such as ``"Europe/Berlin"``. The default is UTC.
             name: Replaces the agent's reminder of this name; an occurrence of it that is due, running or being retried
-                is still delivered. The default is random, or with ``cron`` derived from the schedule and the message.
+                is still delivered. But a one-time reminder that a handler of its own agent moves, before it has begun,
+                fires only at the new time. The default is random, or with ``cron`` derived from the schedule and the
+                message.
 
         Returns:
             The reminder's name.

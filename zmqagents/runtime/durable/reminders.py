@@ -25,6 +25,7 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime import validation
 from zmqagents.runtime.cluster.view import ClusterView
+from zmqagents.runtime.context import running_handler
 from zmqagents.runtime.dispatch.ordering import Lanes
 from zmqagents.runtime.durable.core.cron import UTC, Cron
 from zmqagents.runtime.durable.core.message import (
@@ -39,7 +40,7 @@ from zmqagents.runtime.durable.core.message import (
 )
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
-from zmqagents.runtime.durable.store.occurrences import detached, has_open_occurrence, replace_reminder
+from zmqagents.runtime.durable.store.occurrences import detached, has_open_occurrence, is_movable, replace_reminder
 from zmqagents.runtime.durable.store.schema import RECEIPT, RECEIPTS, key_of
 from zmqagents.runtime.durable.store.storage import Clock
 from zmqagents.runtime.operations.flow_control import check_size
@@ -100,6 +101,8 @@ class RemindRequest(Struct, omit_defaults=True):
     """Identifies its repetitions. It is stored as the body's ``submitter``, which a reminder has no other use for."""
     is_repeated: bool = False
     """Whether it was sent to a lost home before, which may still apply it."""
+    is_from_agent: bool = False
+    """Whether a running handler of the agent itself sets the reminder."""
 
 
 class _Listed(Struct):
@@ -191,6 +194,8 @@ class ReminderClient:
         name = check_text("the reminder's name", self._default_name(message, timing) if name is None else name)
         request_id = environment.current.entropy.randbytes(8)
         planned_ms: int | None = None
+        handler = running_handler()
+        is_from_agent = handler is not None and handler.key == agent and not handler.has_ended
 
         async def send(host: NodeId) -> None:
             nonlocal planned_ms
@@ -204,6 +209,7 @@ class ReminderClient:
                 request.is_repeated = True
             request.planned_ms = planned_ms
             request.request_id = request_id
+            request.is_from_agent = is_from_agent
             await self._operations.ask(host, REMIND, request, timeout_s=self._timeout_s)
 
         await self._at_home(agent, send)
@@ -336,7 +342,7 @@ class ReminderServer:
             if old is not None and _is_unchanged(old, given):
                 await scheduler.announce(old)  # the home that stored it may not have got to that
                 return
-            occurrence = detached(old) if old is not None and self._must_detach(old, now_us // 1_000) else None
+            occurrence = detached(old) if old is not None and self._must_detach(old, given, now_us // 1_000) else None
             written = await replace_reminder(scheduler.storage, old, _reminder_for(given, now_us), occurrence, guards)
             if not written and guards and any(await scheduler.storage.store.get_records([guards[0].key])):
                 return
@@ -364,8 +370,10 @@ class ReminderServer:
         hosts = [*self._view.claimants(agent_type_of(agent)), *filter(None, [self._view.pinned_at(agent)])]
         return [host for host in hosts if self._view.lacks_replay(host)]
 
-    def _must_detach(self, old: DurableMessage, now_ms: int) -> bool:
-        """An earlier release finishes its attempt, and would then run the detached occurrence as well."""
+    def _must_detach(self, old: DurableMessage, given: RemindRequest, now_ms: int) -> bool:
+        if given.is_from_agent and is_movable(old):  # it may have fallen due behind the very handler that postpones it
+            return False
+        # An earlier release finishes its attempt, and would then run the detached occurrence as well.
         is_running_in_older = old.is_running and self._view.lacks_replay(old.runner)
         return has_open_occurrence(old, now_ms) and not is_running_in_older
 

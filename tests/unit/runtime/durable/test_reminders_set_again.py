@@ -7,17 +7,18 @@ from collections import defaultdict
 from dataclasses import dataclass
 
 import pytest
-from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
+from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubscription, event, rpc
 from msgspec.structs import replace
 
 from tests.integration.clusters import eventually, joined_peers, within
 from tests.twins.records import MemoryRecordStore
 from tests.twins.store import MemoryStore
-from zmqagents import StateError
+from zmqagents import StateError, concurrency
 from zmqagents.runtime.durable import reminders
 from zmqagents.runtime.durable.store.storage import message_of
 
 CLERK = AgentId("clerk", "1")
+SESSION = AgentId("session", "1")
 HOUR_S = 3_600
 YEARLY = "0 2 1 1 *"
 
@@ -53,6 +54,21 @@ class Clerk(RoutedAgent):
 
     async def load_state(self, state):
         pass
+
+
+@concurrency(per_agent=1)
+class Session(Clerk):
+    @rpc
+    async def on_question(self, message: str, ctx: MessageContext) -> None:
+        await self.postpone(AgentId.from_str(message))
+
+    @event
+    async def on_news(self, message: str, ctx: MessageContext) -> None:
+        await self.postpone(AgentId.from_str(message))
+
+    async def postpone(self, agent):
+        await asyncio.sleep(10)
+        await self.runtime.remind(agent, Note("later"), in_s=HOUR_S, name="it")
 
 
 def texts():
@@ -113,6 +129,60 @@ async def test_every_due_occurrence_is_delivered_however_often_it_is_set(host, d
     await within(asyncio.gather(*(host.remind(CLERK, Note(str(number)), name="it") for number in range(8))))
     await eventually(lambda: not stored(data))
     assert sorted(texts()) == list("01234567")
+
+
+@pytest.mark.parametrize("store", [MemoryRecordStore, MemoryStore], ids=["records", "rows"])
+@pytest.mark.parametrize(("every_s", "expected"), [(None, []), (60, ["due"])])
+async def test_own_handler_moves_a_due_reminder_unless_it_repeats(wired, data, store, every_s, expected):
+    host = await wired.host(Session, state=store(data))
+    await host.remind(SESSION, Note("due"), in_s=5, every_s=every_s, name="it")
+    await host.send_message(str(SESSION), SESSION)
+    await asyncio.sleep(5)
+    assert texts() == expected
+    await asyncio.sleep(HOUR_S)
+    assert texts() == [*expected, "later"]
+
+
+@pytest.mark.parametrize("handler", ["event", "job", "reminder"])
+async def test_every_kind_of_own_handler_moves_a_due_reminder(start_host, handler):
+    host = await start_host(Session)
+    await host.add_subscription(TypeSubscription("news", "session"))
+    await host.remind(SESSION, Note("due"), in_s=5, name="it")
+    if handler == "event":
+        await host.publish_message(str(SESSION), TopicId("news", SESSION.key))
+    else:
+        await (host.submit(str(SESSION), SESSION) if handler == "job" else host.remind(SESSION, str(SESSION)))
+    await asyncio.sleep(20)
+    assert texts() == []
+
+
+async def test_own_handler_moves_a_due_reminder_whose_home_is_another_process(start_host):
+    host = await start_host(Session)
+    sessions = [AgentId("session", str(number)) for number in range(16)]
+    await asyncio.gather(*(host.send_message(Note("hello"), one) for one in sessions))
+    await start_host(Session)  # the home of some of them
+    await asyncio.gather(*(host.remind(one, Note("due"), in_s=5, name="it") for one in sessions))
+    await asyncio.gather(*(host.send_message(str(one), one) for one in sessions))
+    await asyncio.sleep(5)
+    assert set(texts()) == {"hello"}
+
+
+async def test_handler_of_another_agent_leaves_a_due_reminder_standing(start_host):
+    host = await start_host(Session)
+    await host.remind(SESSION, Note("due"), in_s=5, name="it")
+    busy = host.send_message(Note("busy", is_gated=True), SESSION)
+    asyncio.get_running_loop().call_later(15, gates["busy"].set)
+    await asyncio.gather(busy, host.send_message(str(SESSION), AgentId("session", "2")))
+    await eventually(lambda: texts() == ["busy", "due"])
+
+
+async def test_own_handler_leaves_a_reminder_standing_that_is_being_retried(start_host, monkeypatch):
+    monkeypatch.setattr(reminders, "RETRY", replace(reminders.RETRY, backoff_ms=5_000))
+    host = await start_host(Session)
+    await host.remind(SESSION, Note("due", failures=1), name="it")
+    await eventually(lambda: calls)
+    await host.send_message(str(SESSION), SESSION)
+    await eventually(lambda: texts() == ["due", "due"])
 
 
 async def test_cancelling_also_ends_the_retries_of_a_replaced_occurrence(host, data, monkeypatch):

@@ -4,7 +4,10 @@ An occurrence that is due, running or being retried is *detached*: in the transa
 moves to a key of its own, as a reminder that is delivered once. It retains its message id and its counters, and every
 release can run it. An attempt that is under way finds its record replaced, and writes its outcome to the detached one.
 
-One that has failed its last attempt is detached as a dead letter, in the transaction that schedules the next one.
+The exception is a one-time reminder that its own agent sets again before it has begun: the agent has changed its mind,
+as when it postpones a timeout. An attempt that is waiting for the agent's lock then fails to record its start.
+
+An occurrence that has failed its last attempt is detached as a dead letter, in the transaction that schedules the next.
 
 *Rejected:* storing the new reminder inside the old record until that has ended. Retries would delay it, and a host of
 an earlier release would drop it.
@@ -28,6 +31,11 @@ MAX_DEAD_OCCURRENCES = 10  # of one reminder, which may fail every few minutes f
 def has_open_occurrence(reminder: DurableMessage, now_ms: int) -> bool:
     """Whether an occurrence has fallen due and has not ended. One that waits for its retry has an error."""
     return reminder.is_pending and (reminder.place_ms <= now_ms or reminder.error is not None)
+
+
+def is_movable(reminder: DurableMessage) -> bool:
+    """Whether it is delivered once, and no attempt at it has begun or failed."""
+    return not (reminder.repeats or reminder.starts or reminder.failures)
 
 
 def detached(reminder: DurableMessage) -> DurableMessage:
