@@ -30,7 +30,7 @@ class Assistant(RoutedAgent):
             return "nobody decided within two days"
         if answer is not True:
             return "rejected"
-        await step("pay", pay, message, idempotency_key=f"{self.id.key}/{ctx.message_id}")
+        await step("pay", pay, message, idempotency_key=f"{self.id}/{ctx.message_id}/pay")
         return f"{verdict}, approved, and paid to {current_user()}"
 
 
