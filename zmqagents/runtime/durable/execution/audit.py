@@ -13,7 +13,7 @@ from zmqagents.runtime.durable.execution.control import Control, Suspendable
 from zmqagents.runtime.durable.execution.identities import Identities
 from zmqagents.runtime.durable.execution.journal import Journal
 from zmqagents.runtime.durable.execution.replay import Order
-from zmqagents.runtime.durable.execution.scopes import Scope, StepCall
+from zmqagents.runtime.durable.execution.scopes import Scope, CallInStep
 from zmqagents.runtime.durable.execution.stacks import Site, own_frames
 from zmqagents.state.store import OUTCOMES_KEPT_S
 
@@ -86,7 +86,7 @@ class ReplayAudit:
         if names and not self._attempt.is_turn:
             self.warn(Doubt.FUTILE_RETRIES, f"step {', '.join(names[:10])}")
 
-    def check_not_expired(self, scope: Scope, step: Entry, call: StepCall) -> None:
+    def check_not_expired(self, scope: Scope, step: Entry, call: CallInStep) -> None:
         """A step is about to make a call, which its callee may have applied before."""
         journal = self._journal
         sent_ms = call.round.sent_ms

@@ -14,7 +14,7 @@ from zmqagents.runtime.calls.client import Call
 from zmqagents.runtime.dispatch.delivery import denies_execution
 from zmqagents.runtime.durable.core.warnings import Doubt
 from zmqagents.runtime.durable.execution.handler import current_attempt
-from zmqagents.runtime.durable.execution.scopes import StepCall
+from zmqagents.runtime.durable.execution.scopes import CallInStep
 
 
 def refuse_while_suspending() -> None:
@@ -53,7 +53,7 @@ def as_call_of_job(call: Call, work: Coroutine[Any, Any, Any], *, needs_id: bool
     return _tracked(call, work, step_call, steps.journal.now_ms())
 
 
-async def _tracked(call: Call, work: Coroutine[Any, Any, Any], step_call: StepCall, now_ms: int) -> Any:
+async def _tracked(call: Call, work: Coroutine[Any, Any, Any], step_call: CallInStep, now_ms: int) -> Any:
     earlier = step_call.round
     step_call.round = replace(earlier, sent_ms=earlier.sent_ms or now_ms)
     try:

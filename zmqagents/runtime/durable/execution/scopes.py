@@ -53,7 +53,7 @@ class _Sequel(NamedTuple):
     """The exception in whose ``except`` or ``finally`` block it began."""
 
 
-class StepCall(Struct, eq=False):
+class CallInStep(Struct, eq=False):
     """A call that a step makes."""
 
     name: str
@@ -76,7 +76,7 @@ class Scope(Struct, eq=False):
     failures: dict[int, Failure] = field(default_factory=dict)
     """By the ``id`` of the exception."""
     sequels: list[_Sequel] | None = None
-    calls: list[StepCall] | None = None
+    calls: list[CallInStep] | None = None
     call_counts: Counter[bytes] | None = None
     awaited: int = 0
     """Inner steps and child jobs. While there are any, a step does nothing by itself."""
@@ -101,14 +101,14 @@ class Scope(Struct, eq=False):
 
     # -- calls -----------------------------------------------------------------------------------------------------
 
-    def new_call(self, step: Entry, recipient: str, message: Any) -> StepCall:
+    def new_call(self, step: Entry, recipient: str, message: Any) -> CallInStep:
         """Calls are counted by their content, since those of concurrent tasks may come in another order."""
         if self.calls is None or self.call_counts is None:
             self.calls, self.call_counts = [], Counter()
         content = digest_of_value((recipient, type(message).__name__, message))
         name = f"{content.hex()}.{self.call_counts[content]}"
         self.call_counts[content] += 1
-        self.calls.append(StepCall(name, (step.calls or {}).get(name, CallRound())))
+        self.calls.append(CallInStep(name, (step.calls or {}).get(name, CallRound())))
         return self.calls[-1]
 
     def end_calls(self, step: Entry, *, has_failed: bool) -> None:
