@@ -2,7 +2,10 @@
 
 Every key that a script touches is declared: first SHARED_KEYS, then those of its rows. The argument and the result are
 one MessagePack value each, which is much cheaper for a Python client than many small ones. Versions travel as text,
-since Lua prints large numbers rounded. Redis has no rollback, so a script reads all that can fail before it writes.
+since Lua prints large numbers rounded.
+
+Redis has no rollback, and a command fails if its key holds another type. So before its first write, a script reads each
+other key that it will write. TYPE is not among the permissions that the guide lists.
 """
 
 from zmqagents.state.server import FORGOTTEN, SESSION_RETENTION_S
@@ -29,6 +32,8 @@ local time = redis.call('TIME')
 local now = time[1] * 1000000 + time[2]
 local taken, found = {len(SHARED_KEYS)}, {{}}
 local function next_key() taken = taken + 1 return KEYS[taken] end
+local function require_hash(key) redis.call('HGET', key, '') end
+local function require_sorted_set(key) redis.call('ZSCORE', key, '') end
 local function reply(result, lost_after)
     return cmsgpack.pack({{string.format('%.0f', now), lost_after or false, result}})
 end
@@ -47,8 +52,8 @@ if number > 0 and latest > number then return redis.error_reply('ERR the request
 local is_retry = number > 0 and latest == number
 local function advance(result)
     if number == 0 then return end
+    redis.call('ZADD', used, time[1], session)  -- first, since nothing has read this key
     redis.call('HSET', sessions, session, string.format('%.0f ', number) .. result)
-    redis.call('ZADD', used, time[1], session)
 end
 local function ignore_maxmemory()  -- a server whose memory is full lets a script finish once it has begun to write
     if number > 0 then redis.call('HDEL', sessions, '') end
@@ -99,6 +104,7 @@ for i in ipairs(items) do
     found[i] = redis.call('HMGET', rows[i], 'version', 'value')
     all_exist = all_exist and found[i][1]
 end
+require_sorted_set(agents)
 if all_exist then ignore_maxmemory() end
 advance('')
 for i, key in ipairs(items) do
@@ -122,7 +128,7 @@ end
 local call, vanished, rows, hashes, old_heads = redis.call, {{}}, {{}}, {{}}, heads_of(names)
 for i = 1, total do found[i] = '1' end
 for i = 1, #changes, 6 do
-    local owner, key, version, _, outcomes, is_live = unpack(changes, i, i + 5)
+    local owner, key, version, value, outcomes, is_live = unpack(changes, i, i + 5)
     rows[i] = next_key()
     local stored = call('HGET', rows[i], 'version')
     if stored ~= version then
@@ -131,9 +137,10 @@ for i = 1, #changes, 6 do
             vanished[#vanished + 1] = key
         end
     end
+    if value == '' then require_sorted_set(agents) end
     if outcomes then
         hashes[i] = next_key()
-        call('HGET', hashes[i], '')  -- fails now if it is no hash
+        require_hash(hashes[i])
     end
 end
 for i = 1, #names do
@@ -142,23 +149,6 @@ for i = 1, #names do
 end
 if #vanished > 0 then return reply(vanished, latest) end
 
-result = table.concat(found)
-advance(result)
-for i = 1, #changes, 6 do
-    local owner, key, _, value, outcomes = unpack(changes, i, i + 4)
-    if found[owner] == '1' then
-        if value == '' then
-            call('ZREM', agents, key)
-            call('UNLINK', rows[i])
-        elseif value then
-            call('HSET', rows[i], 'value', value)
-        end
-        if outcomes then
-            for id, outcome in pairs(outcomes) do call('HSET', hashes[i], id, outcome) end
-            call('EXPIREAT', hashes[i], expires)
-        end
-    end
-end
 local dequeued, deleted, created, queued, new_heads, new_bodies = {{}}, {{}}, {{}}, {{}}, {{}}, {{}}
 local function append(list, first, second)
     local length = #list
@@ -179,6 +169,27 @@ for i, key in ipairs(names) do
         end
     end
 end
+if #created + #deleted > 0 then require_sorted_set(records) end
+if #queued + #dequeued > 0 then require_sorted_set(queues) end
+if #new_bodies + #deleted > 0 then require_hash(bodies) end
+
+result = table.concat(found)
+advance(result)
+for i = 1, #changes, 6 do
+    local owner, key, _, value, outcomes = unpack(changes, i, i + 4)
+    if found[owner] == '1' then
+        if value == '' then
+            call('ZREM', agents, key)
+            call('UNLINK', rows[i])
+        elseif value then
+            call('HSET', rows[i], 'value', value)
+        end
+        if outcomes then
+            for id, outcome in pairs(outcomes) do call('HSET', hashes[i], id, outcome) end
+            call('EXPIREAT', hashes[i], expires)
+        end
+    end
+end
 in_slices('ZREM', queues, dequeued)
 delete_records(deleted)
 in_slices('ZADD', records, created)
@@ -189,6 +200,7 @@ return reply(result)
 """
 
 REINSTATE = f"""{_WRITE}
+require_sorted_set(agents)
 ignore_maxmemory()
 advance('')
 for i, item in ipairs(items) do
@@ -207,6 +219,8 @@ return reply(found)
 """
 
 FORGET = f"""{_WRITE}
+for _, key in ipairs({{agents, used, records, queues}}) do require_sorted_set(key) end
+for _, key in ipairs({{heads, bodies}}) do require_hash(key) end
 ignore_maxmemory()
 for _, item in ipairs(is_retry and {{}} or items) do
     local key, first_chunk, last_chunk = unpack(item)
@@ -235,7 +249,12 @@ until #page == 0
 return reply(latest)
 """
 
-DELETE_SESSION = f"{_BEGIN} redis.call('HDEL', sessions, items) redis.call('ZREM', used, items) return reply(found)"
+DELETE_SESSION = f"""{_BEGIN}
+require_sorted_set(used)
+redis.call('HDEL', sessions, items)
+redis.call('ZREM', used, items)
+return reply(found)
+"""
 
 DELETE_KEYS = f"{_BEGIN} while taken < #KEYS do redis.call('UNLINK', next_key()) end return reply(found)"
 

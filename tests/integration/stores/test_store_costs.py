@@ -141,7 +141,7 @@ async def test_redis_runs_as_many_commands_for_the_records_of_a_batch_as_for_one
 
     async with opened(redis_server.fresh_url()) as store:
         with redis.Redis.from_url(redis_server.url) as client:
-            assert [await commands(1), await commands(64)] == [12, 12]
+            assert [await commands(1), await commands(64)] == [15, 15]
 
 
 async def test_transaction_with_more_records_than_one_command_takes(engine_url):

@@ -21,7 +21,9 @@ from tests.integration.stores.stored import hosting, live_row, opened, values
 from tests.replication import PgBouncer, Sentinel, TcpRedis, sql
 from zmqagents.errors import ConfigError, StateError, StoreError
 from zmqagents.state import Change
+from zmqagents.state.engine import RejectedError
 from zmqagents.state.records import StoredRecord, Transaction, Write
+from zmqagents.state.server import ConfirmedRow
 
 pytestmark = pytest.mark.integration
 
@@ -187,6 +189,50 @@ async def test_damaged_redis_row_fails_alone(redis_server):
         a, b, c = await asyncio.gather(*(add(1, key) for key in "abc"), return_exceptions=True)
     assert (a, type(b), b.committed, c) == (2, StateError, False, 2)
     assert len(await values(redis_server.url)) == 3
+
+
+def put(key, due_ms, body):
+    return Write(key, None, StoredRecord(key, 1, "queue", due_ms, b"header", body))
+
+
+def committing(value, *writes):
+    return lambda engine, row: engine.transact([Transaction(writes, [Change(*row[:2], value, {"call": b"outcome"})])])
+
+
+def reinstating(engine, row):
+    return engine._send_reinstate(engine._ticket(), [ConfirmedRow("a/2", row.version, None, 0, 0, is_claim_lost=True)])
+
+
+RECORD_KEYS = "records records:heads records:bodies records:queues"
+REDIS_WRITES = {  # each with the keys that it needs, apart from those of its session
+    "insert": (committing(b"state", put("new", 1, b"body")), RECORD_KEYS),
+    "postpone": (committing(b"state", put("old", 2, None)), "records:heads records:queues"),
+    "delete": (committing(b"", Write("old", None, None)), f"agents {RECORD_KEYS}"),
+    "claim": (lambda engine, _: engine.claim(["a/2"]), "agents"),
+    "reinstate": (reinstating, "agents"),
+    "forget": (lambda engine, row: engine.forget([row.key]), f"agents {RECORD_KEYS}"),
+    "end_session": (lambda engine, _: engine.end_session(), ""),
+}
+
+
+@pytest.mark.parametrize(
+    ("write", "name"),
+    [
+        pytest.param(write, name, id=f"{label}-{name}")
+        for label, (write, names) in REDIS_WRITES.items()
+        for name in ("sessions", "sessions:used", *names.split())
+    ],
+)
+async def test_redis_changes_nothing_when_a_key_has_the_wrong_type(redis_server, write, name):
+    async with opened(redis_server.fresh_url()) as store:
+        [row] = await store.claim(["a/1"])
+        await store.transact([Transaction([put("old", 1, b"body")])])
+        with redis.Redis.from_url(redis_server.url) as client:
+            client.set(f"{{zmqagents}}:{name}", "a string")
+            changes = client.info()["rdb_changes_since_last_save"]
+            with pytest.raises(RejectedError):
+                await write(store.engine, row)
+            assert client.info()["rdb_changes_since_last_save"] == changes
 
 
 async def test_query_plans_from_small_tables_do_not_scan_them_after_growth(postgresql_server):
