@@ -21,7 +21,7 @@ MAX_LOST_COMMITS = 8  # although the store works; then the agent's state can't b
 MAX_FAILED_ACTIVATIONS = 8  # of a job or reminder; they span about two minutes
 MAX_LOSSES = 50  # of processes, whoever is to blame: the bound for a message that kills them in a way that we excuse
 BACKOFF_MS = 1_000  # of a job or reminder, after an outage or a failed activation; it doubles
-INBOX_BACKOFF_MS = 100  # between the runs of an event whose commit the store keeps failing; it doubles
+INBOX_BACKOFF_MS = 100  # between the runs of an event whose commit the store keeps failing or rejecting; it doubles
 MAX_BACKOFF_MS = 16_000  # during an outage
 INBOX_ACTIVATION_PAUSES_MS = (100, 200, 400, 800, 1_600, 3_200)  # short, since the publishers' windows fill meanwhile
 EVENT_PAUSES_MS = (500, 1_000, 2_000, 4_000)  # of a stored event; its token has one digit for their number
@@ -196,8 +196,12 @@ def _inbox_outage(history: History) -> Ruling:
 
 
 def _inbox_commit(history: History) -> Ruling:
-    decision = _commit(history)
-    return Ruling(Action.FAIL) if decision.action is Action.DEAD_LETTER else decision
+    """The first retry is immediate, since another handler's failure may have discarded the agent."""
+    if _commit(history).action is Action.DEAD_LETTER:
+        return Ruling(Action.FAIL)
+    if not history.earlier:
+        return Ruling(Action.RETRY)
+    return Ruling(Action.RETRY, _doubled(INBOX_BACKOFF_MS, history.earlier - 1, MAX_BACKOFF_MS))
 
 
 def _too_many_losses() -> Ruling:

@@ -9,7 +9,7 @@ receipts of all that wait, and starts them in order. While the store is down it 
 unacknowledged, which slows their publishers. An event whose commit fails returns to its place in the queue. If only
 this process has lost the store, the events follow their agent to another host.
 
-A failed activation is retried there too, for some seconds, so that a brief fault costs neither events nor their order.
+A failed activation or a rejected commit is retried for some seconds, so a brief fault costs neither events nor order.
 A stored event whose handler raises gets no receipt, so that it can be retried, unless its changes can't be undone.
 """
 
@@ -51,7 +51,7 @@ BATCH = 512  # receipts in one lookup
 ALONE_AFTER = 3  # lost commits; then an event runs alone, since its neighbour may be what spoils the state
 MAX_BACKOFF = 16  # times the duration of the handler
 PATIENCE_S = 90.0  # for the handlers that a queue waits for, which may in turn wait for a later event
-MAX_RETRYING = 256  # events that wait for the retry of an activation; more could fill their publishers' windows
+MAX_RETRYING = 256  # events that wait for the pause before a retry; more could fill their publishers' windows
 BROKEN_S = 60.0  # after the last retry, the agent's events get one attempt each for this long
 MAX_BROKEN = 10_000
 
@@ -163,6 +163,8 @@ class _EventQueue(Struct, eq=False):
     failed_activations: int = 0
     outages: int = 0
     """Set until the store accepts writes again: how many commits of one event it has failed."""
+    pause_ms: int = 0
+    """Before the next batch, which repeats an event whose commit was lost."""
     initial_digest: int | None = None
     """The digest of a state that is not in the store yet."""
 
@@ -184,7 +186,7 @@ class _EventQueue(Struct, eq=False):
 class Inbox:
     """The event queues of one process.
 
-    ``may_retry`` says whether failed activations are retried at present, and ``must_migrate`` whether an agent is
+    ``may_retry`` says whether a queue may pause for a retry at present, and ``must_migrate`` whether an agent is
     leaving because this process alone has lost the store.
     """
 
@@ -282,6 +284,8 @@ class Inbox:
             return True
         decision = decide(Work.INBOX_EVENT, Cause.LOST_COMMIT, History(entry.lost_commits))
         entry.lost_commits += 1
+        if not activation.unstorable:  # no pause helps a state that can't be serialized
+            queue.pause_ms = max(queue.pause_ms, decision.pause_ms or 0)
         return decision.action is Action.RETRY
 
     async def _undo(self, entry: _Entry, digest: int | None) -> bool:
@@ -319,6 +323,9 @@ class Inbox:
         pause_s = FIRST_PAUSE_S
         while queue.waiting:
             await _wait_for_handlers(queue)
+            if queue.pause_ms:
+                await self._try_pause(queue, queue.pause_ms)
+                queue.pause_ms = 0
             try:
                 if queue.outages:
                     await self._require_writable(queue)
@@ -345,9 +352,11 @@ class Inbox:
         checks = self._write_checks
         async with self._checking:  # concurrent queues share one check
             if checks == self._write_checks:
-                self._is_writable = False
-                with suppress(StoreError):
+                try:
                     await self._catalog.states.store.check_writable()
+                except StoreError as error:  # a store that rejects the check is no longer in an outage
+                    self._is_writable = error.is_permanent
+                else:
                     self._is_writable = True
                 self._write_checks += 1
         if not self._is_writable:
@@ -367,16 +376,20 @@ class Inbox:
                 self._mark_broken(key, now_s)
             return False
         is_broken = now_s < self._broken_until_s.get(key, now_s)
-        if is_broken or not self.may_retry():
+        if is_broken or not await self._try_pause(queue, decision.pause_ms or 0):
             return False
-        if sum(len(one.waiting) for one in (queue, *self._retrying)) > MAX_RETRYING:
+        queue.failed_activations += 1
+        return True
+
+    async def _try_pause(self, queue: _EventQueue, pause_ms: int) -> bool:
+        """Returns False, at once, if ``may_retry`` forbids the pause, or if it would hold up too many events."""
+        if not self.may_retry() or sum(len(one.waiting) for one in (queue, *self._retrying)) > MAX_RETRYING:
             return False
         self._retrying.add(queue)
         try:
-            await _stall(queue, (decision.pause_ms or 0) / 1_000)
+            await _stall(queue, pause_ms / 1_000)
         finally:
             self._retrying.remove(queue)
-        queue.failed_activations += 1
         return True
 
     def _mark_broken(self, key: AgentKey, now_s: float) -> None:

@@ -78,7 +78,7 @@ def test_durable_message_that_keeps_failing_has_its_fate(message, fail, fate):
         (Work.STORED_EVENT, Cause.RAISED, [500, 1_000, 2_000, 4_000], Action.DEAD_LETTER),
         (Work.STORED_EVENT, Cause.OUTAGE, [500, 500, 1_000, 2_000, 4_000], Action.WAIT),
         (Work.INBOX_EVENT, Cause.NOT_ACTIVATED, [100, 200, 400, 800, 1_600, 3_200], Action.FAIL),
-        (Work.INBOX_EVENT, Cause.LOST_COMMIT, [None] * 7, Action.FAIL),
+        (Work.INBOX_EVENT, Cause.LOST_COMMIT, [None, 100, 200, 400, 800, 1_600, 3_200], Action.FAIL),
         (Work.INBOX_EVENT, Cause.OUTAGE, [None, 200, 400, 800, 1_600, 3_200, 6_400, 12_800, 16_000], Action.WAIT),
     ],
 )

@@ -10,11 +10,11 @@ from tests.integration.clusters import eventually, within
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.books import NOTES, Book, Note
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, Soloist, calls, paid, reach, script
-from tests.unit.runtime.durable.workers import started
+from tests.unit.runtime.durable.workers import gates, started
 from zmqagents import JobFailedError, step, wait_for_signal
 from zmqagents.errors import StoreError
-from zmqagents.runtime.dispatch import failures
-from zmqagents.runtime.durable.scheduler import reader
+from zmqagents.runtime.dispatch import failures, inbox
+from zmqagents.runtime.durable.scheduler import reader, scheduler
 from zmqagents.runtime.durable.store import retries
 from zmqagents.state.engine import RejectedError
 
@@ -22,6 +22,7 @@ from zmqagents.state.engine import RejectedError
 @pytest.fixture(autouse=True)
 def _retry_quickly(monkeypatch):
     calls.clear()
+    gates.clear()
     started.clear()
     monkeypatch.setattr(retries, "RETRY_S", 0.01)
     monkeypatch.setattr(retries, "REPAIR_S", 0.05)
@@ -136,6 +137,68 @@ async def test_event_whose_agent_or_receipt_is_rejected_is_a_dead_letter(
     rejected.add(part)
     await host.publish_message(Note(1), NOTES, message_id="note", durable=True)
     await eventually(lambda: "did not reach book/1" in caplog.text and "the row is damaged" in caplog.text)
+
+
+@pytest.fixture
+def pauses_s(monkeypatch):
+    """The pauses of the inbox before its retries, which take no time."""
+    pauses_s = []
+    stall = inbox._stall
+
+    async def record(queue, pause_s):
+        if not queue.must_wait:
+            pauses_s.append(pause_s)
+        await stall(queue, 0)
+
+    monkeypatch.setattr(inbox, "_stall", record)
+    return pauses_s
+
+
+@pytest.mark.parametrize(("number", "expected_s"), [(1, [0.1, 0.2, 0.4, 0.8, 1.6, 3.2]), (666, [])])
+async def test_event_backs_off_if_its_commit_is_rejected_but_not_if_its_state_is_unstorable(
+    start_host, rejected, pauses_s, number, expected_s
+):
+    host = await start_host(Book)
+    rejected.add("key='receipt/")
+    await host.publish_message(Note(number), NOTES, durable=True)
+    await eventually(lambda: host.dead_letters_count)
+    assert (pauses_s, len(started)) == (expected_s, failures.MAX_LOST_COMMITS)
+
+
+async def test_events_keep_their_order_through_a_brief_rejection_of_their_commits(start_host, rejected):
+    host = await start_host(Book)
+    rejected.add("key='receipt/")
+    await host.publish_message(Note(1), NOTES, durable=True)
+    await eventually(lambda: len(started) >= 3)
+    await host.publish_message(Note(2), NOTES, durable=True)
+    rejected.clear()
+    await within(host.stop_when_idle())
+    assert (started[-2:], host.dead_letters_count) == ([1, 2], 0)
+
+
+async def test_event_runs_after_an_outage_if_the_write_check_is_rejected(start_host, rejected, data, caplog):
+    host = await start_host(Book)
+    await host.publish_message(Note(1, gate="g"), NOTES, durable=True)
+    await eventually(lambda: started)
+    rejected.add("@probe")
+    data.is_away = True
+    gates["g"].set()
+    await eventually(lambda: "the state store fails" in caplog.text)
+    data.is_away = False
+    await eventually(lambda: data.rows["book/1"].value)
+
+
+async def test_job_whose_start_is_rejected_is_tried_at_the_pace_of_a_repair(start_host, rejected, caplog, monkeypatch):
+    async def greeting(_):
+        return "hello"
+
+    monkeypatch.setattr(scheduler, "FIRST_PAUSE_S", 3_600)
+    host = await start_host(Actor)
+    job = await host.submit(script(greeting), ACTOR, job_id="poison", in_s=0.1)
+    rejected.add("poison")
+    await eventually(lambda: "jobs and reminders are delayed" in caplog.text)
+    rejected.clear()
+    assert await within(job.result()) == "'hello'"
 
 
 async def until_it_waits_for_a_repair(caplog):

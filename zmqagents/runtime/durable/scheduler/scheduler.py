@@ -36,6 +36,7 @@ from zmqagents.runtime.durable.scheduler.reader import Backlogs, BlockedWork, Du
 from zmqagents.runtime.durable.scheduler.routing import AttemptRouter, SchedulerServices
 from zmqagents.runtime.durable.scheduler.watchers import UnfinishedJobs, Watchers
 from zmqagents.runtime.durable.store.journal_records import wake_parent
+from zmqagents.runtime.durable.store.retries import pause_after
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
@@ -376,6 +377,7 @@ class Scheduler:
                 if unavailable_in(error) is None:  # it may be the only one that fails, whereas an outage holds all
                     self.router.order.remove(key)
                 message = None
+                pause_s = pause_after(error, pause_s)
             if storage.has_rejected and message is not None and not message.version:
                 message = None  # a stored job takes its place at once, or later ones would overtake it
                 continue

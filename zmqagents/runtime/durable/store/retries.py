@@ -16,6 +16,11 @@ RETRY_S = 0.5
 REPAIR_S = 10.0  # between the tries of a rejected request that can't be given up
 
 
+def pause_after(error: Exception, usual_s: float) -> float:
+    """The seconds until the next try. A rejected request needs an operator, so it is tried rarely."""
+    return REPAIR_S if isinstance(error, StoreError) and error.is_permanent else usual_s
+
+
 async def retrying(
     request: Callable[[], Awaitable[T]],
     should_retry: Callable[[Exception], bool] = lambda _: True,
@@ -48,7 +53,7 @@ async def retrying(
                 raise
             if is_permanent:
                 logger.error("%s waits for a repair of the store: %s", essential_for, error)  # noqa: TRY400
-            await asyncio.sleep(REPAIR_S if is_permanent else pause_s)
+            await asyncio.sleep(pause_after(error, pause_s))
             if not is_still_needed():
                 raise
         pause_s = max(min(2 * pause_s, max_pause_s), pause_s)
