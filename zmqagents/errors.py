@@ -117,7 +117,7 @@ class JobError(ZmqAgentsError):
 
 
 class JobNotFoundError(JobError, LookupError):
-    """The agent has no job with this id: it was never submitted, has expired, or was deleted."""
+    """The job was never submitted, has expired or was deleted, or its record can't be read."""
 
 
 class JobConflictError(JobError, ValueError):

@@ -11,11 +11,13 @@ from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.books import NOTES, Book, Note
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, Actor, Soloist, calls, paid, reach, script
 from tests.unit.runtime.durable.workers import gates, started
-from zmqagents import JobFailedError, step, wait_for_signal
+from zmqagents import JobFailedError, JobNotFoundError, step, wait_for_signal
 from zmqagents.errors import StoreError
 from zmqagents.runtime.dispatch import failures, inbox
+from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.durable.scheduler import reader, scheduler
 from zmqagents.runtime.durable.store import retries
+from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.state.engine import RejectedError
 
 
@@ -199,6 +201,16 @@ async def test_job_whose_start_is_rejected_is_tried_at_the_pace_of_a_repair(star
     await eventually(lambda: "jobs and reminders are delayed" in caplog.text)
     rejected.clear()
     assert await within(job.result()) == "'hello'"
+
+
+@pytest.mark.parametrize("method", ["result", "status", "cancel", "steps", "signal"])
+async def test_damaged_job_is_not_reported_as_missing(start_host, data, method):
+    host = await start_host(Actor)
+    job = await host.submit("never", ACTOR, job_id="j", in_s=3_600)
+    key = key_of(str(ACTOR), Kind.JOB, "j")
+    data.records[key] = data.records[key]._replace(header=b"\xc1")
+    with pytest.raises(JobNotFoundError, match="exists, but can't be read"):
+        await within(job.signal("go", 1) if method == "signal" else getattr(job, method)())
 
 
 async def until_it_waits_for_a_repair(caplog):

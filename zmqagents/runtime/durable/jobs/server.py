@@ -45,7 +45,7 @@ from zmqagents.runtime.durable.store.journal_records import (
     Signal,
     check_resumable,
     lacks_a_child,
-    not_found,
+    load_job,
     read_children,
     read_history,
     read_journal,
@@ -180,10 +180,7 @@ class JobQueries:
             await self._scheduler.announce(job)
 
     async def _get(self, request: DetailsRequest) -> DurableMessage:
-        key = key_of(request.agent, Kind.JOB, request.id)
-        if (job := await self._records.get(key)) is None:
-            raise not_found(key)
-        return job
+        return await load_job(self._records.store, key_of(request.agent, Kind.JOB, request.id))
 
     async def _message(self, request: DetailsRequest) -> Payload:
         return decode_body((await self._get(request)).body or b"").message
@@ -397,9 +394,7 @@ class JobServer:
             self._scheduler.written(message)
 
     async def _get(self, request: JobRequest) -> DurableMessage:
-        job = await self._records.get(request.key)
-        if job is None:
-            raise not_found(request.key)
+        job = await load_job(self._records.store, request.key)
         if request.nested:
             self._scheduler.expedite(job)
         return job

@@ -240,10 +240,21 @@ async def read_history(store: RecordStore, job: DurableMessage) -> JobHistory:
     return JobHistory([(entry, value_of(entry, body)) for entry, body in entries], signals)
 
 
-def not_found(key: str) -> JobNotFoundError:
-    """The error for the key of a job that has no record."""
+async def load_job(store: RecordStore, key: str) -> DurableMessage:
+    """The job with its body. Raises JobNotFoundError, also if its record can't be read."""
+    [record] = await store.get_records([key])
+    return _job_in(record, key)
+
+
+def _job_in(record: StoredRecord | None, key: str) -> DurableMessage:
+    if record is not None and (job := message_of(record)) is not None:
+        return job
     agent, _, job_id = split_key(key)
-    return JobNotFoundError(f"{agent!r} has no job {job_id!r}: it was never submitted, has expired, or was deleted")
+    if record is None:
+        raise JobNotFoundError(f"{agent!r} has no job {job_id!r}: it was never submitted, has expired, or was deleted")
+    raise JobNotFoundError(
+        f"the record of job {job_id!r} of {agent!r} exists, but can't be read: it is damaged, or from a newer release"
+    )
 
 
 async def store_signal(
@@ -260,8 +271,7 @@ async def store_signal(
     while True:
         # In this order, a suspension that the job's record doesn't show yet fails the condition on the mailbox.
         mailbox, record = await records.store.get_records([mailbox_key, key])
-        if record is None or (job := message_of(record)) is None:
-            raise not_found(key)
+        job = _job_in(record, key)
         version, signals = mailbox_of(job, mailbox)
         if any(earlier.id == signal.id for earlier in signals):
             return job
