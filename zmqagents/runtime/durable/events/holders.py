@@ -33,9 +33,10 @@ MAX_KEYS = 256  # in one request
 TIMEOUT_S = 5.0
 WARN_EVERY_S = 10.0
 
-HELD_EVENTS = OperationSpec[list[str], list[str]](
-    Operation.HELD_EVENTS, list[str], list[str], background=True, detached=True
+HELD_EVENTS = OperationSpec[list[str], dict[str, bool]](
+    Operation.HELD_EVENTS, list[str], dict[str, bool], background=True, detached=True
 )
+"""Responds with those of the keys that the receiver holds, and whether it has sent each event."""
 
 
 class Holdings:
@@ -58,8 +59,8 @@ class Holdings:
         finally:
             self._claimed.discard(key)
 
-    async def _among(self, keys: list[str]) -> list[str]:
-        return [key for key in keys if key in self._held or key in self._claimed]
+    async def _among(self, keys: list[str]) -> dict[str, bool]:
+        return {key: key in self._held for key in keys if key in self._held or key in self._claimed}
 
 
 class HolderAudit:
@@ -93,10 +94,10 @@ class HolderAudit:
             self._tasks.spawn(self._check_all(holder), self._tasks.context)
         self._unchecked[holder][event.key] = event.header()
 
-    async def is_confirmed(self, event: DurableMessage) -> bool:
-        """Whether its holder responds that it is delivering it."""
+    async def is_sent(self, event: DurableMessage) -> bool:
+        """Whether its holder responds that it has sent it."""
         held = await self._operations.try_ask(event.runner, HELD_EVENTS, [event.key], timeout_s=TIMEOUT_S)
-        return not isinstance(held, NoResponse) and event.key in held
+        return not isinstance(held, NoResponse) and held.get(event.key, False)
 
     async def _check_all(self, holder: NodeId) -> None:
         unchecked = self._unchecked[holder]

@@ -161,7 +161,7 @@ class EventRelay:
         if self.is_held(latest):  # by a process that will finish or release it, or deny that it has it
             self._audit.check(latest)
             # Its handler may be waiting for a later event.
-            if self._has_former_scheduler(latest) and await self._audit.is_confirmed(latest):
+            if self._has_former_scheduler(latest) and await self._audit.is_sent(latest):
                 self._let_claimed_pass(latest.agent, place)
             return None
         agent = latest.agent
