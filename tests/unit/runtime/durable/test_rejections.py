@@ -17,7 +17,7 @@ from zmqagents.runtime.dispatch import failures, inbox
 from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.durable.scheduler import reader, scheduler
 from zmqagents.runtime.durable.store import retries
-from zmqagents.runtime.durable.store.schema import key_of
+from zmqagents.runtime.durable.store.schema import journal_of, key_of
 from zmqagents.state.engine import RejectedError
 
 
@@ -265,3 +265,38 @@ async def test_durable_event_outlasts_the_rejection_of_its_retry(start_host, rej
     await until_it_waits_for_a_repair(caplog)
     rejected.clear()
     await eventually(lambda: started == [-1, -1])
+
+
+async def test_cleanup_waits_for_a_repair(start_host, rejected, caplog):
+    async def booking(_):
+        try:
+            await wait_for_signal("never")
+        finally:
+            await step("release", paid, "release")
+
+    job = await (await start_host(Actor)).submit(script(booking), ACTOR)
+    await reach(job, "waiting")
+    rejected.add("kind\\xa6cancel")
+    await job.cancel()
+    await eventually(lambda: "the clean-up of job" in caplog.text)
+    rejected.clear()
+    await eventually(lambda: calls["release"] == 1)
+
+
+@pytest.mark.parametrize("part", ["header", "body"])
+async def test_job_with_a_damaged_journal_is_a_dead_letter(start_host, data, part):
+    async def order(_):
+        try:
+            await step("pay", paid, "pay")
+        except ValueError:  # as msgspec's errors are
+            await step("refund", paid, "refund")
+        await wait_for_signal("go")
+
+    job = await (await start_host(Actor)).submit(script(order), ACTOR)
+    await reach(job, "waiting")
+    key = journal_of(key_of(str(ACTOR), Kind.JOB, job.id)) + "0"
+    data.table(key)[key] = data.table(key)[key]._replace(**{part: b"\xc1"})
+    await job.signal("go")
+    with pytest.raises(JobFailedError, match="its journal is damaged"):
+        await job.result()
+    assert not calls["refund"]

@@ -76,7 +76,7 @@ class Entry(Struct, omit_defaults=True, gc=False):
     token: str = ""
     """The id that an operation has given to its job or signal."""
     is_set_aside: bool = False
-    """Whether a later attempt has had another operation in its place."""
+    """Whether a later attempt has had another operation in its place. Once it is moved, it has no ``arguments``."""
     is_accepted: bool = False
     has_failed: bool = False
     """These two say of a child whether its submission has succeeded, and how it has ended."""

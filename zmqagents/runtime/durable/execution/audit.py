@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
-from functools import partial
+from collections.abc import Coroutine
 from typing import Any, TypeVar
 
 from zmqagents.runtime.activations.interleaving import Stepwise
@@ -13,8 +12,8 @@ from zmqagents.runtime.durable.execution.control import Control, Suspendable
 from zmqagents.runtime.durable.execution.identities import Identities
 from zmqagents.runtime.durable.execution.journal import Journal
 from zmqagents.runtime.durable.execution.replay import Order
-from zmqagents.runtime.durable.execution.scopes import Scope, CallInStep
-from zmqagents.runtime.durable.execution.stacks import Site, own_frames
+from zmqagents.runtime.durable.execution.scopes import CallInStep, Scope
+from zmqagents.runtime.durable.execution.stacks import Site
 from zmqagents.state.store import OUTCOMES_KEPT_S
 
 T = TypeVar("T")
@@ -33,11 +32,6 @@ class ReplayAudit:
     def is_behind(self) -> bool:
         """Whether an earlier attempt has got further."""
         return self._control.order.is_replaying or self._control.has_unreached_wait()
-
-    def site_of(self, function: Callable[[], Any] | None) -> Site | None:
-        """The line that asks for a step. One that is a task of its own has none, so that of its function serves."""
-        code = getattr(function.func, "__code__", None) if isinstance(function, partial) else None
-        return Site.of(own_frames()) or (None if code is None else Site(code.co_filename, code.co_firstlineno))
 
     # -- the agent's state -----------------------------------------------------------------------------------------
 
@@ -71,13 +65,17 @@ class ReplayAudit:
         if self._attempt.is_turn or not (scope or self._journal.loaded_count):
             return
         entries = [one for counts in self._journal.entries.names_in(scope).values() for one in counts.values()]
-        operations = (one for one in entries if one.is_operation and one.outcome != "failed")
+        operations = (one for one in entries if one.is_operation and one.arguments and one.outcome != "failed")
         skipped = [*order.undelivered_steps(), *(one for one in operations if not identities.is_claimed(one))]
         undone = {one.replaces for one in entries if one.replaces is not None}
+        reported: set[Doubt] = set()  # the first of each kind, or a loop's steps would crowd out all other warnings
         for entry in skipped:
             followed = {index for index in undone if entry.seen and index <= entry.seen[-1]}
-            if followed.isdisjoint(self._journal.job.rerun):  # else an operator has asked for that
-                self.warn(Doubt.SKIPPED_COMPENSATION if followed else Doubt.SKIPPED, label_of(entry), _site_in(entry))
+            doubt = Doubt.SKIPPED_COMPENSATION if followed else Doubt.SKIPPED
+            is_intended = not followed.isdisjoint(self._journal.job.rerun)  # by an operator
+            if not is_intended and doubt not in reported:
+                reported.add(doubt)
+                self.warn(doubt, label_of(entry), _site_in(entry))
 
     def check_retries(self) -> None:
         """The job has used up its retries, and its last exception was no step's."""

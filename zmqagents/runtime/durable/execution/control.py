@@ -73,6 +73,9 @@ class Suspendable(Protocol):
     def warn(self, doubt: Doubt, name: str, site: Site | None = None) -> None:
         """Give the job a warning. By default, its ``site`` is the line of the application that has led here."""
 
+    def site(self) -> Site | None:
+        """That line. For a step that is a task of its own, it is where the handler waits."""
+
     def timers(self) -> list[Timer]:
         """Those that the handler has set outside steps."""
 

@@ -23,7 +23,7 @@ from fractions import Fraction
 from functools import partial
 from itertools import islice
 from pathlib import PurePath
-from types import FunctionType, NoneType
+from types import CodeType, FunctionType, NoneType
 from typing import Any
 from uuid import UUID
 
@@ -199,15 +199,26 @@ class _Digester:
         if not function.__closure__ and not function.__defaults__:
             return []
         frames = [frame.f_code for frame in (*own_frames(), *suspended_frames(self._owner))]
-        if any(function.__code__ in code.co_consts for code in frames):  # the job's code has just defined it
+        if nesting := next(filter(None, (_nesting(code, function.__code__) for code in frames)), None):
+            own = {name for code in (*frames, *nesting) for name in code.co_cellvars}
             captured = list(function.__defaults__ or ())
             for name, value in _closure_of(function):
-                (captured if any(name in code.co_cellvars for code in frames) else self.opaque).append(value)
+                (captured if name in own else self.opaque).append(value)
             return captured
         if not self._covers_closures:
             return []
         self.has_foreign_closure = True
         return [function.__defaults__, *(value for _, value in _closure_of(function))]
+
+
+def _nesting(outer: CodeType, inner: CodeType) -> list[CodeType]:
+    """The functions and comprehensions from ``outer`` down to the one that defines ``inner``; empty if none does."""
+    for code in outer.co_consts:
+        if code is inner:
+            return [outer]
+        if type(code) is CodeType and (nesting := _nesting(code, inner)):
+            return [outer, *nesting]
+    return []
 
 
 def _items_of(value: Any) -> list[Any] | None:

@@ -11,7 +11,6 @@ from uuid import UUID
 from msgspec.structs import replace
 
 from zmqagents.runtime.calls.client import Call
-from zmqagents.runtime.dispatch.delivery import denies_execution
 from zmqagents.runtime.durable.core.warnings import Doubt
 from zmqagents.runtime.durable.execution.handler import current_attempt
 from zmqagents.runtime.durable.execution.scopes import CallInStep
@@ -60,7 +59,7 @@ async def _tracked(call: Call, work: Coroutine[Any, Any, Any], step_call: CallIn
         response = await work
     except BaseException as error:
         step_call.has_outcome = call.has_raised
-        if denies_execution(error):
+        if getattr(error, "executed", None) is False:
             step_call.round = earlier
         raise
     step_call.has_outcome = True

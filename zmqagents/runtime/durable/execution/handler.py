@@ -28,7 +28,7 @@ from zmqagents.runtime.durable.execution.control import HandlerPhase
 from zmqagents.runtime.durable.execution.journal import Journal
 from zmqagents.runtime.durable.execution.parts import PartBuffer
 from zmqagents.runtime.durable.execution.record import AttemptRecord, AttemptServices
-from zmqagents.runtime.durable.execution.stacks import Site, Timer, Timers, own_frames
+from zmqagents.runtime.durable.execution.stacks import Site, Timer, Timers, own_frames, suspended_frames
 from zmqagents.runtime.durable.execution.steps import StepRunner
 from zmqagents.runtime.durable.store.approvals import JobRun
 from zmqagents.runtime.events.storage import current_step
@@ -293,13 +293,17 @@ class AttemptHandler:
         """See ``Suspendable``."""
         if (steps := self._create_steps()) is None:
             return
-        journal, site = steps.journal, site or Site.of(own_frames())
+        journal, site = steps.journal, site or self.site()
         warning = doubt.about(name, "" if site is None else f"{PurePath(site.file).name}, line {site.line}")
         earlier, journal.warnings = journal.warnings, with_warning(journal.warnings, warning)
         is_stored = journal.warnings is not earlier
         self._services.warnings.add(journal.job, doubt, warning.text, site, is_stored=is_stored)
         if is_stored and steps.control.is_recording:
             journal.write_soon()
+
+    def site(self) -> Site | None:
+        """See ``Suspendable``."""
+        return Site.of(own_frames()) or Site.of(suspended_frames(self.running.task))
 
     def must_halt(self) -> bool:
         """See ``Suspendable``."""

@@ -102,13 +102,18 @@ class Identities:
         if match.kind is MatchKind.AMBIGUOUS:
             self._set_aside_unfollowed(use, stored)
         if match.kind is not MatchKind.STORED and (equal := use.set_aside.get(entry.arguments)):
-            found = equal.pop(0)
-            found.is_set_aside = False
-            self._journal.amend(found)
-            entry.path = found.path
-            return found
+            self._take(use, entry, name, use.next_count if use.next_count not in stored else use.unused_count(stored))
+            return self._move(equal.pop(0), entry.path)
         match = await self._match(use, stored, [entry.arguments])
         return stored.get(self._take(use, entry, name, match.count))
+
+    def _move(self, operation: Entry, path: Path) -> Entry:
+        """Give one that was set aside its place in this attempt's order, which later replays count."""
+        moved = replace(operation, path=path, is_set_aside=False)
+        self._journal.append(moved, self._journal.body_of(operation) if operation.has_output else b"")
+        operation.arguments = b""
+        self._journal.amend(operation)
+        return moved
 
     def _set_aside_unfollowed(self, use: _Name, stored: Mapping[int, Entry]) -> None:
         followed_until = self._journal.entries.last_step_or_wait(self._scope)

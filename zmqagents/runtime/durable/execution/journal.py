@@ -193,7 +193,7 @@ class Journal:
         entry.epoch = self.job.planned_ms
         self.entries.add(entry, len(body))
         self._unwritten.append((entry, body))
-        if len(entry.path) > 1 or entry.has_result:  # a further try of the enclosing step replays it
+        if len(entry.path) > 1 or entry.is_operation:  # this attempt may replay it, as in a step's next try
             self._bodies[entry.index] = body
 
     def copy(self, entries: Sequence[tuple[Entry, bytes]]) -> None:

@@ -94,7 +94,7 @@ class StepRunner:
         self.outcomes = OutcomeCodec(codec)
         self._parts = parts
         self._now_ms = journal.now_ms
-        self._root = Scope(journal, inside=(self.control.order, self.control.identities))
+        self._root = Scope(journal, task, inside=(self.control.order, self.control.identities))
         self.notes = AdapterNotes(journal, self.outcomes, self.control)
         self.audit = ReplayAudit(attempt, journal, self.control)
         self.has_begun_step = False
@@ -555,7 +555,7 @@ class StepRunner:
             entry.calls = stored.calls
             entry.replaces = stored.index if stored.released and stored.replaces is None else stored.replaces
         if self._attempt.replays_always:
-            entry.site = self.audit.site_of(function)
+            entry.site = self._attempt.site()
         if self.journal.loaded_count:
             self.audit.check_caught_up()
         return entry, stored

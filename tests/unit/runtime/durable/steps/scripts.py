@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
+from contextlib import suppress
 
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
-from tests.integration.clusters import DEADLINE_S
-from zmqagents import concurrency
+from tests.integration.clusters import DEADLINE_S, eventually
+from zmqagents import concurrency, wait_for_signal
 
 ACTOR, SOLOIST = AgentId("actor", "1"), AgentId("soloist", "1")
 
@@ -59,3 +60,41 @@ async def reach(job, state):
         return status
 
     return await asyncio.wait_for(poll(), DEADLINE_S)
+
+
+async def flaky(name, failures=1):
+    calls[name] += 1
+    if calls[name] <= failures:
+        raise ConnectionError(f"{name} {calls[name]}")
+    return f"{name} {calls[name]}"
+
+
+async def after_a_wait(host, function, agent=ACTOR, **options):
+    """The results of the function in the job's first attempt, and in its replay."""
+    results = []
+
+    async def twice(agent):
+        results.append(await function(agent))
+        await wait_for_signal("go")
+
+    job = await host.submit(script(twice), agent, **options)
+    await eventually(lambda: results)
+    await reach(job, "waiting")
+    await job.signal("go")
+    await job.result()
+    return results[0], results[-1]
+
+
+async def warnings_of(job):
+    """Those of a job that has ended."""
+    with suppress(Exception):
+        await job.result()
+    return (await job.status()).warnings
+
+
+async def signalled(runtime, function, agent=ACTOR, **options):
+    """A job that has been suspended at the signal "go", and has then got it."""
+    job = await runtime.submit(script(function), agent, **options)
+    await reach(job, "waiting")
+    await job.signal("go")
+    return job

@@ -20,7 +20,7 @@ import pytest
 
 from tests.integration.clusters import eventually
 from tests.twins.clock import wall_s
-from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, calls, paid, reach, script
+from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, after_a_wait, calls, flaky, paid, reach, script
 from tests.unit.runtime.durable.workers import gates
 from zmqagents import JobError, Retry, durable_sleep, sleep_until, step, wait_for_signal
 from zmqagents.runtime.durable.execution import identities, replay, steps
@@ -35,34 +35,11 @@ def _pause_briefly(monkeypatch):
     monkeypatch.setattr(identities, "CLAIM_S", 0.05)
 
 
-async def flaky(name, failures=1):
-    calls[name] += 1
-    if calls[name] <= failures:
-        raise ConnectionError(f"{name} {calls[name]}")
-    return f"{name} {calls[name]}"
-
-
 async def caught(work):
     try:
         return await work
     except (OSError, asyncio.TimeoutError) as error:
         return repr(error)
-
-
-async def after_a_wait(host, function, agent=ACTOR, **options):
-    """The results of the function in the job's first attempt, and in its replay."""
-    results = []
-
-    async def twice(agent):
-        results.append(await function(agent))
-        await wait_for_signal("go")
-
-    job = await host.submit(script(twice), agent, **options)
-    await eventually(lambda: results)
-    await reach(job, "waiting")
-    await job.signal("go")
-    await job.result()
-    return results[0], results[-1]
 
 
 # -- failures
