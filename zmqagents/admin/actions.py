@@ -7,7 +7,9 @@ of submission too, and so can't hit a namesake in another store.
 from __future__ import annotations
 
 import json
+from collections.abc import Collection
 from enum import Enum
+from functools import partial
 from typing import NamedTuple
 
 from zmqagents.admin import durable
@@ -52,17 +54,20 @@ class OperatorAction(NamedTuple):
 
 
 CANCEL = OperatorAction("cancelled", ("queued", "running", "waiting"), durable.cancelled)
+RETRY = OperatorAction("retried", ("failed", "cancelled"), durable.retried)
 CHANGES = {
     "cancel": CANCEL,
-    "retry": OperatorAction("retried", ("failed", "cancelled"), durable.retried),
+    "retry": RETRY,
     "resume": OperatorAction("resumed", ("failed",), durable.resumed),
     "delete": OperatorAction("deleted", ("failed",), durable.deleted),
 }
 
 
-def change_for(name: str, subject: Subject) -> OperatorAction:
+def change_for(name: str, subject: Subject, *, rerun: Collection[str] = ()) -> OperatorAction:
     """The change with this name. A cancelled reminder leaves no outcome, as after ``cancel_reminder``."""
     change = CHANGES[name]
+    if name == "resume":
+        return change._replace(rewrite=partial(durable.resumed, rerun=rerun))
     return change._replace(rewrite=durable.deleted) if change is CANCEL and subject is Subject.REMINDERS else change
 
 

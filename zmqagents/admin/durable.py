@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
@@ -142,11 +142,13 @@ async def retried(store: RecordStore, message: DurableMessage, now_ms: int) -> D
     return apply(message, Retried(), now_ms=now_ms).message
 
 
-async def resumed(store: RecordStore, message: DurableMessage, now_ms: int) -> DurableMessage:
+async def resumed(
+    store: RecordStore, message: DurableMessage, now_ms: int, *, rerun: Collection[str] = ()
+) -> DurableMessage:
     """A ``Rewrite``. Reminders and events have no journal, and are retried."""
     if message.kind is not Kind.JOB:
         return apply(message, Retried(), now_ms=now_ms).message
-    resumption = await resumption_of(store, message)
+    resumption = await resumption_of(store, message, rerun)
     await _refuse_kept_turn(store, message)
     return apply(message, resumption, now_ms=now_ms).message
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Generator
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Generator
 from contextlib import nullcontext
 from typing import Any, Literal, TypeVar, cast, overload
 
@@ -130,16 +130,20 @@ class BlockingJob:
         """
         return self._run(Job.retry)
 
-    def resume(self) -> bool:
+    def resume(self, *, rerun: Collection[str] = ()) -> bool:
         """Continue a failed job or a dead letter where it failed, with its steps, signals and waits.
+
+        Args:
+            rerun: The names of failed steps that run again too, although later steps have followed them.
 
         Returns:
             False if the job is in any other state.
 
         Raises:
-            JobError: Later steps have acted on the failure. The message names them.
+            JobError: Later steps have acted on the failure. The message names them. Or ``rerun`` has a name that is no
+                failed step's.
         """
-        return self._run(Job.resume)
+        return self._run(lambda job: job.resume(rerun=rerun))
 
     @overload
     def parts(self, after: int = 0, *, with_status: Literal[False] = False) -> Generator[JobPart, None, None]: ...

@@ -9,13 +9,14 @@ import shlex
 import textwrap
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
+from typing import Any
 
 import msgspec
 import typer
 
 from zmqagents._text import abridged, counted, printable
 from zmqagents.admin import durable
-from zmqagents.admin.actions import CANCEL, Operator, OperatorAction, Subject
+from zmqagents.admin.actions import CANCEL, RETRY, Operator, OperatorAction, Subject
 from zmqagents.admin.durable import MessageFilter
 from zmqagents.admin.raw import parse_agent
 from zmqagents.cli.messages import read_id
@@ -26,11 +27,41 @@ from zmqagents.errors import JobError, JobNotFoundError
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.journal_records import Signal
 from zmqagents.runtime.durable.store.storage import MessageStore
-from zmqagents.runtime.inspection.reports import TimelineEntry
-from zmqagents.runtime.inspection.stored import details_of, iso_time, readable, summary_of
+from zmqagents.runtime.inspection.reports import NOT_RETRIED, JobDetails, Repeats, TimelineEntry
+from zmqagents.runtime.inspection.stored import details_of, iso_time, readable, repeated_by_retry, summary_of
 from zmqagents.state.group_commit import GroupCommit
+from zmqagents.state.records import RecordStore
 
 MAX_DETAIL_CHARS = 60
+MAX_NAMED_JOBS = 10  # whose repeated steps a retry prints
+
+
+class _RepeatedSteps:
+    """Finds out what each retry repeats. It has to look before the change, since a host then overwrites the journal."""
+
+    def __init__(self, change: OperatorAction) -> None:
+        self._by_key: dict[str, Repeats | None] = {}
+        self.change = change._replace(rewrite=self._retried) if change is RETRY else change
+
+    async def _retried(self, store: RecordStore, job: DurableMessage, now_ms: int) -> DurableMessage:
+        self._by_key[job.key] = await repeated_by_retry(store, job)
+        return await durable.retried(store, job, now_ms)
+
+    def document(self, changed: Sequence[DurableMessage]) -> dict[str, Any]:
+        found = [{"agent": job.agent, "id": job.id, **msgspec.to_builtins(steps)} for job, steps in self._of(changed)]
+        return {"repeats": found} if found else {}
+
+    def print(self, changed: Sequence[DurableMessage]) -> None:
+        found = self._of(changed)
+        for job, steps in found[:MAX_NAMED_JOBS]:
+            print_note(f"{job.label} repeats what had finished: {steps}")
+        if len(found) > MAX_NAMED_JOBS:
+            print_note(f"and so on for {counted(len(found) - MAX_NAMED_JOBS, 'more job')}; --json lists every job")
+        if found:
+            print_note("`zmqagents jobs resume` continues a failed job without repeating finished steps")
+
+    def _of(self, changed: Sequence[DurableMessage]) -> list[tuple[DurableMessage, Repeats]]:
+        return [(job, steps) for job in changed if (steps := self._by_key.get(job.key))]
 
 
 class Actions:
@@ -86,10 +117,13 @@ class Actions:
             status = "cancelled, cleaning up"
         elif one.is_blocked:  # the reason ends with the class or the version
             status, error = "blocked", (one.error or "").removeprefix("blocked: ")
+        if one.warnings:
+            status += f", {counted(len(one.warnings), 'warning')}"
         return submitted, one.agent, one.id, one.type_name, status, str(one.attempts), error
 
     async def change_all(self, change: OperatorAction, selection: MessageFilter, *, children: bool = False) -> None:
         """Change the selected messages to which that applies. Raises typer.Exit at the end if it is refused for any."""
+        repeated = _RepeatedSteps(change)
         async with self._target.opened() as (store, name):
 
             def is_eligible(one: DurableMessage) -> bool:
@@ -99,7 +133,7 @@ class Actions:
             matches = [one async for one in self._select(store, selection, is_pending=is_pending)]
             records, start_ms = MessageStore(store), store.now_ms()
             found = sorted(filter(is_eligible, matches), key=lambda one: one.created_us)
-            changed, refused = await self._change_each(records, change, found, is_eligible)
+            changed, refused = await self._change_each(records, repeated.change, found, is_eligible)
             ancestors = [*changed, *(one for one in matches if one.has_outcome)] if children else []
             descendants = await durable.cancel_descendants(records, ancestors)
             if change is CANCEL:  # only now, or a parent that is about to be cancelled could act on its child's end
@@ -107,10 +141,12 @@ class Actions:
         skipped = len(found) - len(changed) - len(refused)
         if self._as_json:
             document = {"store": name, change.done: len(changed), "skipped": skipped, "refused": refused}
+            document |= repeated.document(changed)
             print_json(document | {"descendants": len(descendants)} if children else document)
         else:
             also = f" and {counted(len(descendants), 'descendant')}" if children else ""
             typer.echo(f"{change.done} {counted(len(changed), self._noun)}{also}")
+            repeated.print(changed)
             if skipped:
                 print_note(f"skipped {skipped:,} that had changed meanwhile")
             for refusal in refused:
@@ -154,11 +190,16 @@ class Actions:
         if self._as_json:
             print_json(document)
             return
-        omitted = {"timeline", "omitted", "cause", "awaited_signals", *(() if verbose else ["traceback"])}
+        omitted = {"timeline", "omitted", "cause", "awaited_signals", "warnings", "rerun_names", "retry_repeats"}
+        if not verbose:
+            omitted.add("traceback")
         if details.cause is not None:
             omitted.add("last_error")
             typer.secho(printable(f"{message.label} failed:"), bold=True)
             typer.echo(textwrap.indent(printable(details.cause, lines=True), "  ") + "\n")
+        for warning in details.warnings:
+            label = typer.style("warning (accepted):" if warning.accepted else "warning:", fg="yellow", bold=True)
+            typer.echo(f"{label} {printable(warning.text)}\n")
         for field, value in document.items():
             is_unset_flag = field in ("dead", "cleaning_up") and not value
             if value is not None and field not in omitted and not is_unset_flag:
@@ -169,6 +210,7 @@ class Actions:
             typer.echo()
             headings = "TIME", "EVENT", "DURATION", "STATUS", "DETAIL"
             print_table(headings, [*map(_timeline_row, details.timeline)], needs_labels=False)
+        _print_ways_on(details)
         if details.traceback and not verbose:
             print_note("--verbose adds the whole traceback")
         if message.is_running:
@@ -187,20 +229,25 @@ class Actions:
 
     async def change_one(self, change: OperatorAction, agent: str, message_id: str, *, children: bool = False) -> None:
         """Cancel, retry, resume or delete a message. With ``children``, a job that has finished is no error."""
+        repeated = _RepeatedSteps(change)
         async with self._found(agent, message_id) as (_, operator, found):
             try:
                 message, is_changed, descendants = await operator.change(
-                    change, self._subject, found, children=children
+                    repeated.change, self._subject, found, children=children
                 )
             except JobError as refusal:
                 raise CommandError(str(refusal)) from None
         if self._as_json:
             identity = {"agent": message.agent, "id": message.id}
-            document: dict[str, object] = {change.done: identity if is_changed else None}
+            document: dict[str, object] = {
+                change.done: identity if is_changed else None,
+                **repeated.document([message]),
+            }
             print_json(document | {"descendants": descendants} if children else document)
         elif is_changed:
             also = f" and {counted(descendants, 'descendant')}" if children else ""
             typer.echo(f"{change.done} {message.label}{also}")
+            repeated.print([message])
         else:
             count = counted(descendants, "descendant")
             typer.echo(f"cancelled {count} of {message.label}, whose state is {message.status}")
@@ -216,6 +263,18 @@ class Actions:
             except JobNotFoundError as error:
                 raise CommandError(str(error)) from None
             yield store, operator, message
+
+
+def _print_ways_on(job: JobDetails) -> None:
+    if job.rerun_names:
+        options = [word for name in job.rerun_names for word in ("--rerun", name)]
+        command = shlex.join(["zmqagents", "jobs", "resume", job.agent, job.id, *options])
+        print_note(f"to run a failed step again that was not released, name it: {printable(command)}")
+    if job.state == "failed" and any(row.status == NOT_RETRIED for row in job.timeline):
+        print_note("a step that is not retried has had its effect; `jobs resume` repeats it if none has followed")
+    if job.retry_repeats is not None:
+        alternative = "; `jobs resume` keeps stored results" if job.state == "failed" else ""
+        print_note(f"`jobs retry` would repeat {job.retry_repeats}{alternative}")
 
 
 def _timeline_row(entry: TimelineEntry) -> tuple[str, ...]:

@@ -105,6 +105,20 @@ class CancelOptions(JobFilters):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class ResumeOptions(JobFilters):
+    """The options of ``jobs resume``; see ``CancelOptions``."""
+
+    rerun: Annotated[
+        list[str] | None,
+        typer.Option(
+            metavar="STEP",
+            help="Also run this failed step of one job again, as `show` names it; repeatable."
+            " Hosts of release 0.4.0 ignore this, and replay the failure.",
+        ),
+    ] = field(default=None, compare=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class DeadLetterFilters(Filters):
     """The options that select dead letters."""
 
@@ -265,8 +279,11 @@ def _add_bulk_command(app: typer.Typer, name: str, text: str, narrowed: type[Fil
             raise typer.BadParameter("pass either TYPE/KEY and ID, or filters or --all")
         if "" in (agent, filters.error):  # an unset shell variable must not select everything
             raise typer.BadParameter("TYPE/KEY and --error can't be empty")
+        rerun = filters.rerun if isinstance(filters, ResumeOptions) else None
+        if rerun and is_bulk:
+            raise typer.BadParameter("it names a step of one job: pass TYPE/KEY and ID", param_hint="--rerun")
         actions = _actions(app, url, cluster, as_json=as_json)
-        change = change_for(name, _subject_of(app))
+        change = change_for(name, _subject_of(app), rerun=rerun or ())
         children = isinstance(filters, CancelOptions) and filters.children
         if agent is not None and message_id is not None:
             work = actions.change_one(change, agent, message_id, children=children)
@@ -277,10 +294,18 @@ def _add_bulk_command(app: typer.Typer, name: str, text: str, narrowed: type[Fil
         run(work, as_json=as_json, verbose=verbose)
 
 
-_add_show_command(jobs, "Print a job: why it failed, its message and result, and its timeline.")
+_add_show_command(jobs, "Print a job: why it failed, its warnings, message, result and timeline.")
 _add_bulk_command(jobs, "cancel", "Cancel unfinished jobs. Those with steps clean up once a host runs.", CancelOptions)
-_add_bulk_command(jobs, "retry", "Queue failed or cancelled jobs again.", JobFilters)
-_add_bulk_command(jobs, "resume", "Continue failed jobs where they failed, with their steps and signals.", JobFilters)
+_add_bulk_command(
+    jobs,
+    "retry",
+    "Queue failed or cancelled jobs again.\n\nSteps after a job's first wait run again, and all steps after a clean-up."
+    " `show` lists them; `resume` continues a failed job without that.",
+    JobFilters,
+)
+_add_bulk_command(
+    jobs, "resume", "Continue failed jobs where they failed, with their steps and signals.", ResumeOptions
+)
 _add_show_command(dead_letters, "Print a dead letter with its payload.")
 _add_bulk_command(dead_letters, "retry", "Queue dead letters again.", DeadLetterFilters)
 _add_bulk_command(dead_letters, "resume", "As `retry`, but jobs keep their waits and signals.", DeadLetterFilters)

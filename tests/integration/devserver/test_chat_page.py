@@ -186,3 +186,22 @@ async def test_page_shows_a_syntax_error_and_continues_at_phone_width_once_it_is
     async with page.expect_popup() as opened:
         await page.get_by_role("link", name="Dashboard", exact=True).click()
     await expect((await opened.value).locator("body")).to_contain_text("support")
+
+
+async def test_warning_is_on_the_page_and_in_the_terminal_but_not_in_the_api(project, developer):
+    waiting = 'await step("stamp", str, time.time()); await wait_for_signal("go"); return message'
+    shop = Path(__file__).with_name("parrot.py").read_text().replace("return message", waiting)
+    project.write("shop.py", f"import time\nfrom zmqagents import wait_for_signal\n{shop}")
+    project.edit("app.py", "tests.integration.devserver.parrot", "shop")
+    url = "/agents/cart/default/jobs/o"
+    order = {"tea": "sencha", "grams": 1, "address": {"city": "Ulm"}}
+    headers = {"Idempotency-Key": "o", "Prefer": "respond-async"}
+    (await project.http.post("/agents/cart/default/calls/Order", json=order, headers=headers)).raise_for_status()
+    await developer.page.get_by_role("link", name="cart").click()
+    await expect(developer.page.locator(".job footer")).to_contain_text("waiting")
+    (await project.http.post(f"{url}/signals/go", json=True)).raise_for_status()
+    warning = "step 'stamp' was replayed with other arguments"
+    await expect(developer.page.locator(".warning")).to_contain_text(warning)
+    await project.printed(warning)
+    for path in (f"{url}/events", url, "/agents/cart/default/jobs"):
+        assert "stamp" not in (await project.http.get(path)).raise_for_status().text

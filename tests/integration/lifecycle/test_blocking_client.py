@@ -19,7 +19,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from tests.integration.clusters import eventually, instance_of, within
 from tests.integration.programs.served import Clerk, Hold
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, calls, paid, script
-from zmqagents import BlockingClient, CallTimeoutError, ConfigError, JobCancelledError, step
+from zmqagents import BlockingClient, CallTimeoutError, ConfigError, JobCancelledError, JobError, step
 
 pytestmark = pytest.mark.integration
 
@@ -137,6 +137,8 @@ async def test_job_is_resumed_and_cancelled_with_its_children(connect, host):
         for _ in range(2):
             with pytest.raises(LookupError, match="count 1"):
                 job.result()
+            with pytest.raises(JobError, match="no failed step 'count'"):
+                job.resume(rerun=["count"])
             assert job.resume()
         job.cancel(children=True)
         assert client.job(ACTOR, "child").status().state == "cancelled"

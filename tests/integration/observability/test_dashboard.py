@@ -6,6 +6,7 @@ import asyncio
 import re
 import subprocess
 import sys
+import time
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -218,6 +219,29 @@ async def test_operator_deals_with_what_was_stored_before_the_page_opened(cluste
     await page.get_by_role("link", name="1 dead letter:").click()
     await act("Delete", "Delete job")
     await expect(page.locator(".empty")).to_have_text("No dead letters.")
+
+
+@pytest.mark.parametrize("options", [["--allow-actions", "--state", "sqlite://{folder}/shop.db"]], ids=["actions"])
+async def test_job_shows_its_warning_and_what_a_retry_repeats(cluster, page, tmp_path):
+    @script
+    async def stamping(_):
+        await step("stamp", str, time.time())
+        await wait_for_signal("go")
+        raise LookupError(await step("charge", int))
+
+    host = await cluster.host(Actor, state=f"sqlite://{tmp_path}/shop.db", discovery="mdns")
+    job = await host.submit(stamping, ACTOR, job_id="o-17")
+    await reach(job, "waiting")
+    await job.signal("go")
+    [warning] = (await reach(job, "failed")).warnings
+    expect.set_options(timeout=SHOWN_MS)
+    await page.get_by_role("link", name="Runs", exact=True).click()
+    await expect(page.locator("tbody")).to_contain_text("failed 1 warning")
+    await page.get_by_role("button", name="Retry").click()
+    await expect(page.get_by_role("dialog")).to_contain_text("has finished: step 'charge'. Resume continues")
+    await page.keyboard.press("Escape")
+    await page.get_by_role("link", name="o-17").click()
+    await expect(page.locator(".warning")).to_have_text(warning)
 
 
 async def test_hidden_page_stops_polling_until_it_is_visible_again(page: Page) -> None:

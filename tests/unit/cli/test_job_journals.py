@@ -307,7 +307,7 @@ async def test_cancelled_child_wakes_its_parent(host, monkeypatch):
     assert await timeline(job) == [("child actor/2 child", "waiting", "", None)]
     await run("jobs cancel actor/2 child")
     await reach(job, "failed")
-    assert [row[:2] for row in await timeline(job)] == [("child actor/2 child", "cancelled")]
+    assert [row[:2] for row in await timeline(job)] == [("child actor/2 child", "cancelled, released")]
 
 
 async def test_timeline_shows_how_each_step_and_job_has_ended(host):

@@ -1,6 +1,7 @@
 // Buttons that change the store. Each opens a dialog, which names its target and holds still while the lists refresh.
 
 import { html, render } from "./vendor/lit-html.js";
+import { count } from "./format.js";
 
 const CHANGES = {
   resume: { title: "Resume", states: ["failed"], text: "Runs the failed step again. Finished steps, signals and waits stay." },
@@ -57,9 +58,22 @@ export class Actions {
     const { title } = CHANGES[change];
     const text = change === "cancel" && kind === "reminder" ? CANCEL_REMINDER : CHANGES[change].text;
     const children = change === "cancel" && kind === "job" ? html`<label class="check"><input type="checkbox" name="children"> Also the jobs that it has submitted</label>` : "";
-    this.ask(`${title} ${kind}`, html`<p><code>${agent} ${id}</code></p><p>${text}</p>${children}`, (form) => (
+    const repeats = change === "retry" && kind === "job" ? this.repeats(agent, id) : "";
+    this.ask(`${title} ${kind}`, html`<p><code>${agent} ${id}</code></p><p>${text}</p>${repeats}${children}`, (form) => (
       { action: "change", change, store, agent, id, kind, submitted, children: form.has("children") }
     ));
+  }
+
+  // What a retry would run again. A list doesn't know that, so the element is filled once the job is read.
+  repeats(agent, id) {
+    const element = Object.assign(document.createElement("p"), { className: "warning", textContent: "Looking for finished steps that would run again…" });
+    this.page.server.get(`inspect?${new URLSearchParams({ agent, job: id })}`).then((response) => response.json()).then(({ job }) => {
+      if (!job.retry_repeats) return element.remove();
+      const { names, count: total } = job.retry_repeats;
+      const others = total > names.length ? ` and ${count(total - names.length)} more` : "";
+      element.textContent = `This repeats what has finished: ${names.join(", ")}${others}.${job.state === "failed" ? " Resume continues without that." : ""}`;
+    }).catch(() => (element.textContent = "The job can't be read, so it is unknown which finished steps would run again."));
+    return element;
   }
 
   signal({ agent, id, submitted, awaited_signals: awaited }, store) {

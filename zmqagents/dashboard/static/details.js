@@ -3,7 +3,7 @@
 import { html } from "./vendor/lit-html.js";
 import { ago, count, duration, plural } from "./format.js";
 import { List, requestCards } from "./lists.js";
-import { agentLink, badge, classOf, empty, linkTo, listLink, moment, notesOf, problem, repetitionOf, Resource, stateOf, table } from "./widgets.js";
+import { agentLink, badge, classOf, empty, linkTo, listLink, moment, notesOf, problem, repetitionOf, Resource, stateOf, table, warningMark } from "./widgets.js";
 
 const PREVIEWED = 5;
 const KINDS = { job: "Jobs", reminder: "Reminders", event: "Stored events" };
@@ -35,7 +35,7 @@ function messages(view, kind) {
   if (!listed.length && kind === "event") return "";
   const isType = !view.agent.includes("/");
   const row = (one) => html`<tr><td class="id lead"><a href=${linkTo(one.agent, one.id)} title=${one.id}>${one.id}</a></td>${isType ? html`<td class="id">${agentLink(one.agent)}</td>` : ""}
-    <td>${one.message_type}</td><td>${badge(stateOf(one))}</td><td>${one.attempts}</td><td>${moment(one.submitted)}</td><td class="note" title=${notesOf(one)}>${notesOf(one)}</td></tr>`;
+    <td>${one.message_type}</td><td>${badge(stateOf(one))}${warningMark(one)}</td><td>${one.attempts}</td><td>${moment(one.submitted)}</td><td class="note" title=${notesOf(one)}>${notesOf(one)}</td></tr>`;
   return html`<section class="full"><h2>${isType && kind === "job" ? "Unfinished jobs" : KINDS[kind]} <small>${stored.is_complete || !counts.length ? "" : "at least "}${counts.map(([state, number]) => `${count(number)} ${state}`).join(", ")}</small></h2>
     ${listed.length ? table(`rows messages ${kind}`, ["Id", ...(isType ? ["agent"] : []), "message", "state", "attempts", "submitted", ""], listed.map(row)) : empty("None.")}
     ${omitted(counts.reduce((sum, [, number]) => sum + number, 0) - listed.length)}</section>`;
@@ -84,6 +84,8 @@ function jobView(view, id, actions) {
     ["Attempts", `${job.attempts}${job.crashes ? `, ${job.crashes} of them crashed` : ""}`], ["Last error", !job.cause && job.last_error], ["Deleted", job.expires && moment(job.expires)],
   ];
   return html`${job.cause ? html`<section class="full"><h2>Cause</h2><pre class="cause">${job.cause}</pre></section>` : ""}
+    ${job.warnings.length ? html`<section class="full"><h2>Warnings <small>what a replay could not vouch for</small></h2>
+      ${job.warnings.map((one) => html`<p class="warning">${one.text}${one.accepted ? html` <small>accepted by a resume or retry</small>` : ""}</p>`)}</section>` : ""}
     <section class="narrow"><h2>Status <span class="buttons">${actions.messageButtons(job, view.store)}</span></h2><dl>${facts.filter(([, value]) => value).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl></section>
     <section class="wide"><h2>Message</h2>${payload(job.message ?? job.damaged)}${job.result === null ? "" : html`<h2 class="below">Result</h2>${payload(job.result)}`}</section>
     <section class="full"><h2>Timeline <small>attempts, steps, waits and children</small></h2>${job.omitted ? empty(`${count(job.omitted)} earlier entries are left out; zmqagents jobs show prints all.`) : ""}${timeline(job.timeline)}</section>

@@ -1,7 +1,7 @@
 // What the views of the store share. Templates escape every value, so text from users is never markup.
 
 import { html } from "./vendor/lit-html.js";
-import { ago, duration } from "./format.js";
+import { ago, duration, plural } from "./format.js";
 
 const REFRESH_MS = 2_000;
 const SLOW_FACTOR = 10; // what takes long to load, such as a job with many large steps, is refreshed less often
@@ -18,6 +18,7 @@ export const agentLink = (agent) => html`<a href=${linkTo(agent)} title=${agent}
 export const stateOf = (message) => (message.dead ? "dead letter" : message.state);
 export const classOf = (state) => STATE_CLASSES[state.split(",", 1)[0]] ?? ""; // also of "failed, released"
 export const badge = (state) => html`<span class=${classOf(state)}>${state}</span>`;
+export const warningMark = ({ warnings }) => (warnings?.length ? html` <small class="warm" title=${warnings.map((one) => one.text).join("\n")}>${plural(warnings.length, "warning")}</small>` : "");
 export const moment = (time) => html`<time datetime=${time} title=${new Date(time).toLocaleString()}>${ago(time)}</time>`;
 export const empty = (text) => html`<p class="empty">${text}</p>`;
 export const problem = (text) => (text ? html`<p class="problem" role="alert">${text}</p>` : "");

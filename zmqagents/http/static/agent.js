@@ -168,7 +168,7 @@ export class AgentPanel {
         <span class=${isUnfinished ? "working" : ""}>${status.state}</span>${steps.button()}
         ${isUnfinished ? html`<button class="quiet" @click=${() => this.#act(url, { method: "DELETE" })}>Stop</button>` : null}
       </footer>
-      ${steps.timeline()}
+      ${steps.warnings()}${steps.timeline()}
     </article>`;
   }
 }

@@ -41,7 +41,7 @@ function finishedTurn(chat, turn, asked) {
       ${steps?.button()}
       ${isLast && chat.repeatable ? html`<button class="quiet" @click=${() => chat.regenerate()}>${again}</button>` : null}
     </footer>
-    ${steps?.timeline()}
+    ${steps?.warnings()}${steps?.timeline()}
   </article>`;
 }
 
@@ -51,7 +51,7 @@ function activeTurn(chat, turn, asked) {
     ${inputView(turn.input, asked)}
     ${turn.parts.map(part => partView(part, "running"))}
     <footer><span class="working">${turn.state === "waiting" ? "Waiting" : "Working"}</span>${steps?.button()}</footer>
-    ${steps?.timeline()}
+    ${steps?.warnings()}${steps?.timeline()}
   </article>`;
 }
 

@@ -117,6 +117,7 @@ export class Conversation {
     }
     if (state === "cancelled") this.note = "Stopped.";
     if (state === "failed" && !session.site.dev) this.note = sentence(error.detail);
+    this.stepsOf({ id })?.load(); // for its warnings
     await this.refresh();
     if (state !== "succeeded" && !this.turns.some(turn => turn.id === id)) this.#restoreDraft(input);
     this.changed();

@@ -1,4 +1,4 @@
-// A job's steps and traceback, from the dashboard. Only `zmqagents dev` has them.
+// A job's steps, warnings and traceback, from the dashboard. Only `zmqagents dev` has them.
 
 import { parse, read, session } from "./api.js";
 import { html } from "./lit-html.js";
@@ -46,6 +46,10 @@ export class Steps {
       <b>${error}</b>${where.length ? code(where.join("\n")) : null}
       ${traceback ? html`<details><summary>Traceback</summary>${code(traceback)}</details>` : null}
     </div>`;
+  }
+
+  warnings() {
+    return this.job?.warnings.map(({ text }) => html`<p class="warning"><b>Warning:</b> ${text}</p>`);
   }
 
   timeline() {

@@ -6,7 +6,7 @@ import re
 from typing import NamedTuple
 
 from zmqagents._text import abridged
-from zmqagents.runtime.inspection.reports import JobDetails
+from zmqagents.runtime.inspection.reports import NOT_RETRIED, JobDetails
 from zmqagents.runtime.telemetry.watchdog import is_library_file
 
 MAX_FRAMES = 3
@@ -34,9 +34,11 @@ def cause_of(job: JobDetails) -> str:
     error = job.last_error or "no error was recorded"
     lines = [error]
     # Other failed steps were handled, and don't explain the job's end.
-    released = [row for row in job.timeline if row.kind == "step" and row.status == "failed, released"]
-    if released:
-        raised = [row for row in released if row.detail[-40:] in error]
+    steps = [row for row in job.timeline if row.kind == "step"]
+    released = [row for row in steps if row.status == "failed, released"]
+    unstored = [row for row in steps if row.status == NOT_RETRIED]
+    raised = [row for row in (*released, *unstored) if row.detail[-40:] in error]
+    if raised or released:
         lines.append(f"in step {(raised or released)[-1].name}")
     frames = [_Frame(*found.group(*_Frame._fields)) for found in _FRAME.finditer(job.traceback or "")]
     own = [frame for frame in frames if not (is_library_file(frame.file) or _INSTALLED.search(frame.file))]

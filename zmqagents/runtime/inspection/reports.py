@@ -15,6 +15,8 @@ from zmqagents._text import MAX_TEXT_CHARS
 Text = Annotated[str, Meta(max_length=MAX_TEXT_CHARS)]
 Time = Annotated[int, Meta(gt=-(1 << 52), lt=1 << 52)]
 
+NOT_RETRIED = "failed, not retried"  # the status of a step that has run, but whose result can't be stored
+
 
 class Cursor(Struct, frozen=True, array_like=True):
     """Where a listing continues. Only ``listing.py`` interprets it."""
@@ -114,6 +116,14 @@ class LiveReport(Struct):
     """The oldest of those that are queued."""
 
 
+class WarningReport(Struct):
+    """Something that a job's replay could not vouch for."""
+
+    text: str
+    accepted: bool = False
+    """Whether the job was resumed or retried since."""
+
+
 class MessageSummary(Struct, kw_only=True):
     """A job, reminder or stored event, without its payload."""
 
@@ -138,6 +148,7 @@ class MessageSummary(Struct, kw_only=True):
     awaited_signals: list[str] = []
     changed: str | None = None
     """When it last started, paused or ended."""
+    warnings: list[WarningReport] = []
 
 
 class RequestSummary(Struct, kw_only=True):
@@ -197,6 +208,18 @@ class TimelineEntry(Struct, kw_only=True):
     payload: Any = None
 
 
+class Repeats(Struct):
+    """The finished steps, submissions and signals that a job performs again after a retry."""
+
+    count: int
+    names: list[str]
+    """Of the first few, such as ``step 'ship'``."""
+
+    def __str__(self) -> str:
+        others = self.count - len(self.names)
+        return ", ".join(self.names) + (f" and {others:,} more" if others else "")
+
+
 class JobDetails(MessageSummary, kw_only=True):
     """A message with its history and payloads."""
 
@@ -213,6 +236,9 @@ class JobDetails(MessageSummary, kw_only=True):
     timeline: list[TimelineEntry] = []
     omitted: int = 0
     """How many older entries of the timeline are left out."""
+    rerun_names: list[str] = []
+    """Of a failed job: the first few failures that stand, as ``resume(rerun=...)`` names them."""
+    retry_repeats: Repeats | None = None
 
 
 class Listing(Struct):

@@ -92,6 +92,7 @@ class StatsCollector:
             unreachable=sorted(one.instance_id for one in node.membership.live() if node.is_cut_off(one.node_id)),
             yields_to=self._liveness.yields_to,
             dead_letters=dict(counts.dead_letters),
+            job_warnings=dict(counts.job_warnings),
             input_tokens=dict(counts.input_tokens),
             output_tokens=dict(counts.output_tokens),
             has_agent=asked.agent in self._catalog.instances,

@@ -25,7 +25,7 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.cluster.view import ClusterView
-from zmqagents.runtime.durable.core.entries import Entry
+from zmqagents.runtime.durable.core.entries import Entry, label_of, rerun_name_of
 from zmqagents.runtime.durable.core.message import (
     MAX_ERROR_CHARS,
     NEVER_MS,
@@ -37,7 +37,7 @@ from zmqagents.runtime.durable.core.message import (
 )
 from zmqagents.runtime.durable.core.transitions import CANCELLED_LATE, CLEANUP_FAILED
 from zmqagents.runtime.durable.store.approvals import OpenRequest, described, opened_ms, read_all
-from zmqagents.runtime.durable.store.journal_records import JobHistory, read_history
+from zmqagents.runtime.durable.store.journal_records import JobHistory, read_history, read_journal
 from zmqagents.runtime.durable.store.schema import (
     APPROVALS,
     MESSAGE,
@@ -51,13 +51,16 @@ from zmqagents.runtime.durable.store.schema import (
 from zmqagents.runtime.durable.store.storage import MessageStore, by_due_time
 from zmqagents.runtime.inspection.cause import cause_of
 from zmqagents.runtime.inspection.reports import (
+    NOT_RETRIED,
     Inspection,
     InspectRequest,
     JobDetails,
     MessageSummary,
+    Repeats,
     RequestSummary,
     StoredReport,
     TimelineEntry,
+    WarningReport,
 )
 from zmqagents.runtime.legacy import reminders
 from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec
@@ -98,7 +101,10 @@ def timeline_of(job: DurableMessage, history: JobHistory, now_ms: int) -> list[T
         elif entry.is_wait:
             events.append((_of_wait(job, entry, until_ms), None))
         elif entry.kind == "job" or (entry.kind == "result" and key not in children and looks[key][0] is entry):
-            events.append(_of_other_job(job, entry, looks.get(key), until_ms))
+            row, result = _of_other_job(job, entry, looks.get(key), until_ms)
+            if entry.released:
+                row.status += ", released"
+            events.append((row, result))
     consumed = {entry.signal for entry, _ in history.entries}
     for position, signal in enumerate(history.signals):
         status = "received" if position in consumed else "unread"
@@ -141,6 +147,9 @@ def _of_step(job: DurableMessage, step: Entry, value: Payload | None, until_ms: 
     row = _entry("step", step.name, step.started_ms, step.ended_ms or None, step.outcome)
     if step.outcome == "done":
         row.detail = f"in try {step.tries + 1}:" if step.tries else ""
+    elif step.outcome == "failed" and step.is_final:
+        row.status = "failed" if step.released else NOT_RETRIED
+        row.detail = f"it has run, but its result can't be stored: {_exception_in(value)}"
     elif step.outcome == "failed":
         row.detail = (f"in try {step.tries + 1}: " if step.tries else "") + _exception_in(value)
     elif step.outcome == "retrying":
@@ -151,14 +160,14 @@ def _of_step(job: DurableMessage, step: Entry, value: Payload | None, until_ms: 
             row.deadline = iso_time(step.deadline_ms)
     elif step.outcome == "abandoned":
         row.status = "cancelled"
-        row.detail = "by the handler"
+        row.detail = "by the handler, after it had returned:" if step.has_result else "by the handler"
     elif job.status == "running" and step.started_ms >= job.started_ms:  # a sibling has stored its start
         row = _entry("step", step.name, step.started_ms, until_ms, "running")
     else:
         row.status = "cut off"
     if step.released:
         row.status += ", released"
-    return row, value if step.outcome == "done" else None
+    return row, value if step.outcome == "done" or (step.outcome == "abandoned" and step.has_result) else None
 
 
 def _of_wait(job: DurableMessage, wait: Entry, until_ms: int) -> TimelineEntry:
@@ -177,7 +186,7 @@ def _of_other_job(job: DurableMessage, first: Entry, look: _Stored | None, until
     kind, name = ("child", f"{agent} {job_id}") if is_child else ("wait", f"for {agent} {job_id}")
     has_finished = is_child and bool(first.outcome)
     if look is None:  # the job may never await it
-        status = "finished" if has_finished else "submitted"
+        status = "failed" if first.has_failed else "finished" if has_finished else "submitted"
         return _entry(kind, name, first.started_ms, first.ended_ms or None, status, (agent, job_id)), None
     wait, value = look
     waited = _of_wait(job, wait, until_ms)
@@ -233,6 +242,7 @@ def iso_time(time_ms: int) -> str:
 
 MAX_SCANNED = 2_000  # headers of each kind; some milliseconds of the host's event loop
 MAX_LISTED = 20
+MAX_NAMED_STEPS = 10  # in a sentence about what runs again
 MAX_TIMELINE, MAX_TIMELINE_CHARS = 200, 500  # entries in a response, and the preview of each
 MAX_PARSED_BYTES = 4 << 20  # for a preview; parsing more would block the host's event loop
 
@@ -422,6 +432,7 @@ def summary_of(message: DurableMessage) -> MessageSummary:
         waits_for=", ".join(waits) or None,
         awaited_signals=[wait.name for wait in message.waits if wait.kind == "signal"],
         changed=iso_time(message.changed_ms) if message.changed_ms else None,
+        warnings=[WarningReport(one.text, one.is_accepted) for one in message.warnings],
     )
 
 
@@ -441,6 +452,10 @@ async def details_of(
     for entry, payload in events[details.omitted :]:
         entry.payload = None if payload is None else brief(payload)
         details.timeline.append(entry)
+    if message.status == "failed":
+        details.rerun_names = _rerun_names([entry for entry, _ in history.entries])
+    if message.status in ("failed", "cancelled"):
+        details.retry_repeats = await repeated_by_retry(store, message)
     if message.parent is not None:
         agent, _, job_id = split_key(message.parent.key)
         details.parent = agent, job_id
@@ -456,6 +471,33 @@ async def details_of(
     if message.status == "failed":
         details.cause = cause_of(details)
     return details
+
+
+def _rerun_names(entries: list[Entry]) -> list[str]:
+    finished = {one.path for one in entries if one.kind == "step" and one.outcome == "done"}
+    names = (
+        rerun_name_of(one)
+        for one in entries
+        if one.is_failure and one.kind in ("step", "result")
+        if finished.isdisjoint(one.path[:level] for level in range(1, len(one.path)))  # else no replay gets to it
+    )
+    return list(dict.fromkeys(names))[:MAX_NAMED_STEPS]
+
+
+async def repeated_by_retry(store: RecordStore, job: DurableMessage) -> Repeats | None:
+    """What has had its effect, but is in the part of the journal that ``Retried`` cuts off. None if nothing is."""
+    if job.first_outcome is None:
+        return None
+    entries = [entry for entry, _ in (await read_journal(store, job))[0]]
+    cancelled_at = min((one.index for one in entries if one.kind == "cancel"), default=job.entries)
+    repeated = [
+        one
+        for one in entries
+        if one.index >= job.first_outcome and (one.kind == "step" or one.is_operation) and not one.is_set_aside
+        if one.outcome == "done" or one.is_final or one.has_result
+        if max(one.seen[:1], default=-1) < cancelled_at  # only another cancellation repeats the clean-up
+    ]
+    return Repeats(len(repeated), [label_of(one) for one in repeated[:MAX_NAMED_STEPS]]) if repeated else None
 
 
 def readable(payload: Payload) -> Any:

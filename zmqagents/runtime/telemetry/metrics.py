@@ -82,6 +82,13 @@ def metrics_of(stats: Stats) -> list[Metric]:
         _gauge("zmqagents.messages.waiting", "{message}", "Messages awaiting delivery.", _waiting(stats)),
         *_queues(stats.queues),
         *_backlogs(stats.backlogs),
+        Metric(
+            "zmqagents.jobs.warnings",
+            "{warning}",
+            MetricKind.COUNTER,
+            "Warnings that jobs have got about their replay.",
+            _by(AGENT, stats.job_warnings),
+        ),
         _gauge("zmqagents.peers", "{process}", "Other processes.", _peers(stats)),
         Metric(
             "zmqagents.dead_letters",

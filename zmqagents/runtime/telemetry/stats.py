@@ -233,6 +233,8 @@ class Stats(Struct):
     """Of the paid model calls of hosted agents, by agent type."""
     unreachable: list[str] = field(default_factory=list)
     """The instance ids of the members that it has tried to connect to in vain."""
+    job_warnings: dict[str, int] = field(default_factory=dict)
+    """The warnings that jobs have got in this process, by agent type."""
 
 
 Figures = Stats
