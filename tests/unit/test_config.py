@@ -66,7 +66,7 @@ WRONG: list[tuple[dict[str, Any], str]] = [
     ),
     (
         {"clutser": "x"},
-        "unknown setting 'clutser'; the settings are advertise, broker_url, call_timeout_s, cancel_grace_s",
+        "unknown setting 'clutser'; the settings are advertise, always_replay, broker_url, call_timeout_s",
     ),
 ]
 
