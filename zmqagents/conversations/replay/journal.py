@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable
 from contextvars import ContextVar
-from functools import partial
 from typing import Any
 
 from zmqagents.conversations.replay.recorded import Path
@@ -47,9 +46,7 @@ class TurnJournal:
 
     async def step(self, path: Path, function: Callable[[], Awaitable[Any]], **options: bool) -> Any:
         """Run or replay a step. The options are ``is_tool`` and ``is_ordered``, as for ``TurnContext.step``."""
-        run: Any = steps.step if options["is_ordered"] else steps.unordered_step
-        # A step is identified by its arguments, or else by a search of its closure, which leads to the whole history.
-        return await run(self.stored_name(path[-1]), partial(lambda _: function(), path[-1]))
+        return await steps.adapter_step(self.stored_name(path[-1]), function, is_ordered=options["is_ordered"])
 
     def discard(self) -> None:
         """Store nothing of the running step, except the steps inside it."""

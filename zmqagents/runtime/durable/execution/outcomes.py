@@ -28,6 +28,8 @@ class StepPolicy(NamedTuple):
     timeout_s: float | None = None
     is_ordered: bool = True
     commits: bool = False
+    is_of_adapter: bool = False
+    """Whether its name alone identifies it, and its caller deals with a result that can't be stored."""
 
     async def call(self, function: Callable[[], Any], name: str) -> Any:
         """Make one try."""

@@ -111,7 +111,7 @@ class StepRunner:
         if scope is self._root:
             name = step_prefix.get()() + name
         with self._asked(scope):
-            entry, stored = await self._begin(scope, "step", name, function)
+            entry, stored = await self._begin(scope, "step", name, None if policy.is_of_adapter else function)
             if stored is not None and stored.has_ended and await self._has_replayed(scope, stored):
                 return self._outcome_of(scope, stored)
             if stored is not None and stored.has_result:  # only its delivery was cancelled
@@ -147,12 +147,13 @@ class StepRunner:
             if inner.is_discarded:
                 self._retain_calls(entry)
                 break
-            if not entry.digest and not order.is_sequential:  # another task has joined meanwhile
+            if entry.arguments and not entry.digest and not order.is_sequential:  # another task has joined meanwhile
                 Arguments(function, scope.owner).describe(entry, is_concurrent=True)
             pause_ms = None if error is None else policy.pause_ms(error, entry.tries)
             if error is None or pause_ms is None:
                 entry.outlasts_timeout = timed_wait is not None and timed_wait.has_ended
-                error = await self._end(scope, entry, result, error, inner.parts or ())
+                parts = inner.parts or ()
+                error = await self._end(scope, entry, result, error, parts, may_refuse=policy.is_of_adapter)
                 break
             retrying = await self._count_try(entry, error, pause_ms, retrying)
         if self._attempt.replays_always and self._is_outermost(scope) and entry.is_ordered and not inner.is_discarded:
@@ -222,12 +223,21 @@ class StepRunner:
             current_step.reset(path_token)
 
     async def _end(
-        self, scope: Scope, entry: Entry, result: Any, error: BaseException | None, parts: Iterable[Payload] = ()
+        self,
+        scope: Scope,
+        entry: Entry,
+        result: Any,
+        error: BaseException | None,
+        parts: Iterable[Payload] = (),
+        *,
+        may_refuse: bool = False,
     ) -> BaseException | None:
         """Store the outcome of a step or of another job, and wait until it is delivered. Returns its exception."""
         try:
             body = self._encode(entry, result, error, parts)
-        except Exception as unstorable:  # noqa: BLE001 - a custom serializer may raise anything
+        except Exception as unstorable:  # a custom serializer may raise anything
+            if may_refuse:
+                raise
             entry.is_final = error is None  # it has had its effect, and another try would end the same way
             error = error or unstorable
             body = self.outcomes.encode(entry, None, error, ())

@@ -298,9 +298,9 @@ async def start_from(other: StoredJournal) -> None:
         await stand_back(0)
 
 
-async def unordered_step(name: str, function: Callable[[], Any]) -> Any:
-    """As ``step``, for one that a replay may never ask for. Nothing waits for it, and no cancellation is stored."""
-    return await _run_step(StepPolicy(is_ordered=False), name, function)
+async def adapter_step(name: str, function: Callable[[], Any], *, is_ordered: bool) -> Any:
+    """As ``step``. Nothing waits for one that is not ordered, and its cancellation is not stored."""
+    return await _run_step(StepPolicy(is_ordered=is_ordered, is_of_adapter=True), name, function)
 
 
 def discard_step() -> None:
