@@ -85,7 +85,7 @@ class JobLife(RuleBasedStateMachine):
     @rule(kind=st.sampled_from(["step", "signal"]))
     def store_an_entry(self, kind):
         entry = Entry(kind, (("name", self.job.entries),), self.now_ms, outcome="done", index=self.job.entries)
-        self.before = self.job = with_entries(self.job, [entry], has_cleaned_up=False, has_approvals=False)
+        self.before = self.job = with_entries(self.job, [entry], (), has_cleaned_up=False, has_approvals=False)
         self.event = None
 
     @invariant()
@@ -141,7 +141,7 @@ def explored():
     """Every kind of job that events can make, and the edges between their phases."""
     step = Entry("step", (("pay", 0),), NOW_MS, outcome="done")
     plain = new_job(attempts=2)
-    pending = [(plain, NOW_MS), (with_entries(plain, [step], has_cleaned_up=False, has_approvals=False), NOW_MS)]
+    pending = [(plain, NOW_MS), (with_entries(plain, [step], (), has_cleaned_up=False, has_approvals=False), NOW_MS)]
     jobs, edges = {}, set()
     while pending:
         job, now_ms = pending.pop()
