@@ -1,0 +1,383 @@
+"""A job that is disturbed ends as it would have otherwise, or has a warning. One that follows the guide has none.
+
+``excuse_for`` has the exceptions. ``--hypothesis-show-statistics`` shows how often each applies.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from itertools import count
+from typing import NamedTuple
+from unittest import mock
+
+import pytest
+from autogen_core import AgentId
+from hypothesis import HealthCheck, Phase, event, example, given, note, settings
+from hypothesis import strategies as st
+
+from tests import effort
+from tests.integration.clusters import within
+from tests.internals import lifecycle_of
+from tests.twins.clock import run_in_virtual_time
+from tests.twins.records import MemoryRecordStore, RecordData
+from tests.unit.runtime.durable.steps import programs
+from tests.unit.runtime.durable.steps.programs import CALLEE, CHILD, COLLECTOR, World, patiently
+from tests.unit.runtime.wired import wired_cluster
+from zmqagents import JobFailedError, RemoteCallError, Retry
+from zmqagents.runtime.dispatch import ordering
+from zmqagents.runtime.durable.execution import control, stacks
+from zmqagents.runtime.durable.execution.handler import AttemptHandler
+from zmqagents.runtime.serialization.state import decode_state
+
+CLERK = AgentId("clerk", "1")
+RETRY = Retry(attempts=12, on=(programs.RefusedError, programs.RefundedError), backoff_s=0.002, max_backoff_s=0.002)
+OUTAGE_S = 0.02
+SUSPENSION = ("sleep", programs.LONG_S)
+FAULTS = ["kill", "kill", "handover", "restart", "outage", "lost answer"]
+
+
+class Conditions(NamedTuple):
+    """By default, nothing disturbs the job."""
+
+    is_exclusive: bool
+    faults: tuple = ()
+    """Each with the number of the event at which it happens: a host writes, a step begins, or a node ends."""
+    neighbour_at: int | None = None
+    suspends: bool = False
+    always_replay: bool = False
+    drain_s: float = 30
+    store_delay_s: float = 0
+    is_callee_apart: bool = False
+
+
+conditions = st.builds(
+    Conditions,
+    is_exclusive=st.booleans(),
+    faults=st.lists(st.tuples(st.sampled_from(range(1, 25)), st.sampled_from(FAULTS)), max_size=2).map(tuple),
+    neighbour_at=st.none() | st.sampled_from(range(1, 16)),
+    suspends=st.sampled_from([True, True, False]),
+    always_replay=st.sampled_from([False, False, True]),
+    drain_s=st.sampled_from([30, 0.002]),
+    store_delay_s=st.sampled_from([0, 0.001]),
+    is_callee_apart=st.booleans(),
+)
+
+
+@dataclass
+class Ending:
+    world: World
+    warnings: tuple = ()
+    outcome: dict = field(default_factory=dict)
+    """What must not depend on the conditions."""
+    violations: list = field(default_factory=list)
+    result: str = ""
+    was_cut_off_while_exposed: bool = False
+
+
+class ReportingStore(MemoryRecordStore):
+    """Makes an event of the moments before and after each write of a job."""
+
+    on_event = bool
+
+    async def transact(self, transactions):
+        is_of_job = any(write.key.startswith("message/") for one in transactions for write in one.writes)
+        report = self.on_event if is_of_job else bool
+        report()
+        applied = await super().transact(transactions)
+        report()
+        return applied
+
+
+class Trial:
+    """One run of a program."""
+
+    def __init__(self, cluster, world, conditions):
+        self.cluster, self.world, self.conditions = cluster, world, conditions
+        self.data = RecordData()
+        self.data.delay_s = conditions.store_delay_s
+        self.stores = {}
+        """By host, until it is killed or stopped."""
+        self.killed_stores, self.disturbances = [], []
+        self.cut_off = []
+        """The hosts that may have cut off a step."""
+        self.neighbour = None
+        self.is_open_to_faults = False
+        world.on_event = self.disturb
+        self._events, self._outside = count(1), contextvars.copy_context()
+
+    async def start_host(self):
+        store, conditions = ReportingStore(self.data), self.conditions
+        store.on_event = self.disturb
+        host = self.cluster.make(
+            state=store, drain_timeout_s=conditions.drain_s, always_replay=conditions.always_replay
+        )
+        clerk = programs.SoleClerk if conditions.is_exclusive else programs.Clerk
+        await clerk.register(host, CLERK.type, clerk)
+        if not conditions.is_callee_apart:
+            await programs.Ledger.register(host, CALLEE.type, programs.Ledger)
+        self.stores[host] = store
+        await host.start()
+
+    # -- disturbances
+
+    def _spawn(self, work):
+        return self._outside.run(asyncio.ensure_future, work)
+
+    def disturb(self):
+        if not self.is_open_to_faults:
+            return
+        number, host = next(self._events), self.world.host
+        if number == self.conditions.neighbour_at:
+            self.neighbour = self._spawn(patiently(self.world.caller.submit, "neighbour", CLERK, job_id="neighbour"))
+        fault = dict(self.conditions.faults).get(number)
+        if fault is not None and host in self.stores and all(one.done() for one in self.disturbances):
+            self.disturbances.append(self._spawn(getattr(self, "_" + fault.replace(" ", "_"))(host)))
+
+    def _kill(self, host):
+        self.world.dead.append(host)
+        self.cut_off.append(host)
+        self.killed_stores.append(store := self.stores.pop(host))
+        store.data = RecordData()
+        store.data.is_away = True
+        self.cluster.kill(host)
+        return self.start_host()
+
+    async def _handover(self, host):
+        await self.start_host()
+        await self._stop(host)
+
+    async def _restart(self, host):
+        await self._stop(host)
+        await self.start_host()
+
+    async def _stop(self, host):
+        del self.stores[host]
+        if self.conditions.drain_s < 1:
+            self.cut_off.append(host)
+        await host.stop()
+
+    def _outage(self, host):
+        return self._fail_store(host, is_away=True)
+
+    def _lost_answer(self, host):
+        return self._fail_store(host, lost_answers=1)
+
+    def _fail_store(self, host, **faults):
+        """Only for this host. It ends the activations whose commits fail, and so their steps."""
+
+        async def recover():
+            await asyncio.sleep(OUTAGE_S)
+            store.data = self.data
+
+        self.cut_off.append(host)
+        store, store.data = self.stores[host], RecordData()
+        vars(store.data).update(vars(self.data), **faults)
+        return recover()
+
+    # -- the run
+
+    async def run(self):
+        world = self.world
+        apart = [programs.Ledger] if self.conditions.is_callee_apart else []
+        world.caller = await self.cluster.host(programs.Collector, *apart, state=MemoryRecordStore(self.data))
+        await self.start_host()
+        collector = await world.caller.submit("start", COLLECTOR, job_id="collector")
+        self.is_open_to_faults = True
+        try:
+            job = await patiently(world.caller.submit, "job", CLERK, job_id="job", retry=RETRY)
+            return await within(self._ending_of(job, collector), 120)
+        finally:
+            for task in world.tasks:
+                task.cancel()
+            for host, store in zip(world.dead, self.killed_stores, strict=True):
+                store.data.is_away = False
+                await lifecycle_of(host).stop_quickly(0)
+
+    async def _ending_of(self, job, collector):
+        world, ending = self.world, Ending(self.world)
+        result = asyncio.ensure_future(result_of(job))
+        world.tasks.append(result)
+        while not result.done() and not ending.warnings:  # a job with a warning may never end
+            await asyncio.wait([result], timeout=0.5)
+            ending.warnings = (await patiently(job.status)).warnings
+        self.is_open_to_faults = False
+        await asyncio.gather(*self.disturbances)
+        if self.neighbour is not None:
+            await (neighbour := await self.neighbour).result()
+            ending.violations += [f"the neighbour has a warning: {one}" for one in (await neighbour.status()).warnings]
+        if not result.done():
+            return ending
+        ending.result = result.result()
+        ending.was_cut_off_while_exposed = any(host in self.cut_off for host in world.exposed_hosts)
+        await world.caller.submit("last -", CHILD, job_id="last")
+        await world.caller.job(CHILD, "last").result()
+        await collector.signal("end")
+        state = self._stored(CLERK)
+        lines = {
+            "result": [result.result()],
+            "drawn": state.get("drawn", []),
+            "notes": state.get("notes", []),
+            "steps": [f"{place} {runs[-1].value}" for place, runs in world.executions.items()],
+            "children": self._stored(CHILD)["lines"],
+            "signals": (await collector.result()).splitlines(),
+            "calls": self._stored(CALLEE).get("lines", []),
+        }
+        ending.outcome = {
+            subject: sorted(world.without_numbers(one) for one in found if not one.startswith("neighbour"))
+            for subject, found in lines.items()
+        }
+        ending.violations += self._violations(lines["drawn"], lines["notes"])
+        return ending
+
+    def _stored(self, agent):
+        row = self.data.rows.get(str(agent))
+        return {} if row is None or row.value is None else decode_state(row.value)
+
+    def _violations(self, drawn, notes):
+        world = self.world
+        yield from (f"step {place} has run again after the handler had seen its outcome" for place in world.repeated)
+        for place, runs in world.executions.items():
+            if any(one.runtime not in self.cut_off for one in runs[:-1]):
+                yield f"step {place} has run again although nothing had cut it off"
+        for number, place in enumerate(drawn):
+            if world.numbers.get(place, str(number)) != str(number):
+                yield f"{place} has got the number {world.numbers[place]}, but the agent has it as {number}"
+        of_neighbour = sorted(note.partition(" ")[0] for note in notes if note.startswith("neighbour"))
+        if of_neighbour != (["neighbour", "neighbour.0", "neighbour.2"] if self.neighbour else []):
+            yield f"the neighbour has left the notes {of_neighbour}"
+
+
+async def result_of(job):
+    try:
+        return await patiently(job.result)
+    except (RemoteCallError, JobFailedError, RuntimeError) as error:
+        return repr(error)
+
+
+def run(program, conditions, decided=()):
+    async def in_cluster():
+        async with wired_cluster() as cluster:
+            return await Trial(cluster, programs.worlds[-1], conditions).run()
+
+    programs.worlds[:] = [World(program, decided=dict(decided))]
+    with nullcontext() if conditions.suspends else mock.patch.object(AttemptHandler, "suspend", return_value=False):
+        return run_in_virtual_time(in_cluster())
+
+
+def excuse_for(ending, program, conditions):
+    """Why this job may end otherwise although it has no warning; None if it may not."""
+    has_faults, text = bool(conditions.faults), repr(program)
+    if "may have compensated" in ending.result and has_faults and "finally" in text:
+        return "a job that may have compensated for an outage waits for an operator"
+    if "would also commit this attempt's changes" in ending.result and "change " in text:
+        return "a step with commit=True has refused to commit a careless change"
+    if ending.was_cut_off_while_exposed:
+        return "the journal has no trace of careless code after its last entry"
+    has_failed_commit = any(fault in ("outage", "lost answer") for _, fault in conditions.faults)
+    has_other_commits = conditions.suspends or conditions.always_replay or conditions.neighbour_at
+    if "change in step" in text and not conditions.is_exclusive and has_failed_commit and has_other_commits:
+        return "a job doesn't learn that a commit other than its own has failed"
+    return None
+
+
+def assert_undisturbed(ending, program, conditions):
+    assert not ending.violations
+    if excuse := excuse_for(ending, program, conditions):
+        event(excuse)
+        return
+    undisturbed = run(program, Conditions(conditions.is_exclusive), ending.world.branches)
+    assert not undisturbed.violations
+    if conditions.faults and conditions.neighbour_at and not conditions.is_exclusive and "timeout" in repr(program):
+        # See test_last_change_is_made_once_if_a_neighbour_commits_and_the_host_is_killed.
+        last = [note for note in ending.outcome["notes"] if note.startswith("job ")]
+        ending.outcome["notes"] = sorted([note for note in ending.outcome["notes"] if note not in last] + last[:1])
+    assert ending.outcome == undisturbed.outcome
+
+
+@pytest.fixture(autouse=True)
+def _no_pauses(monkeypatch):
+    monkeypatch.setattr(ordering, "PAUSE_S", 0)
+    monkeypatch.setattr(ordering, "STAGGER_S", 0)
+    monkeypatch.setattr(control, "MAX_PAUSE_S", programs.TIMER_S / 2)  # else a job would await its timeout in memory
+    monkeypatch.setattr(stacks, "SCAN_S", control.SUSPEND_AFTER_S / 2)
+
+
+searching = settings(
+    max_examples=600 if effort.thorough else 35,
+    derandomize=not effort.thorough,
+    suppress_health_check=list(HealthCheck),
+    phases=(Phase.explicit, Phase.generate),  # a failure depends on timing, so shrinking it would only take long
+)
+
+
+@pytest.mark.timeout(600)
+@searching
+@given(programs.careful_programs, conditions)
+@example([("two calls", 0.004)], Conditions(is_exclusive=False, faults=((5, "outage"),), store_delay_s=0.001))
+@example([("finally", SUSPENSION, ("child",)), ("signal",), SUSPENSION], Conditions(is_exclusive=True, suspends=True))
+@example([("compensate", True)], Conditions(is_exclusive=False))
+def test_job_that_follows_the_guide_ends_as_if_undisturbed_and_has_no_warning(program, conditions):
+    note(f"{program=}, {conditions=}")
+    ending = run(program, conditions)
+    assert not ending.warnings
+    assert_undisturbed(ending, program, conditions)
+
+
+@pytest.mark.timeout(600)
+@searching
+@given(programs.careless_programs, conditions)
+@example([("change in step", 0), SUSPENSION], Conditions(is_exclusive=True, suspends=True))
+@example([("change in step", 0)], Conditions(is_exclusive=False, faults=((5, "outage"),)))
+@example([("change outside",), SUSPENSION], Conditions(is_exclusive=False, suspends=True))
+@example([("varying loop", ("step", 0))], Conditions(is_exclusive=False, always_replay=True))
+@example([("call outside",), SUSPENSION], Conditions(is_exclusive=True, suspends=True))
+@example([("finally outside", SUSPENSION, ("change outside",))], Conditions(is_exclusive=False, suspends=True))
+def test_careless_job_ends_as_if_undisturbed_or_has_a_warning(program, conditions):
+    note(f"{program=}, {conditions=}")
+    ending = run(program, conditions)
+    if ending.warnings:
+        event("it has a warning")
+    else:
+        assert_undisturbed(ending, program, conditions)
+
+
+def kills(program, conditions, end, start=1):
+    """The endings of a program whose host is killed at each of these events."""
+    return (run(program, conditions._replace(faults=((at, "kill"),))) for at in range(start, end))
+
+
+@pytest.mark.parametrize("is_exclusive", [False, True])
+def test_step_commits_with_its_state_wherever_the_host_is_killed(is_exclusive):
+    for ending in kills([("gather", [("draw",), ("draw",)])], Conditions(is_exclusive, store_delay_s=0.001), 10):
+        assert (ending.outcome["drawn"], ending.violations, ending.warnings) == (["job.0.0", "job.0.1"], [], ())
+
+
+@pytest.mark.parametrize(
+    ("node", "subject"), [(("child",), "children"), (("signal",), "signals"), (("call", 0.004), "calls")]
+)
+def test_effect_without_an_id_happens_once_wherever_the_host_is_killed(node, subject):
+    for ending in kills([node], Conditions(is_exclusive=False, is_callee_apart=True), 7):
+        assert (ending.outcome[subject].count("job.0 start"), ending.warnings) == (1, ())
+
+
+@pytest.mark.xfail(strict=True, reason="while the job closes its mailbox, a neighbour commits its last change")
+def test_last_change_is_made_once_if_a_neighbour_commits_and_the_host_is_killed():
+    beside = Conditions(is_exclusive=False, neighbour_at=5, suspends=True, store_delay_s=0.001)
+    for ending in kills([("timeout", 0.004)], beside, 20, start=12):
+        assert ending.warnings or ending.outcome["notes"] == ["job start"]
+
+
+@pytest.mark.xfail(strict=True, reason="the message is part of a call's identity, and no entry shows the first call")
+def test_call_whose_step_reads_the_time_is_applied_once_if_the_host_is_killed():
+    for ending in kills([("stamped call", 0.004)], Conditions(is_exclusive=False, is_callee_apart=True), 8):
+        assert ending.warnings or len(ending.outcome["calls"]) == 1
+
+
+@pytest.mark.xfail(strict=True, reason="a job doesn't learn that a commit other than its own has failed")
+def test_change_of_a_step_that_an_outage_loses_while_the_job_waits_gets_a_warning():
+    faulty = Conditions(is_exclusive=False, faults=((7, "outage"),), neighbour_at=3, suspends=True, store_delay_s=0.001)
+    ending = run([("change in step", 0), SUSPENSION], faulty)
+    assert ending.warnings or "job.0 start" in ending.outcome["notes"]
