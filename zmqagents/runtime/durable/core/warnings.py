@@ -47,6 +47,10 @@ class Doubt(Enum):
     EFFECT_OF_SUSPENSION = (
         "{} was made while the handler was cancelled only to continue later, as by a suspension: put it into a step"
     )
+    CHANGE_OF_SUSPENSION = (
+        "{} of the agent's state was changed while the handler was cancelled only to continue later, as by a"
+        f" suspension: {_COMMIT}"
+    )
     EXPIRED_CALL = (
         "{} has repeated a call after the callee may have forgotten its outcome, so it may have been applied twice:"
         " submit a job instead"

@@ -121,6 +121,8 @@ class AgentState:
                 activation.initial_digest = hash(_snapshot(activation))
             self._base = activation.initial_digest
         self._solitude = activation.solitude_of_next
+        self._at_pause: tuple[int | None, bytes | None] = None, None
+        """The solitude and the state when the handler was cancelled only to continue later."""
 
     # -- changes ---------------------------------------------------------------------------------------------------
 
@@ -133,6 +135,18 @@ class AgentState:
         """Whether it certainly has. Ask once it has ended."""
         was_alone = self._solitude is not None and self._solitude == self._activation.handlers_begun
         return was_alone and type(self._activation.agent) not in _unobservable and self.may_have_changed()
+
+    def note_pause(self) -> None:
+        """The handler is about to be cancelled only to continue later."""
+        if not self.is_exclusive and (solitude := self._activation.solitude) is not None:
+            self._at_pause = solitude, _snapshot(self._activation)
+
+    def changes_since_pause(self) -> str:
+        """Lists the keys that its ``finally`` blocks have certainly changed. Ask once it has ended."""
+        solitude, before = self._at_pause
+        if solitude != self._activation.handlers_begun or before == (after := _snapshot(self._activation)):
+            return ""
+        return ", ".join((changed_keys(before, after) or [])[:MAX_KEYS])
 
     def watch_replay(self, handler: Coroutine[Any, Any, T]) -> Awaitable[T]:
         """Observe the handler until ``end_replay``."""
@@ -188,6 +202,8 @@ class AgentState:
         If it raises, or either can't be stored, the state is restored.
         """
         activation = self._activation
+        solitude, has_waited = activation.solitude, asyncio.Event()
+        asyncio.get_running_loop().call_soon(has_waited.set)
         with self._states.snapshots_held(activation):
             before = await state_of(activation.agent)
             for watch in self._watches:
@@ -197,6 +213,9 @@ class AgentState:
                 encoded, after = encode(result), await self._storable_state()
             except BaseException:
                 await self._restore(before)
+                # Another handler may have made a change while save_state or load_state waited. It must not respond.
+                if has_waited.is_set() and (solitude is None or solitude != activation.solitude):
+                    self._states.discard(activation, "undoing a step that failed may have undone other changes")
                 raise
             finally:
                 for watch in self._watches:

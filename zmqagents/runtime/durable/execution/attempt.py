@@ -374,7 +374,8 @@ class Attempt:
             if is_rerun and (compensation := steps.compensation(error)):
                 return self._given_up(f"{compensation}. The failure: {self._summary_of(error)}")
             is_of_step = steps.release(error, transition.releasing)
-            if transition.message.phase is JobPhase.FAILED and transition.message.failures > 1 and not is_of_step:
+            is_meant = is_of_step or (error.__suppress_context__ and error.__cause__ is None)  # ``from None``
+            if transition.message.phase is JobPhase.FAILED and transition.message.failures > 1 and not is_meant:
                 steps.audit.check_retries()
         if (line := transition.log) is not None and line.is_error:
             logger.error(line.template, *line.arguments, exc_info=error)
@@ -391,6 +392,8 @@ class Attempt:
         if activation is not None and self._is_exclusive:
             await steps.journal.retrying(lambda: states.discard_holder(activation, _ROLLED_BACK))
         elif activation is not None:
+            if self.handler.state is not None and (keys := self.handler.state.changes_since_pause()):
+                self.handler.warn(Doubt.CHANGE_OF_SUSPENSION, keys)
             states.touch(activation)
         if (halted := self._halted()) is not None:
             return await record.write(halted)
@@ -427,6 +430,8 @@ class Attempt:
 
     def _lost_commit(self, error: StateError) -> t.Transition:
         if unavailable_in(error) == THE_STORE:
+            if self.handler.steps is not None and not self._is_exclusive:  # its record won't show that this was lost
+                self.handler.steps.audit.note_lost_commit()
             return self._outage(Cause.OUTAGE, error)
         return self._apply(self.record.message, t.Failed(Cause.LOST_COMMIT, str(error)))
 

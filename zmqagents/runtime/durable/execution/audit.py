@@ -56,7 +56,15 @@ class ReplayAudit:
         """The step has changed the agent's state when it ran."""
         state = self._attempt.state
         if state is not None and (state.is_exclusive or self._journal.job.was_lost_since(replayed.ended_ms)):
-            self.warn(Doubt.LOST_CHANGE, f"{label_of(replayed)} has changed {replayed.changed}", _site_in(replayed))
+            self._warn_of_loss(replayed)
+
+    def note_lost_commit(self) -> None:
+        """An outage has failed a commit of the agent's state."""
+        if (step := next((one for one in self._journal.entries.within(()) if one.changed), None)) is not None:
+            self._warn_of_loss(step)
+
+    def _warn_of_loss(self, step: Entry) -> None:
+        self.warn(Doubt.LOST_CHANGE, f"{label_of(step)} has changed {step.changed}", _site_in(step))
 
     # -- steps -----------------------------------------------------------------------------------------------------
 

@@ -19,7 +19,7 @@ from functools import cached_property
 from typing import Any, NoReturn, Protocol
 
 from zmqagents._tasks import create_task
-from zmqagents.runtime.durable.core.entries import Entry, Path
+from zmqagents.runtime.durable.core.entries import Entry, Path, label_of
 from zmqagents.runtime.durable.core.message import MAX_LISTED_WAITS, Wait
 from zmqagents.runtime.durable.core.warnings import Doubt
 from zmqagents.runtime.durable.execution.agent_state import AgentState
@@ -348,7 +348,9 @@ class Control:
             return False
         if timers and self.suspended_on:
             frames = (frame for task in reversed(tasks) for frame in suspended_frames(task))
-            self._attempt.warn(Doubt.TIMER, f"wait {self.suspended_on[0].name!r}", Site.of(frames))
+            first = self.suspended_on[0]
+            label = label_of(Entry("result" if first.kind == "job" else "sleep", ((first.name, 0),), 0))
+            self._attempt.warn(Doubt.TIMER, label, Site.of(frames))
         return True
 
     def _record_idleness(self) -> None:

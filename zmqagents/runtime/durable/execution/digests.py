@@ -40,6 +40,7 @@ _PLAIN = frozenset([str, bytes, int, float, bool, NoneType])
 _SCALARS = (str, bytes, int, float, NoneType, Enum, UUID, Decimal, dt.date, dt.time, dt.timedelta, PurePath)
 _IDS = (AgentId, TopicId)
 _TEXTUAL = (*_SCALARS, *_IDS, complex, Fraction, range)
+_FLOAT_TAG = b"\xcb"  # of MessagePack
 _encode = msgspec.msgpack.encode
 
 
@@ -111,11 +112,24 @@ def are_identical(ones: list[Any], others: list[Any]) -> bool:
     )
 
 
-def _plain_digest(call: partial[Any]) -> bytes:
+def _digest_of_encoded(data: bytes) -> bytes:
+    """1.0 counts as 1, since a result's field ``price: float = 1`` is replayed as a float."""
+    return digest_of(_encode(_with_integers(msgspec.msgpack.decode(data))) if _FLOAT_TAG in data else data)
+
+
+def _with_integers(value: Any) -> Any:
+    if type(value) is float:
+        return int(value) if value.is_integer() and abs(value) <= 1 << 53 else value
+    if type(value) is dict:
+        return {key: _with_integers(member) for key, member in value.items()}
+    return list(map(_with_integers, value)) if type(value) is list else value
+
+
+def _plain_digest(call: partial[Any], digest: Callable[[bytes], bytes] = _digest_of_encoded) -> bytes:
     """The usual case, in a fifth of the time. Empty for any other."""
     if call.args and not call.keywords and _PLAIN.issuperset(map(type, call.args)):
         try:
-            return digest_of(_encode(call.args))
+            return digest(_encode(call.args))
         except (OverflowError, UnicodeEncodeError):  # a huge integer, or a lone surrogate
             pass
     return b""
@@ -148,7 +162,7 @@ class _Digester:
     def digest(self, value: Any) -> bytes:
         known = len(self.opaque)
         try:
-            return digest_of(_encode(value, enc_hook=self.members_of, order="deterministic"))
+            return _digest_of_encoded(_encode(value, enc_hook=self.members_of, order="deterministic"))
         except Exception:  # noqa: BLE001 - keys that can't be sorted, a huge integer, a cycle, a property that raises
             del self.opaque[known:]
             return self._walk(value, set())
@@ -240,7 +254,7 @@ _MAX_VALUES_0_4_0 = 256
 
 def digest_of_0_4_0(call: partial[Any]) -> bytes:
     """A hash of the first values among a call's arguments, or else in its function's closure."""
-    if plain := _plain_digest(call):
+    if plain := _plain_digest(call, digest_of):
         return plain
     digest = hashlib.blake2b(digest_size=8)
     pending: list[Any] = [call]

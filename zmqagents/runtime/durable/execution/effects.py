@@ -59,6 +59,7 @@ async def _tracked(call: Call, work: Coroutine[Any, Any, Any], step_call: CallIn
         response = await work
     except BaseException as error:
         step_call.has_outcome = call.has_raised
+        step_call.error = error
         if getattr(error, "executed", None) is False:
             step_call.round = earlier
         raise

@@ -169,6 +169,8 @@ class AttemptHandler:
         if reason is Interruption.CANCEL and self.steps is not None and may_clean_up:
             self._begin_cleanup(self.steps, is_replay=False)
             return
+        if self.state is not None and reason in (Interruption.SUSPEND, Interruption.HAND_OVER):
+            self.state.note_pause()
         self.interruption = self.interruption or reason
         if self.interruptible:
             self.cancel_handler()

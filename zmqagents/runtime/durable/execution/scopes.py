@@ -60,6 +60,7 @@ class CallInStep(Struct, eq=False):
     round: CallRound
     has_outcome: bool = False
     """Whether the callee's response or exception has arrived."""
+    error: BaseException | None = None
 
 
 class Scope(Struct, eq=False):
@@ -111,9 +112,13 @@ class Scope(Struct, eq=False):
         self.calls.append(CallInStep(name, (step.calls or {}).get(name, CallRound())))
         return self.calls[-1]
 
-    def end_calls(self, step: Entry, *, has_failed: bool) -> None:
+    def end_calls(self, step: Entry, error: BaseException) -> None:
         """The step has ended without a result. Its entry gets the rounds of its next try."""
         if self.calls:
+            # A step that has failed for want of one response has not rejected the others.
+            unanswered = {id(call.error) for call in self.calls if not call.has_outcome}
+            is_unanswered = not unanswered.isdisjoint(map(id, raised_from(error)))
+            has_failed = is_failure(error) and not is_unanswered
             step.calls = (step.calls or {}) | {
                 call.name: CallRound(call.round.number + 1) if call.has_outcome and has_failed else call.round
                 for call in self.calls

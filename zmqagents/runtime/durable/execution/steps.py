@@ -202,7 +202,7 @@ class StepRunner:
                 self.audit.check_skipped(entry.path, *self.inside(inner))
             return result, None, inner
         except BaseException as error:
-            inner.end_calls(entry, has_failed=is_failure(error))
+            inner.end_calls(entry, error)
             if self.control.is_recording:
                 entry.compensation = inner.compensation(error)[1]
                 self._release(inner, error, Releasing.UNUSED)  # for the steps inside it, this is an attempt that fails

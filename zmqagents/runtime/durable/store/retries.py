@@ -53,7 +53,17 @@ async def retrying(
                 raise
             if is_permanent:
                 logger.error("%s waits for a repair of the store: %s", essential_for, error)  # noqa: TRY400
-            await asyncio.sleep(pause_after(error, pause_s))
+            await _pause(pause_after(error, pause_s))
             if not is_still_needed():
                 raise
         pause_s = max(min(2 * pause_s, max_pause_s), pause_s)
+
+
+async def _pause(duration_s: float) -> None:
+    """In a job's task, ``asyncio.sleep`` would pass for a timer of its handler, and give the job a warning."""
+    is_over = asyncio.Event()
+    timer = asyncio.get_running_loop().call_later(duration_s, lambda: is_over.set())  # noqa: PLW0108 - not asyncio's
+    try:
+        await is_over.wait()
+    finally:
+        timer.cancel()
