@@ -270,12 +270,15 @@ class Stepwise(Generic[T]):
 
 def snapshot_of(agent: Agent) -> bytes | None:
     """The agent's state, unless ``save_state`` fails or waits, as it may in the middle of a handler."""
-    saving = state_of(agent)
+    return at_once(state_of(agent))
+
+
+def at_once(saving: Coroutine[Any, Any, T]) -> T | None:
+    """The result of a coroutine that saves a state; None if it fails or waits."""
     try:
         saving.send(None)
     except StopIteration as finished:
-        state: bytes = finished.value
-        return state
+        return cast("T", finished.value)
     except Exception:  # noqa: BLE001 - the holder's own commit reports it, if it lasts
         return None
     saving.close()

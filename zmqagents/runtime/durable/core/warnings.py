@@ -51,6 +51,14 @@ class Doubt(Enum):
         "{} of the agent's state was changed while the handler was cancelled only to continue later, as by a"
         f" suspension: {_COMMIT}"
     )
+    CHANGE_AFTER_TIMEOUT = (
+        "{} of the agent's state was changed after a timeout, which a late signal has then undone: use"
+        " step.options(commit=True), or @concurrency(per_agent=1)"
+    )
+    OTHER_CALL = (
+        "{} has not repeated a call that an earlier try may have had applied, so a call with another message counts"
+        " again: build the message in an earlier step"
+    )
     EXPIRED_CALL = (
         "{} has repeated a call after the callee may have forgotten its outcome, so it may have been applied twice:"
         " submit a job instead"

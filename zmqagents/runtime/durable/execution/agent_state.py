@@ -13,14 +13,18 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from typing import Any, TypeVar
+from contextlib import suppress
+from typing import Any, NamedTuple, TypeVar
 from weakref import WeakSet
 
+from autogen_core import Agent
+
 from zmqagents.errors import SerializationError, StateError
-from zmqagents.runtime.activations.interleaving import EndStep, Stepwise, snapshot_of
+from zmqagents.runtime.activations.interleaving import EndStep, Stepwise, at_once, snapshot_of
 from zmqagents.runtime.activations.persistence import present_state, state_of
 from zmqagents.runtime.activations.rollback import changed_keys, members_of_state
 from zmqagents.runtime.activations.state_manager import Activation, StateManager
+from zmqagents.runtime.serialization.state import decode_state
 from zmqagents.state.records import Write
 
 T = TypeVar("T")
@@ -32,12 +36,28 @@ _unobservable: WeakSet[type[Any]] = WeakSet()
 """The agent classes whose ``save_state`` has waited or failed in the middle of a handler."""
 
 
-def _snapshot(activation: Activation) -> bytes | None:
-    if type(activation.agent) in _unobservable:
-        return None
-    if (state := snapshot_of(activation.agent)) is None:
-        _unobservable.add(type(activation.agent))
-    return state
+class _Snapshots:
+    """Those of one attempt. Most steps leave the state alone, and comparing it is much cheaper than encoding it."""
+
+    def __init__(self, agent: Agent) -> None:
+        self._agent = agent
+        self._encoded: bytes | None = None
+        self._decoded: dict[str, Any] | None = None
+
+    def take(self) -> bytes | None:
+        """None if the state can't be observed."""
+        if type(self._agent) in _unobservable:
+            return None
+        with suppress(Exception):  # comparing arrays has no truth value
+            if self._decoded is not None and at_once(self._agent.save_state()) == self._decoded:
+                return self._encoded
+        earlier, self._encoded, self._decoded = self._encoded, snapshot_of(self._agent), None
+        if self._encoded is None:
+            _unobservable.add(type(self._agent))
+        elif self._encoded == earlier:
+            with suppress(SerializationError):
+                self._decoded = decode_state(self._encoded)
+        return self._encoded
 
 
 class ChangeWatch:
@@ -47,10 +67,11 @@ class ChangeWatch:
         is_undisturbed: Whether no other task of the job can change the state, or its changes count too.
     """
 
-    def __init__(self, activation: Activation, is_undisturbed: Callable[[], bool]) -> None:
+    def __init__(self, activation: Activation, snapshots: _Snapshots, is_undisturbed: Callable[[], bool]) -> None:
         self._activation = activation
+        self._snapshots = snapshots
         self._is_undisturbed = is_undisturbed
-        self._last = _snapshot(activation)
+        self._last = self._snapshots.take()
         self._solitude = activation.solitude
         self._resumptions = 0
         self._is_running = False
@@ -90,7 +111,7 @@ class ChangeWatch:
 
     def skip(self) -> None:
         """Ignore it instead."""
-        self._last = _snapshot(self._activation)
+        self._last = self._snapshots.take()
         self._solitude = self._activation.solitude
 
     def close(self) -> str:
@@ -101,6 +122,19 @@ class ChangeWatch:
         return ", ".join([repr(key) for key, (old, new) in self._changes.items() if old != new][:MAX_KEYS])
 
 
+class _Mark(NamedTuple):
+    state: bytes | None
+    solitude: int | None
+    has_yielded: asyncio.Event
+
+
+def _set_at_next_yield() -> asyncio.Event:
+    """An event that is set once the calling task has let others run."""
+    event = asyncio.Event()
+    asyncio.get_running_loop().call_soon(event.set)
+    return event
+
+
 class AgentState:
     """For one attempt whose agent is persisted. Create it just before the handler runs."""
 
@@ -109,6 +143,7 @@ class AgentState:
     ) -> None:
         self._states = states
         self._activation = activation
+        self._snapshots = _Snapshots(activation.agent)
         self.is_exclusive = is_exclusive
         self.may_commit = not is_interleaved
         """Else it would commit half of what the lock's holder does."""
@@ -118,17 +153,16 @@ class AgentState:
         """The hash of the state without the handler's changes. It lacks others' uncommitted changes too."""
         if not is_exclusive and not activation.was_saved:  # a state may change as it is loaded, or be new
             if activation.initial_digest is None:
-                activation.initial_digest = hash(_snapshot(activation))
+                activation.initial_digest = hash(self._snapshots.take())
             self._base = activation.initial_digest
         self._solitude = activation.solitude_of_next
-        self._at_pause: tuple[int | None, bytes | None] = None, None
-        """The solitude and the state when the handler was cancelled only to continue later."""
+        self._mark: _Mark | None = None
 
     # -- changes ---------------------------------------------------------------------------------------------------
 
     def may_have_changed(self) -> bool:
         """For an agent without a lock: whether the handler may have made a change that a replay would repeat."""
-        state = _snapshot(self._activation)
+        state = self._snapshots.take()
         return state is None or hash(state) != self._base
 
     def has_changed(self) -> bool:
@@ -136,21 +170,22 @@ class AgentState:
         was_alone = self._solitude is not None and self._solitude == self._activation.handlers_begun
         return was_alone and type(self._activation.agent) not in _unobservable and self.may_have_changed()
 
-    def note_pause(self) -> None:
-        """The handler is about to be cancelled only to continue later."""
-        if not self.is_exclusive and (solitude := self._activation.solitude) is not None:
-            self._at_pause = solitude, _snapshot(self._activation)
+    def mark(self) -> None:
+        """What the handler changes from now on may be committed, and then be changed again by its replay."""
+        if not self.is_exclusive:
+            self._mark = _Mark(self._snapshots.take(), self._activation.solitude, _set_at_next_yield())
 
-    def changes_since_pause(self) -> str:
-        """Lists the keys that its ``finally`` blocks have certainly changed. Ask once it has ended."""
-        solitude, before = self._at_pause
-        if solitude != self._activation.handlers_begun or before == (after := _snapshot(self._activation)):
+    def changes_since_mark(self) -> str:
+        """Lists the keys that it has certainly changed. Ask as soon as it has ended."""
+        mark, self._mark = self._mark, None
+        if mark is None or (mark.has_yielded.is_set() and mark.solitude != self._activation.handlers_begun):
             return ""
-        return ", ".join((changed_keys(before, after) or [])[:MAX_KEYS])
+        state = self._snapshots.take()
+        return "" if state == mark.state else ", ".join((changed_keys(mark.state, state) or [])[:MAX_KEYS])
 
     def watch_replay(self, handler: Coroutine[Any, Any, T]) -> Awaitable[T]:
         """Observe the handler until ``end_replay``."""
-        watch = self.replay_watch = ChangeWatch(self._activation, lambda: True)
+        watch = self.replay_watch = ChangeWatch(self._activation, self._snapshots, lambda: True)
         self._watches.append(watch)
         return Stepwise(handler, watch.begin_resumption)
 
@@ -161,7 +196,7 @@ class AgentState:
 
     def watch_step(self, is_sequential: Callable[[], bool]) -> ChangeWatch:
         """A step begins. ``is_sequential`` says that no other task of the job has taken part so far."""
-        self._watches.append(ChangeWatch(self._activation, is_sequential))
+        self._watches.append(ChangeWatch(self._activation, self._snapshots, is_sequential))
         return self._watches[-1]
 
     def end_watch(self, watch: ChangeWatch) -> str:
@@ -174,8 +209,7 @@ class AgentState:
     async def uncommitted_keys(self) -> list[str]:
         """Wait until ``change`` may begin. Returns the keys that the lock's holder has changed. Raises StateError."""
         activation = self._activation
-        while activation.saving is not None and not activation.ended:
-            await self._states.wait_for_snapshot(activation)
+        await self._until_no_snapshot()
         others = activation.other_changes
         if not self.is_exclusive or others is None:
             return []
@@ -190,6 +224,16 @@ class AgentState:
             raise StateError(f"the committed state of {activation.key} can't be read")
         return keys
 
+    async def _until_no_snapshot(self) -> None:
+        while self._activation.saving is not None and not self._activation.ended:
+            await self._states.wait_for_snapshot(self._activation)
+
+    async def without_snapshots(self, work: Callable[[], Awaitable[T]]) -> T:
+        """The handler has returned, but its outcome is open. No neighbour may commit its last changes meanwhile."""
+        await self._until_no_snapshot()
+        with self._states.snapshots_held(self._activation):
+            return await work()
+
     async def _save(self) -> bytes:
         try:
             return await state_of(self._activation.agent)
@@ -202,8 +246,7 @@ class AgentState:
         If it raises, or either can't be stored, the state is restored.
         """
         activation = self._activation
-        solitude, has_waited = activation.solitude, asyncio.Event()
-        asyncio.get_running_loop().call_soon(has_waited.set)
+        solitude, has_waited = activation.solitude, _set_at_next_yield()
         with self._states.snapshots_held(activation):
             before = await state_of(activation.agent)
             for watch in self._watches:

@@ -10,6 +10,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
+from functools import partial
 from typing import TypeAlias, cast
 
 import msgspec
@@ -278,9 +279,13 @@ class Attempt:
         if (halted := self._halted()) is not None:
             return halted
         if record.journal is not None and (timeouts := record.journal.final_timeouts()):
-            is_empty = await record.journal.close_mailbox(timeouts)
+            state, close = self.handler.state, partial(record.journal.close_mailbox, timeouts)
+            keys = "" if state is None else state.changes_since_mark()
+            is_empty = await (close() if state is None or state.is_exclusive else state.without_snapshots(close))
             record.message = record.journal.job
             if not is_empty:
+                if keys:
+                    self.handler.warn(Doubt.CHANGE_AFTER_TIMEOUT, keys)
                 return self._apply(record.message, t.SignalMissed())
         return self._apply(record.message, t.Succeeded(encode(body) if record.message.kind is Kind.JOB else None))
 
@@ -392,9 +397,7 @@ class Attempt:
         if activation is not None and self._is_exclusive:
             await steps.journal.retrying(lambda: states.discard_holder(activation, _ROLLED_BACK))
         elif activation is not None:
-            if self.handler.state is not None and (keys := self.handler.state.changes_since_pause()):
-                self.handler.warn(Doubt.CHANGE_OF_SUSPENSION, keys)
-            states.touch(activation)
+            await self._commit_shared(steps, activation)
         if (halted := self._halted()) is not None:
             return await record.write(halted)
         if self.handler.interruption is Interruption.HAND_OVER:
@@ -402,6 +405,18 @@ class Attempt:
         if (delay_ms := self.handler.standing_back_ms) is not None:
             return await record.write(self._apply(record.message, t.StoodBack(delay_ms)))
         return await steps.journal.suspend(steps.control.suspended_on)
+
+    async def _commit_shared(self, steps: StepRunner, activation: Activation) -> None:
+        """A job that doesn't have its agent's lock leaves its changes behind when it pauses."""
+        if self.handler.state is not None and (keys := self.handler.state.changes_since_mark()):
+            self.handler.warn(Doubt.CHANGE_OF_SUSPENSION, keys)
+        if (step := steps.audit.changing_step) is None:
+            self._services.states.touch(activation)
+            return
+        try:  # no replay makes that change again, so the job has to know whether it is stored
+            await self._services.states.commit(activation, at_once=True)
+        except StateError:
+            steps.audit.warn_of_loss(step)
 
     def _roll_back(self, activation: Activation | None) -> Activation | None:
         """Drop what the handler has changed, unless other handlers' changes may be mixed in. Returns what is left."""
@@ -430,8 +445,9 @@ class Attempt:
 
     def _lost_commit(self, error: StateError) -> t.Transition:
         if unavailable_in(error) == THE_STORE:
-            if self.handler.steps is not None and not self._is_exclusive:  # its record won't show that this was lost
-                self.handler.steps.audit.note_lost_commit()
+            steps = self.handler.steps
+            if steps is not None and (step := steps.audit.changing_step) is not None:
+                steps.audit.warn_of_loss(step)  # its record won't show that this commit was lost
             return self._outage(Cause.OUTAGE, error)
         return self._apply(self.record.message, t.Failed(Cause.LOST_COMMIT, str(error)))
 

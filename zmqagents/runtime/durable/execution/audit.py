@@ -27,6 +27,8 @@ class ReplayAudit:
         self._journal = journal
         self._control = control
         self.warn = attempt.warn
+        self.changing_step: Entry | None = None
+        """One that has changed the agent's state in this attempt, without committing it."""
 
     @property
     def is_behind(self) -> bool:
@@ -50,20 +52,17 @@ class ReplayAudit:
         try:
             return await (call if watch.is_alone else Stepwise(call, watch.begin_resumption))
         finally:
-            step.changed = state.end_watch(watch) or step.changed
+            if keys := state.end_watch(watch):
+                step.changed, self.changing_step = keys, step
 
     def check_not_lost(self, replayed: Entry) -> None:
         """The step has changed the agent's state when it ran."""
         state = self._attempt.state
         if state is not None and (state.is_exclusive or self._journal.job.was_lost_since(replayed.ended_ms)):
-            self._warn_of_loss(replayed)
+            self.warn_of_loss(replayed)
 
-    def note_lost_commit(self) -> None:
-        """An outage has failed a commit of the agent's state."""
-        if (step := next((one for one in self._journal.entries.within(()) if one.changed), None)) is not None:
-            self._warn_of_loss(step)
-
-    def _warn_of_loss(self, step: Entry) -> None:
+    def warn_of_loss(self, step: Entry) -> None:
+        """The step's change was not committed."""
         self.warn(Doubt.LOST_CHANGE, f"{label_of(step)} has changed {step.changed}", _site_in(step))
 
     # -- steps -----------------------------------------------------------------------------------------------------
@@ -91,6 +90,12 @@ class ReplayAudit:
         names = [repr(rerun_name_of(one)) for one in standing if len(one.path) == 1]
         if names and not self._attempt.is_turn:
             self.warn(Doubt.FUTILE_RETRIES, f"step {', '.join(names[:10])}")
+
+    def check_calls_repeated(self, scope: Scope, step: Entry) -> None:
+        """A step has succeeded after a try in which it made calls. One of those may have been applied."""
+        repeated = {call.name for call in scope.calls or ()}
+        if any(sent.sent_ms and name not in repeated for name, sent in (step.calls or {}).items()):
+            self.warn(Doubt.OTHER_CALL, label_of(step))
 
     def check_not_expired(self, scope: Scope, step: Entry, call: CallInStep) -> None:
         """A step is about to make a call, which its callee may have applied before."""

@@ -63,9 +63,14 @@ def digest_of_message(message: Any, encode: Callable[[Any], Payload]) -> bytes:
 
 def is_self_contained(call: Callable[[], Any]) -> bool:
     """Whether it is a plain function with scalar arguments, which can reach no object of its caller."""
-    if not isinstance(call, partial) or type(call.func) is not FunctionType or call.func.__closure__:
+    if not isinstance(call, partial):
         return False
-    return not call.func.__defaults__ and _PLAIN.issuperset(map(type, (*call.args, *call.keywords.values())))
+    function = call.func
+    if type(function) is FunctionType:
+        is_plain = not function.__closure__ and not function.__defaults__
+    else:
+        is_plain = isinstance(function, type) or inspect.ismodule(getattr(function, "__self__", None))
+    return is_plain and _PLAIN.issuperset(map(type, (*call.args, *call.keywords.values())))
 
 
 class Arguments:

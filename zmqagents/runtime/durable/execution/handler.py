@@ -170,7 +170,7 @@ class AttemptHandler:
             self._begin_cleanup(self.steps, is_replay=False)
             return
         if self.state is not None and reason in (Interruption.SUSPEND, Interruption.HAND_OVER):
-            self.state.note_pause()
+            self.state.mark()  # its ``finally`` blocks are about to run
         self.interruption = self.interruption or reason
         if self.interruptible:
             self.cancel_handler()

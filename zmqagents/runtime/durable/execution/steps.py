@@ -198,7 +198,9 @@ class StepRunner:
             with self._attempt.span(name):
                 call = policy.call(function, name)
                 result = await (self.audit.watch_step(entry, call) if is_watched and not policy.commits else call)
-            if self.journal.entries.names_in(entry.path):
+            if entry.calls:
+                self.audit.check_calls_repeated(inner, entry)
+            if inner.inside is not None or self.journal.entries.names_in(entry.path):
                 self.audit.check_skipped(entry.path, *self.inside(inner))
             return result, None, inner
         except BaseException as error:
@@ -392,6 +394,8 @@ class StepRunner:
                     await self.control.order.record(ended, must_write=end.is_timeout)
                     self.control.check_running()
                     await self.control.check_not_cut_off(ended)
+        if ended.outcome == "timeout" and self._attempt.state is not None:
+            self._attempt.state.mark()  # a late signal may undo it
         mailbox = self.journal.mailbox
         return None if ended.signal is None or mailbox is None else mailbox.signals[ended.signal].value
 

@@ -243,3 +243,18 @@ async def test_job_without_a_lock_is_handed_over_only_if_it_has_left_no_change(s
     await within(stopping)
     assert await new.job(ACTOR, "1").result() == repr(finisher)
     assert await notes_of(new, ACTOR) == ([] if change == "none" else [1])
+
+
+async def test_change_after_a_timeout_that_a_late_signal_undoes_gets_a_warning(host):
+    async def expiring(agent):
+        try:
+            return await wait_for_signal("answer", timeout_s=0)
+        except TimeoutError:
+            agent.notes.append("expired")
+            await gates["late"].wait()
+
+    job = await host.submit(script(expiring), ACTOR)
+    await eventually(lambda: "late" in gates)
+    await job.signal("answer", "yes")
+    gates["late"].set()
+    assert "'notes' of the agent's state was changed after a timeout" in (await warnings_of(job))[0]

@@ -275,3 +275,15 @@ async def test_equal_calls_of_one_step_and_of_other_jobs_are_all_applied(host):
     for key in "12":
         await (await host.submit(script(order), AgentId("actor", key), job_id="same")).result()
     assert calls["payment"] == 4
+
+
+@pytest.mark.usefixtures("losing_responses")
+async def test_step_that_repeats_a_lost_call_with_another_message_gets_a_warning(host):
+    async def order(agent):
+        async def paying():
+            return await agent.send_message(f"{script(pay)} {await paid('time')}", SOLOIST)
+
+        return await step.options(retry=Retry(backoff_s=0.01))("pay", paying)
+
+    [warning] = await warnings_of(await host.submit(script(order), ACTOR))
+    assert "build the message in an earlier step" in warning

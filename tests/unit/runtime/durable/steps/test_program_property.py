@@ -363,20 +363,12 @@ def test_effect_without_an_id_happens_once_wherever_the_host_is_killed(node, sub
         assert (ending.outcome[subject].count("job.0 start"), ending.warnings) == (1, ())
 
 
-@pytest.mark.xfail(strict=True, reason="while the job closes its mailbox, a neighbour commits its last change")
 def test_last_change_is_made_once_if_a_neighbour_commits_and_the_host_is_killed():
     beside = Conditions(is_exclusive=False, neighbour_at=5, suspends=True, store_delay_s=0.001)
     for ending in kills([("timeout", 0.004)], beside, 20, start=12):
         assert ending.warnings or ending.outcome["notes"] == ["job start"]
 
 
-@pytest.mark.xfail(strict=True, reason="the message is part of a call's identity, and no entry shows the first call")
-def test_call_whose_step_reads_the_time_is_applied_once_if_the_host_is_killed():
-    for ending in kills([("stamped call", 0.004)], Conditions(is_exclusive=False, is_callee_apart=True), 8):
-        assert ending.warnings or len(ending.outcome["calls"]) == 1
-
-
-@pytest.mark.xfail(strict=True, reason="a job doesn't learn that a commit other than its own has failed")
 def test_change_of_a_step_that_an_outage_loses_while_the_job_waits_gets_a_warning():
     faulty = Conditions(is_exclusive=False, faults=((7, "outage"),), neighbour_at=3, suspends=True, store_delay_s=0.001)
     ending = run([("change in step", 0), SUSPENSION], faulty)
