@@ -11,6 +11,7 @@ without. Both runs must satisfy the oracle, finish all their work, and show the 
 ``fleet``        Workers under a supervisor, and clients.
 ``faults``       Injects a plan's faults, mostly between a chosen write and its response.
 ``agents``       The application, in two releases. ``stories/`` has its users. Both use only the public API.
+``office``       More of it: the examples of docs/steps.md, and the textbook workflows.
 ``oracle``       The rules, and the sentences of the manual that waive them.
 ``world``        One run.
 ``scenarios/``   Scripted runs, for what plans leave out: poison messages, bursts, rate limits and rollbacks.

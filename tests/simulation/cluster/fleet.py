@@ -10,7 +10,7 @@ from functools import partial
 from typing import NamedTuple
 
 from tests.internals import lifecycle_of, registry_of
-from tests.simulation.cluster import agents
+from tests.simulation.cluster import agents, office
 from tests.simulation.cluster.kernel import Machine, Process
 from tests.simulation.cluster.network import SimulatedTransport, endpoint_of
 from tests.simulation.cluster.oracle import Waiver
@@ -52,7 +52,12 @@ class Application(NamedTuple):
     has_store: bool = True
 
 
-APPLICATION_OF_PLANS = Application(agents.register, "billing")
+async def _register_for_plan(runtime, world, release):
+    await agents.register(runtime, world, release)
+    await office.register(runtime, world)
+
+
+APPLICATION_OF_PLANS = Application(_register_for_plan, "billing")
 
 
 class Fleet:
@@ -134,12 +139,13 @@ class Fleet:
 
     async def _serve(self, worker):
         settings = self._settings
+        types = (*agents.TYPES, *office.types_in(self._world.plan))
         runtime = self._runtime(
             has_store=self._application.has_store,
             drain_timeout_s=settings.drain_s,
             idle_s=settings.idle_s,
-            placements=dict.fromkeys(agents.TYPES, "rebalance") if settings.rebalance else {},
-            concurrency={name: {settings.limit: 3} for name in agents.TYPES} if settings.limit else {},
+            placements=dict.fromkeys(types, "rebalance") if settings.rebalance else {},
+            concurrency={name: {settings.limit: 3} for name in types} if settings.limit else {},
         )
         await self._application.register(runtime, self._world, worker.release)
         try:

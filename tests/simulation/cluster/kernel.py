@@ -160,7 +160,10 @@ class Process(asyncio.AbstractEventLoop):
 
     def unhandled(self):
         """The exceptions of callbacks, and those of tasks that nobody has looked at."""
-        return [*self._errors, *(task.exception() for task in self._tasks if task.done() and task._log_traceback)]
+        # The run or the process may have ended just before a task's waiter was woken.
+        announced = {id(argument) for handle in self._ready for argument in handle._args or ()}
+        ignored = (task for task in self._tasks if task.done() and task._log_traceback and id(task) not in announced)
+        return [*self._errors, *(task.exception() for task in ignored)]
 
     def _wake(self, when_s):
         when_s = max(when_s, self._busy_until_s)

@@ -6,20 +6,23 @@ the faults or the oracle. ``tools/simulate --mutant NAME`` plants one.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from tests.simulation.cluster.plan import SAVED, Plan, plan_of
+from tests.simulation.cluster.plan import SAVED, WORKFLOWS, Fault, Plan, Story, plan_of
 from zmqagents.runtime.activations.rollback import Rollbacks
 from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.dispatch.inbox import Receipts
 from zmqagents.runtime.durable.core.transitions import CancelRequested, Resumed
 from zmqagents.runtime.durable.events.holders import HolderAudit
-from zmqagents.runtime.durable.execution import attempt
+from zmqagents.runtime.durable.execution import attempt, operations
+from zmqagents.runtime.durable.execution.agent_state import AgentState
 from zmqagents.runtime.durable.execution.executor import Executor
 from zmqagents.runtime.durable.execution.journal import Journal
+from zmqagents.runtime.durable.execution.scopes import Scope
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.store import storage
 from zmqagents.state.records import Transaction
@@ -48,6 +51,12 @@ def seeds(story, fault, first=0):
 
 def saved(name):
     return [Plan.load(SAVED / f"{name}.json")]
+
+
+def killed(workflow, aim):
+    """A workflow of ``office.py``, and the end of all workers at this write."""
+    [kind] = (kind for kind, variants in WORKFLOWS.items() if workflow in variants)
+    return [Plan(0, (Story(kind, workflow, variant=workflow),), (Fault("kill_all", 0, for_s=1, aim=aim),))]
 
 
 def returning(result):
@@ -101,6 +110,29 @@ def drop_journal(original):
     return lambda event, job, *rest: original(event, replace(job, entries=0), *rest)
 
 
+def commit_entry_afterwards(original):
+    def commit(self, state, writes):
+        async def one_by_one():
+            await original(self, state, ())
+            await original(self, state, writes)
+
+        return asyncio.ensure_future(one_by_one())
+
+    return commit
+
+
+def draw_id(_original):
+    async def once(_self, _name, _digest, perform, **_):
+        await perform(identifier := operations.new_id())
+        return identifier
+
+    return once
+
+
+def draw_name(original):
+    return lambda self, step, recipient, _message: original(self, step, recipient, operations.new_id())
+
+
 MUTANTS = {
     "outcome_follows_state": Mutant(StateManager, "commit", commit_records_afterwards, seeds("jobs", "kill")),
     "swap_ignores_version": Mutant(storage, "replacement", ignore_version, seeds("jobs", "freeze", 2)),
@@ -117,4 +149,7 @@ MUTANTS = {
     "receipts_are_not_read": Mutant(Receipts, "find", resolving_to(set()), seeds("events", "kill", 11)),
     "outbox_is_not_committed": Mutant(StateManager, "attach", returning(None), seeds("events", "kill")),
     "holders_are_not_asked": Mutant(HolderAudit, "check", returning(None), saved("late_write_of_a_peer")),
+    "entry_follows_state": Mutant(AgentState, "commit", commit_entry_afterwards, killed("order", "invoice")),
+    "submit_is_not_journaled": Mutant(operations.JobOperations, "_once", draw_id, killed("window", "written")),
+    "call_gets_a_random_id": Mutant(Scope, "new_call", draw_name, killed("call", "reserve")),
 }

@@ -20,6 +20,7 @@ from zmqagents.errors import StoreError
 from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.durable.store.schema import MESSAGE, key_of
 from zmqagents.runtime.durable.store.storage import message_of
+from zmqagents.state.store import OUTCOMES_KEPT_S
 
 TRANSIENT = (DeliveryError, StoreError, UndeliverableException)
 """What a request may raise during a fault."""
@@ -34,12 +35,12 @@ class PlannedError(Exception):
 class Waiver(Enum):
     """A page of the manual, and its sentence."""
 
-    CUT_OFF = "steps.md", "A step that a crash cut off | Runs again."
+    CUT_OFF = "steps.md", "A step that is cut off runs again"
     TAKEN_FOR_LOST = (
         "delivery-guarantees.md",
         "Its agents fail over within 5 seconds, and its running jobs after 10.",
     )
-    RESUMED = "steps.md", "If that worker resumes, it may run the step once more"
+    RESUMED = "steps.md", "A worker that was taken for lost, and resumes, may run its step once more"
     SILENT_IN_SPLIT = "delivery-guarantees.md", "if its worker is blocked, or can't renew its heartbeat in the store"
     WITHDRAWN = "delivery-guarantees.md", "Its running jobs are retried elsewhere without using an attempt"
     DRAIN_ENDED = "jobs.md", "It has `drain_timeout_s` to finish its step, and then moves without using an attempt."
@@ -55,6 +56,8 @@ class Waiver(Enum):
     STEP_ADDED = "steps.md", "If a deploy has put a new step before the point that the job had reached, the replay ends"
     REPLACED = "schedules.md", "A new reminder replaces the agent's reminder of the same `name`."
     CANCELLED_LATE = "steps.md", "If it fails, or the last step had already finished, `status().last_error` says so."
+    COMPENSATED = "steps.md", "it may have compensated. The job is then a dead letter that names the step."
+    LATE_REPEAT = "steps.md", "a step repeats a call after ten minutes"
 
 
 class Oracle(logging.Handler):
@@ -79,6 +82,8 @@ class Oracle(logging.Handler):
         """By id: why an item may have several effects."""
         self.resumable = set()
         """The ids of the failed jobs that an operator continues."""
+        self.compensating = set()
+        """The ids of the jobs that begin a step after an outage."""
         self._claims = Counter()
         """By the recipient and body of a stored event: how often a scheduler has taken it."""
         self._starters = {}
@@ -107,7 +112,7 @@ class Oracle(logging.Handler):
     def has_moved(self, job_id):
         """Whether the current process was frozen or cut off, and another has taken the job over."""
         process = self._kernel.current
-        writers = (self._starters.get(key) for key, one in self.messages.items() if one.id == job_id)
+        writers = (self._starters.get(key) for key, one in self.messages.items() if job_id in _names_of(one))
         return process in self.excuses and any(writer not in (None, process) for writer in writers)
 
     def claims_of(self, agent, item_id):
@@ -183,7 +188,13 @@ class Oracle(logging.Handler):
             self._event_bodies.pop(key, None)
             return
         after = self.messages[key] = message_of(record)
-        self.check(not after.dead, f"dead letter: {after.kind.value}", f"{after.label}: {after.error}")
+        is_compensated = after.id in self.compensating and "may have compensated" in (after.error or "")
+        waiver = Waiver.COMPENSATED if is_compensated else None
+        self.check(not after.dead, f"dead letter: {after.kind.value}", f"{after.label}: {after.error}", unless=waiver)
+        for warning in after.warnings:
+            doubt = warning.subject.split()[0]
+            waiver = Waiver.LATE_REPEAT if doubt == "EXPIRED_CALL" and self._kernel.now_s > OUTCOMES_KEPT_S else None
+            self.check(False, f"warning: {doubt}", f"{after.label}: {warning.text}", unless=waiver)
         if after.kind is Kind.EVENT and record.body is not None:
             self._event_bodies[key] = record.body
         if after.kind is Kind.EVENT and before is not None and after.runner and after.starts > before.starts:
@@ -234,7 +245,7 @@ class Oracle(logging.Handler):
         if "drain_timeout_s" in record.msg:
             self.excuses[self._kernel.current] = Waiver.DRAIN_ENDED
         self.check("no application yet" not in record.msg, "starting process drops input", record.msg)
-        if record.exc_info and not isinstance(record.exc_info[1], (PlannedError, *TRANSIENT)):
+        if record.exc_info and not _is_expected(record.exc_info[1]):
             self._unexpected(record.exc_info[1])
 
     def _unexpected(self, error):
@@ -242,3 +253,12 @@ class Oracle(logging.Handler):
         place = f" in {Path(frames[-1].filename).name}:{frames[-1].name}" if frames else ""
         self._kernel.show("".join(traceback.format_exception(error, limit=sys.maxsize)))
         self.check(False, f"unhandled {type(error).__name__}{place}", str(error))
+
+
+def _names_of(job):
+    return job.id, f"{job.agent}/{job.id}"
+
+
+def _is_expected(error):
+    members = getattr(error, "exceptions", None)
+    return all(map(_is_expected, members)) if members else isinstance(error, (PlannedError, *TRANSIENT))

@@ -16,7 +16,23 @@ from msgspec.structs import fields, replace
 SAVED = Path(__file__).with_name("plans")
 ACTIVE_S = 8  # stories begin within this time, and faults within two seconds more
 
-STORIES = ("calls", "jobs", "saga", "repair", "events", "reminders", "schedule", "turns")
+STORIES = ("calls", "jobs", "saga", "repair", "events", "reminders", "schedule", "turns", "guide", "textbook")
+WORKFLOWS = {
+    "guide": ("order", "billing", "call", "audit", "batch", "seat", "payroll"),
+    "textbook": (
+        "trip",
+        "entity",
+        "semaphore",
+        "fanout",
+        "window",
+        "polling",
+        "escalation",
+        "subscription",
+        "inventory",
+        "mutex",
+    ),
+}
+"""The variants of the stories that need ``office.py``."""
 SAGA_MOVES = (
     *("step", "gather", "race", "caught", "flaky"),
     *("signal", "approval", "timeout", "sleep"),
@@ -190,6 +206,8 @@ def _story(draw, kind, number):
         case "saga" | "repair":
             moves = tuple(draw.choices(SAGA_MOVES, k=draw.randint(1, 4)))
             return replace(story, moves=moves, variant=draw.choice(["", "family"]))
+        case "guide" | "textbook":
+            return replace(story, variant=draw.choice(WORKFLOWS[kind]), flaky=draw.random() < 0.4)
         case "turns":
             return replace(story, moves=tuple(draw.choices(TURN_MOVES, k=draw.randint(2, 5))))
         case "events":

@@ -7,7 +7,7 @@ import pytest
 from tests.effort import soak
 from tests.simulation.cluster.mutants import MUTANTS
 from tests.simulation.cluster.oracle import Waiver
-from tests.simulation.cluster.plan import FAULTS, SAVED, STORIES, Plan, plan_of
+from tests.simulation.cluster.plan import FAULTS, SAVED, STORIES, WORKFLOWS, Plan, plan_of
 from tests.simulation.cluster.runner import ROOT, Simulator
 
 FIXED_SEEDS = range(60)
@@ -36,6 +36,7 @@ def test_saved_plan(simulator, path):
 def test_fixed_seeds_have_every_story_and_fault():
     plans = [plan_of(seed) for seed in FIXED_SEEDS]
     assert {story.kind for plan in plans for story in plan.stories} == set(STORIES)
+    assert {story.variant for plan in plans for story in plan.stories} >= set().union(*WORKFLOWS.values())
     assert {fault.kind for plan in plans for fault in plan.faults} == set(FAULTS)
 
 

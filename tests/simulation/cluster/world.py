@@ -62,6 +62,8 @@ class World:
         """By job and name: what each step or wait has first returned."""
         self.finished = defaultdict(list)
         """By step: the processes in which its function has returned."""
+        self.applied = {}
+        """By idempotency key: the effects of ``office.py`` on the outside world."""
         self._calm_s = WARM_S + max((fault.at_s + AIM_S for fault in plan.faults), default=0)
         self.database.on_commit.append(self.oracle.committed)
         logging.root.handlers = [self.oracle]
@@ -111,7 +113,7 @@ class World:
 
     def _effects_of(self, story):
         """How far a cancelled job has got, and how often a schedule has occurred, depends on time."""
-        if story.kind == "schedule" or (story.kind == "saga" and story.cancel_s is not None):
+        if story.kind == "schedule" or story.variant == "seat" or (story.kind == "saga" and story.cancel_s is not None):
             return []
         effects = ((agent, one) for agent, ids in self.oracle.effects.items() for one in ids)
         return sorted({(agent, one) for agent, one in effects if one.partition(".")[0] == story.id})

@@ -2,6 +2,9 @@
 
 from tests.simulation.cluster.stories.conversations import turns
 from tests.simulation.cluster.stories.messages import calls, events, jobs, reminders, schedule
+from tests.simulation.cluster.stories.office import guide, textbook
 from tests.simulation.cluster.stories.workflows import repair, saga
 
-PLAYS = {play.__name__: play for play in (calls, jobs, saga, repair, events, reminders, schedule, turns)}
+PLAYS = {
+    play.__name__: play for play in (calls, jobs, saga, repair, events, reminders, schedule, turns, guide, textbook)
+}
