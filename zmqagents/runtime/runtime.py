@@ -300,8 +300,8 @@ class ZmqAgentRuntime(AgentRuntime):
         Args:
             message: What ``send_message`` accepts.
             recipient: The agent that runs the job.
-            job_id: With the agent, it names the job, so submitting it again is harmless. The default is random;
-                in a job, the journal records it for replays.
+            job_id: With the agent, it names the job, so submitting it again is harmless. The default is random, or
+                in a job the same in each replay.
             sender: The submitting agent, if any.
             in_s: The delay before the job starts.
             retry: The exceptions to retry, and how often. By default, none.

@@ -262,12 +262,21 @@ def outlasts_requeueing(entry: Entry) -> bool:
 # -- releasing failures --------------------------------------------------------------------------------------------
 
 
-def released_by(releasing: Releasing, raised: Sequence[Entry], entries: Sequence[Entry]) -> list[Entry]:
-    """Those of a handler's or a step's ``entries`` that run again. It has ended with the failures of ``raised``."""
+def released_by(
+    releasing: Releasing, raised: Sequence[Entry], entries: Sequence[Entry], outages: Sequence[Entry] = ()
+) -> list[Entry]:
+    """Those of a handler's or a step's ``entries`` that run again.
+
+    It has ended with the failures of ``raised``. Those of ``outages`` are due to the store or a peer.
+    """
     # A task group cancels the siblings of a step that fails. Nothing would cancel them once it succeeds.
     first = min((entry.index for entry in raised if entry.outcome == "failed"), default=NEVER_MS)
     siblings = [one for one in entries if one.outcome == "abandoned" and one.seen and one.seen[-1] < first < one.index]
-    unused = unused_failures(entries) if releasing is Releasing.UNUSED else ()
+    unused = unused_failures(entries)
+    if releasing is not Releasing.UNUSED:
+        # One outage ends many concurrent calls. Each that stood would end another attempt, as another lost process.
+        concurrent = {one.index for one in outages if one.seen and one.seen[-1] < first < one.index}
+        unused = [one for one in unused if one.index in concurrent]
     return [one for one in (*raised, *siblings, *unused) if not one.is_final]
 
 

@@ -63,7 +63,7 @@ class Doubt(Enum):
         "{} has repeated a call after the callee may have forgotten its outcome, so it may have been applied twice:"
         " submit a job instead"
     )
-    UNRECORDED = "{} was not recorded, since the journal is full, so a replay repeats it: pass an id"
+    UNRECORDED = "{} was not recorded, since the journal is full, so a replay may repeat it: pass an id"
     FUTILE_RETRIES = (
         "{} failed, and no retry runs it again, since the job has gone on from that: use resume(rerun=...), and raise"
         " `from` the step's exception or raise an exception group"

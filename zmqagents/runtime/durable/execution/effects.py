@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
 from collections.abc import Coroutine
 from typing import Any
-from uuid import UUID
 
 from msgspec.structs import replace
 
@@ -35,7 +33,7 @@ def as_call_of_job(call: Call, work: Coroutine[Any, Any, Any], *, needs_id: bool
     if attempt is None or attempt.steps is None or not attempt.runs_this_code():
         return work
     steps = attempt.steps
-    scope, job = steps.current_scope(), steps.journal.job
+    scope = steps.current_scope()
     if scope.entry is None or scope.has_ended:
         if attempt.will_continue():
             attempt.warn(Doubt.EFFECT_OF_SUSPENSION, f"a call to {call.key}")
@@ -46,9 +44,7 @@ def as_call_of_job(call: Call, work: Coroutine[Any, Any, Any], *, needs_id: bool
         return work
     step_call = scope.new_call(scope.entry, call.key, call.message)
     steps.audit.check_not_expired(scope, scope.entry, step_call)
-    identity = job.key, job.created_us, job.planned_ms, scope.path, step_call.name, step_call.round.number
-    digest = hashlib.blake2b(repr(identity).encode(), digest_size=16).digest()
-    call.message_id = str(UUID(bytes=digest, version=5))  # unlike a generated id, it makes a callee store its outcome
+    call.message_id = step_call.message_id
     return _tracked(call, work, step_call, steps.journal.now_ms())
 
 

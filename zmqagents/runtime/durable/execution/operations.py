@@ -1,8 +1,11 @@
 """What a job does to other jobs: submissions and signals.
 
-A submission or a signal without an id is an *operation*. Its entry has a random id, and is written before the request,
-so every replay sends the same id, or nothing once the request is known to have ended. Operations are stored as notes,
-which earlier releases skip. They have no place in the order of outcomes, and make no failure stand.
+A submission or a signal without an id is an *operation*. Its entry has the id, and is written before the request, so
+every replay sends the same id, or nothing once the request is known to have ended. The id is derived from the message,
+because a task that a failed attempt has left behind can write no entry, and the retry must not repeat what it sends.
+
+Operations are stored as notes, which earlier releases skip. They have no place in the order of outcomes, and make no
+failure stand.
 """
 
 from __future__ import annotations
@@ -90,21 +93,27 @@ class JobOperations:
     async def _once(self, name: str, digest: bytes, perform: Request, *, child_of: AgentKey = "") -> str:
         """Perform an operation, unless an earlier attempt has. Returns its id."""
         steps, journal = self._steps, self._journal
-        if not self._control.is_recording:
-            return await _unrecorded(perform)
         scope = steps.current_scope()
-        entry, stored = await self._claim(scope, name, digest)
-        scope.note_beginning(entry, entry.seen[-1])
-        if stored is None and journal.entries.operations >= MAX_STEPS:
-            steps.audit.warn(Doubt.UNRECORDED, name)
-            return await _unrecorded(perform)
+        # The replay of a cancelled job may get further than the job did, and must not take its clean-up's entries.
+        if self._control.phase is HandlerPhase.CLEANING_UP:
+            name += " in the clean-up"
+        token = scope.new_id(name, digest).hex()
+        entry = stored = None
+        if self._control.is_recording:
+            entry, stored = await self._claim(scope, name, digest)
         if stored is not None and child_of and await self._needs_new_child(stored, child_of):
-            stored = None
+            token, stored = scope.new_id(stored.token, digest).hex(), None
+        is_full = stored is None and journal.entries.operations >= MAX_STEPS
+        if is_full:
+            steps.audit.warn(Doubt.UNRECORDED, name)
+        if is_full or entry is None or not self._control.is_recording:
+            await perform(token if stored is None else stored.token)
+            return token if stored is None else stored.token
         if stored is None and not journal.job.has_operations and steps.is_repeating:  # an earlier release has run it
             steps.audit.warn(Doubt.REPEATED_EFFECT, name)
         if stored is not None and stored.has_ended:
             return self._replayed(scope, entry, stored)
-        entry.token = new_id() if stored is None else stored.token
+        entry.token = token if stored is None else stored.token
         if stored is not None and not stored.outcome:
             if stored.arguments != digest:  # the request that was cut off may have arrived
                 steps.audit.warn(Doubt.OTHER_MESSAGE, name)
@@ -117,9 +126,9 @@ class JobOperations:
     async def _claim(self, scope: Scope, name: str, digest: bytes) -> tuple[Entry, Entry | None]:
         order, identities = self._steps.inside(scope)
         entry = Entry("note", (), self._journal.now_ms(), seen=(*scope.seen, order.seen), arguments=digest)
-        # The replay of a cancelled job may get further than the job did, and must not take its clean-up's entries.
-        is_cleaning_up = self._control.phase is HandlerPhase.CLEANING_UP
-        return entry, await identities.claim_operation(entry, f"{name} in the clean-up" if is_cleaning_up else name)
+        scope.note_beginning(entry, order.seen)
+        stored = await identities.claim_operation(entry, name)
+        return entry, stored
 
     async def _needs_new_child(self, stored: Entry, agent: AgentKey) -> bool:
         """Whether the child has failed, and the job is to try again."""
@@ -209,8 +218,3 @@ class JobOperations:
         entry = self._journal.entries.find("job", ((key, 0),))
         if self._control.is_recording and entry is not None and not entry.outcome:
             self._journal.append(replace(entry, ended_ms=self._journal.now_ms(), outcome="done", has_failed=has_failed))
-
-
-async def _unrecorded(perform: Request) -> str:
-    await perform(identifier := new_id())
-    return identifier

@@ -11,12 +11,14 @@ it, as with the siblings in a batch.
 from __future__ import annotations
 
 import asyncio
+import hashlib
 import sys
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
 from traceback import walk_tb
 from types import FrameType
 from typing import Any, NamedTuple
+from uuid import UUID
 
 from msgspec import Struct, field
 
@@ -62,6 +64,11 @@ class CallInStep(Struct, eq=False):
     """Whether the callee's response or exception has arrived."""
     error: BaseException | None = None
 
+    @property
+    def message_id(self) -> str:
+        """Unlike a generated id, it makes a persisted callee store its outcome."""
+        return str(UUID(int=int(self.name, 16) ^ self.round.number, version=5))
+
 
 class Scope(Struct, eq=False):
     """``entry`` and ``outer`` are None for the handler."""
@@ -78,7 +85,7 @@ class Scope(Struct, eq=False):
     """By the ``id`` of the exception."""
     sequels: list[_Sequel] | None = None
     calls: list[CallInStep] | None = None
-    call_counts: Counter[bytes] | None = None
+    counts: Counter[tuple[str, bytes]] | None = None
     awaited: int = 0
     """Inner steps and child jobs. While there are any, a step does nothing by itself."""
     has_ended: bool = False
@@ -100,15 +107,23 @@ class Scope(Struct, eq=False):
         if not self.awaited and self.outer is not None and not self.has_ended:
             control.add_active(1)
 
+    def new_id(self, subject: str, content: bytes) -> bytes:
+        """For the next request with this content. It is the same in every attempt, until ``retry()``.
+
+        Requests are counted by their content, since those of concurrent tasks may come in another order.
+        """
+        self.counts = self.counts or Counter()
+        self.counts[subject, content] += 1
+        job = self.journal.job
+        identity = job.key, job.created_us, job.planned_ms, self.path, subject, content, self.counts[subject, content]
+        return hashlib.blake2b(repr(identity).encode(), digest_size=16).digest()
+
     # -- calls -----------------------------------------------------------------------------------------------------
 
     def new_call(self, step: Entry, recipient: str, message: Any) -> CallInStep:
-        """Calls are counted by their content, since those of concurrent tasks may come in another order."""
-        if self.calls is None or self.call_counts is None:
-            self.calls, self.call_counts = [], Counter()
-        content = digest_of_value((recipient, type(message).__name__, message))
-        name = f"{content.hex()}.{self.call_counts[content]}"
-        self.call_counts[content] += 1
+        """The step is about to make a call."""
+        name = self.new_id(recipient, digest_of_value((type(message).__name__, message))).hex()
+        self.calls = self.calls or []
         self.calls.append(CallInStep(name, (step.calls or {}).get(name, CallRound())))
         return self.calls[-1]
 

@@ -42,6 +42,7 @@ from zmqagents.runtime.durable.execution.parts import MAX_JOB_BYTES, PartBuffer,
 from zmqagents.runtime.durable.execution.replay import Order
 from zmqagents.runtime.durable.execution.scopes import Scope
 from zmqagents.runtime.durable.execution.waits import WaitEnd
+from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
 from zmqagents.runtime.durable.store.approvals import Approval, ApprovalAsked, Content
 from zmqagents.runtime.durable.store.journal_records import GuardedWait
 from zmqagents.runtime.durable.store.storage import Codec
@@ -644,7 +645,9 @@ class StepRunner:
 
     def _release(self, scope: Scope, error: BaseException, releasing: Releasing) -> bool:
         raised = scope.raised(error)
-        self.journal.release(released_by(releasing, raised, list(self.journal.entries.within(scope.path))))
+        outages = [one.entry for one in scope.failures.values() if unavailable_in(one.error) is not None]
+        entries = list(self.journal.entries.within(scope.path))
+        self.journal.release(released_by(releasing, raised, entries, outages))
         return bool(raised)
 
     def compensation(self, error: BaseException) -> str:

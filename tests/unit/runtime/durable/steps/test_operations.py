@@ -287,3 +287,20 @@ async def test_step_that_repeats_a_lost_call_with_another_message_gets_a_warning
 
     [warning] = await warnings_of(await host.submit(script(order), ACTOR))
     assert "build the message in an earlier step" in warning
+
+
+async def test_task_that_a_failed_attempt_leaves_behind_submits_once(host):
+    left_behind = []
+
+    async def parent(agent):
+        async def submit():
+            await asyncio.sleep(0.01)
+            return await agent.runtime.submit(script(pay), SOLOIST)
+
+        left_behind.append(asyncio.ensure_future(submit()))
+        await flaky("check")
+        await left_behind[-1]
+
+    await (await host.submit(script(parent), ACTOR, retry=AGAIN)).result()
+    first, second = await asyncio.gather(*left_behind)
+    assert first.id == second.id

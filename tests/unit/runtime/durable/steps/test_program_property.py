@@ -276,10 +276,6 @@ def excuse_for(ending, program, conditions):
         return "a step with commit=True has refused to commit a careless change"
     if ending.was_cut_off_while_exposed:
         return "the journal has no trace of careless code after its last entry"
-    has_failed_commit = any(fault in ("outage", "lost answer") for _, fault in conditions.faults)
-    has_other_commits = conditions.suspends or conditions.always_replay or conditions.neighbour_at
-    if "change in step" in text and not conditions.is_exclusive and has_failed_commit and has_other_commits:
-        return "a job doesn't learn that a commit other than its own has failed"
     return None
 
 
@@ -290,10 +286,6 @@ def assert_undisturbed(ending, program, conditions):
         return
     undisturbed = run(program, Conditions(conditions.is_exclusive), ending.world.branches)
     assert not undisturbed.violations
-    if conditions.faults and conditions.neighbour_at and not conditions.is_exclusive and "timeout" in repr(program):
-        # See test_last_change_is_made_once_if_a_neighbour_commits_and_the_host_is_killed.
-        last = [note for note in ending.outcome["notes"] if note.startswith("job ")]
-        ending.outcome["notes"] = sorted([note for note in ending.outcome["notes"] if note not in last] + last[:1])
     assert ending.outcome == undisturbed.outcome
 
 
