@@ -33,6 +33,7 @@ from zmqagents.runtime.durable.execution.handler import AttemptHandler, current_
 from zmqagents.runtime.durable.execution.parts import lifetime_s
 from zmqagents.runtime.durable.execution.record import AttemptRecord, AttemptServices
 from zmqagents.runtime.durable.execution.steps import StepRunner
+from zmqagents.runtime.durable.execution.waiting import final_timeouts
 from zmqagents.runtime.durable.hosts.absent_types import outage_in, unavailable_in
 from zmqagents.runtime.durable.store.journal_records import recheck
 from zmqagents.runtime.durable.store.storage import MessageStore
@@ -278,7 +279,7 @@ class Attempt:
         record = self.record
         if (halted := self._halted()) is not None:
             return halted
-        if record.journal is not None and (timeouts := record.journal.final_timeouts()):
+        if record.journal is not None and (timeouts := final_timeouts(record.journal)):
             state, close = self.handler.state, partial(record.journal.close_mailbox, timeouts)
             keys = "" if state is None else state.changes_since_mark()
             is_empty = await (close() if state is None or state.is_exclusive else state.without_snapshots(close))

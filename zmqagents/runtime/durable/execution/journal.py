@@ -7,14 +7,12 @@ was cancelled or taken over can't add anything. Entries that are appended during
 from __future__ import annotations
 
 import asyncio
-from bisect import bisect_left, bisect_right
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
 from msgspec import DecodeError, Struct
-from msgspec.structs import replace
 
 from zmqagents._tasks import create_task
 from zmqagents.errors import StateError, StoreError
@@ -172,14 +170,6 @@ class Journal:
                 return position, signal
         return None
 
-    def final_timeouts(self) -> list[Entry]:
-        """The timeouts that a late signal undoes. An approver's deadline is final."""
-        return (
-            []
-            if self.mailbox is None
-            else [one for one in self.entries.final_timeouts() if one.path not in self.guarded]
-        )
-
     async def read_request(self, key: str) -> OpenRequest | None:
         """The inbox's record of a wait. Raises StoreError if the attempt is abandoned."""
         [request] = await self.retrying(lambda: read_requests(self._records.store, [key]))
@@ -195,21 +185,6 @@ class Journal:
         self._unwritten.append((entry, body))
         if len(entry.path) > 1 or entry.is_operation:  # this attempt may replay it, as in a step's next try
             self._bodies[entry.index] = body
-
-    def copy(self, entries: Sequence[tuple[Entry, bytes]]) -> None:
-        """Fill an empty journal with another job's finished steps and its notes, as if that job had been retried."""
-        copied = [
-            (entry, body)
-            for entry, body in entries
-            if entry.kind == "note" or (entry.kind == "step" and entry.outcome != "retrying")
-        ]
-        indexes = [entry.index for entry, _ in copied]  # entries refer to each other by these, which now have no gaps
-        for entry, body in copied:
-            seen = tuple(bisect_right(indexes, index) - 1 for index in entry.seen)
-            batch = None if entry.batch is None else bisect_left(indexes, entry.batch)
-            released = bisect_left(indexes, entry.released)
-            self.append(replace(entry, seen=seen, batch=batch, released=released, replaces=None), body)
-        self.release(unused_failures(self.entries.within(())))
 
     def change_request(self, write: Write) -> None:
         """Add a change of the inbox to the next write. It must have no condition."""
@@ -264,7 +239,7 @@ class Journal:
 
     def unhold(self) -> None:
         """Write what has been asked for meanwhile."""
-        self._end_hold()
+        _wake(self._writer)
         self._end_write([])
 
     def write_with_state(self, step: Entry, commit: Callable[[list[Write]], asyncio.Future[None]]) -> None:
@@ -272,13 +247,9 @@ class Journal:
         callbacks, self._after_next_write = self._after_next_write, []
         self.writes_begun += 1
         changes = self._changes(self._next_header())
-        self._end_hold()
+        _wake(self._writer)
         self._writer = commit(changes.writes)
         self._writer.add_done_callback(partial(self._committed_with_state, step, changes, callbacks))
-
-    def _end_hold(self) -> None:
-        if self._writer is not None and not self._writer.done():
-            self._writer.set_result(None)
 
     def _committed_with_state(
         self, step: Entry, changes: _Changes, callbacks: _Callbacks, commit: asyncio.Future[None]
@@ -471,3 +442,8 @@ class Journal:
             if error.is_permanent:
                 self.rejection = error
             raise
+
+
+def _wake(hold: asyncio.Future[Any] | None) -> None:
+    if hold is not None and not hold.done():  # else the journal was aborted
+        hold.set_result(None)

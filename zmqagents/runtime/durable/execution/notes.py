@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Sequence
 from typing import Any
 
-from zmqagents.runtime.durable.core.entries import Entry
+from msgspec.structs import replace
+
+from zmqagents.runtime.durable.core.entries import Entry, unused_failures
 from zmqagents.runtime.durable.execution.control import Control
 from zmqagents.runtime.durable.execution.journal import MAX_JOURNAL_BYTES, Journal
 from zmqagents.runtime.durable.execution.outcomes import OutcomeCodec
@@ -24,6 +27,21 @@ class AdapterNotes:
         """See ``release_steps``."""
         found = (self._journal.entries.find("step", tuple((name, 0) for name in names)) for names in paths)
         self._journal.release(entry for entry in found if entry is not None and entry.has_ended)
+
+    def copy(self, entries: Sequence[tuple[Entry, bytes]]) -> None:
+        """Fill an empty journal with another job's finished steps and its notes, as if that job had been retried."""
+        copied = [
+            (entry, body)
+            for entry, body in entries
+            if entry.kind == "note" or (entry.kind == "step" and entry.outcome != "retrying")
+        ]
+        indexes = [entry.index for entry, _ in copied]  # entries refer to each other by these, which now have no gaps
+        for entry, body in copied:
+            seen = tuple(bisect_right(indexes, index) - 1 for index in entry.seen)
+            batch = None if entry.batch is None else bisect_left(indexes, entry.batch)
+            released = bisect_left(indexes, entry.released)
+            self._journal.append(replace(entry, seen=seen, batch=batch, released=released, replaces=None), body)
+        self._journal.release(unused_failures(self._journal.entries.within(())))
 
     def add(self, note: Any) -> None:
         """See ``add_note``."""

@@ -11,7 +11,7 @@ failure stand.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import Protocol, TypeAlias
+from typing import TypeAlias
 
 from msgspec.structs import replace
 
@@ -20,37 +20,14 @@ from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.durable.core.entries import MAX_STEPS, Entry
 from zmqagents.runtime.durable.core.message import JobPhase, Kind
 from zmqagents.runtime.durable.core.warnings import Doubt
-from zmqagents.runtime.durable.execution.audit import ReplayAudit
-from zmqagents.runtime.durable.execution.control import Control, HandlerPhase
-from zmqagents.runtime.durable.execution.identities import Identities
-from zmqagents.runtime.durable.execution.journal import Journal
-from zmqagents.runtime.durable.execution.outcomes import OutcomeCodec
-from zmqagents.runtime.durable.execution.replay import Order
+from zmqagents.runtime.durable.execution.control import HandlerPhase
 from zmqagents.runtime.durable.execution.scopes import Scope
+from zmqagents.runtime.durable.execution.steps import StepRunner
 from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.serialization.failures import is_failure
 
 Request: TypeAlias = Callable[[str], Awaitable[None]]
 """Sends a submission or a signal under this id."""
-
-
-class Steps(Protocol):
-    """What operations need of ``StepRunner``."""
-
-    journal: Journal
-    control: Control
-    outcomes: OutcomeCodec
-    audit: ReplayAudit
-
-    @property
-    def is_repeating(self) -> bool:
-        """Whether an earlier attempt has got further than the calling code."""
-
-    def current_scope(self) -> Scope:
-        """That of the calling code."""
-
-    def inside(self, scope: Scope) -> tuple[Order, Identities]:
-        """What orders and names the entries in a scope."""
 
 
 def new_id() -> str:
@@ -61,7 +38,7 @@ def new_id() -> str:
 class JobOperations:
     """For one call of the handler's code."""
 
-    def __init__(self, steps: Steps) -> None:
+    def __init__(self, steps: StepRunner) -> None:
         self._steps = steps
         self._journal = steps.journal
         self._control = steps.control
@@ -84,7 +61,7 @@ class JobOperations:
         async def send_as(signal_id: str) -> None:
             if self._control.is_recording:
                 await self._admit()
-                await self._flush()
+                await self._steps.flush()
             await request(signal_id)
 
         with self._control.activity():
@@ -162,7 +139,7 @@ class JobOperations:
                 failed = replace(entry, ended_ms=journal.now_ms(), outcome="failed")
                 journal.append(failed, self._steps.outcomes.encode(entry, None, error, ()))
                 scope.add_failure(error, failed)
-                await self._flush()
+                await self._steps.flush()
             raise
         if self._control.is_recording:  # it needs no write of its own, since a repeat is harmless
             entry.outcome = "done"
@@ -181,7 +158,7 @@ class JobOperations:
             if journal.entries.count < MAX_STEPS:
                 await self._admit()
                 journal.append(entry := child)
-            await self._flush()
+            await self._steps.flush()
         elif control.phase is HandlerPhase.CANCELLING and not control.is_behind():
             # If the submission was cut off, ``cancel(children=True)`` has found no child. None may begin now.
             [stored] = await journal.read_jobs([key])
@@ -208,10 +185,6 @@ class JobOperations:
         if self._journal.job.has_operations or not control.is_behind():
             await control.admit()
         control.begin_effect()
-
-    async def _flush(self) -> None:
-        await self._journal.flush()
-        self._control.check_running()
 
     def child_finished(self, key: str, *, has_failed: bool) -> None:
         """The handler sees a job finish. The first time, that is progress."""

@@ -1,4 +1,4 @@
-"""Runs and replays the steps and waits of one attempt.
+"""Runs and replays the steps of one attempt, and stores the outcomes of its waits (``waiting.py``).
 
 The journal holds everything by which the runtime can influence a handler: results, exceptions, cancellations and their
 order (``replay.py``). A failure stands until an attempt fails and *releases* it, so that its step runs again.
@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
@@ -17,10 +17,9 @@ from typing import Any
 from msgspec import Struct
 from msgspec.structs import replace
 
-from zmqagents.errors import JobError, StateError, StoreError
+from zmqagents.errors import JobError, StateError
 from zmqagents.runtime.durable.core.entries import (
     MAX_STEPS,
-    Ending,
     Entry,
     EntryKind,
     Path,
@@ -28,7 +27,7 @@ from zmqagents.runtime.durable.core.entries import (
     released_by,
     rerun_name_of,
 )
-from zmqagents.runtime.durable.core.message import Payload, Wait, WaitKind
+from zmqagents.runtime.durable.core.message import Payload, Wait
 from zmqagents.runtime.durable.core.transitions import Releasing
 from zmqagents.runtime.durable.execution.agent_state import MAX_KEYS, AgentState
 from zmqagents.runtime.durable.execution.audit import ReplayAudit
@@ -41,21 +40,15 @@ from zmqagents.runtime.durable.execution.outcomes import NO_POLICY, OutcomeCodec
 from zmqagents.runtime.durable.execution.parts import MAX_JOB_BYTES, PartBuffer, size_of
 from zmqagents.runtime.durable.execution.replay import Order
 from zmqagents.runtime.durable.execution.scopes import Scope
-from zmqagents.runtime.durable.execution.waits import WaitEnd
 from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
-from zmqagents.runtime.durable.store.approvals import Approval, ApprovalAsked, Content
-from zmqagents.runtime.durable.store.journal_records import GuardedWait
 from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.runtime.events.storage import current_step, step_prefix
 from zmqagents.runtime.serialization.failures import is_failure
-from zmqagents.state.records import Write
 
 MIN_SUSPENDING_PAUSE_MS = 2_000  # between the tries of a step; a shorter pause costs less than a replay
 
 
 class _Asking(Struct, eq=False):
-    """Surrounds a step or a wait. Raises CancelledError unless it may begin."""
-
     control: Control
     scope: Scope
     is_outermost: bool
@@ -88,14 +81,14 @@ class StepRunner:
         self, attempt: Suspendable, journal: Journal, codec: Codec, parts: PartBuffer, task: asyncio.Task[Any] | None
     ) -> None:
         """``journal`` is loaded, and ``task`` runs the handler."""
-        self._attempt = attempt
+        self.attempt = attempt
         self.journal = journal
         self.codec = codec
         self.control = Control(attempt, journal, task)
         self.outcomes = OutcomeCodec(codec)
         self._parts = parts
         self._now_ms = journal.now_ms
-        self._root = Scope(journal, task, inside=(self.control.order, self.control.identities))
+        self.root = Scope(journal, task, inside=(self.control.order, self.control.identities))
         self.notes = AdapterNotes(journal, self.outcomes, self.control)
         self.audit = ReplayAudit(attempt, journal, self.control)
         self.has_begun_step = False
@@ -109,14 +102,14 @@ class StepRunner:
     async def step(self, name: str, function: Callable[[], Any], policy: StepPolicy = NO_POLICY) -> Any:
         """See ``zmqagents.step``."""
         scope = self.current_scope()
-        if scope is self._root:
+        if scope is self.root:
             name = step_prefix.get()() + name
-        with self._asked(scope):
-            entry, stored = await self._begin(scope, "step", name, None if policy.is_of_adapter else function)
-            if stored is not None and stored.has_ended and await self._has_replayed(scope, stored):
-                return self._outcome_of(scope, stored)
+        with self.asked(scope):
+            entry, stored = await self.begin(scope, "step", name, None if policy.is_of_adapter else function)
+            if stored is not None and stored.has_ended and await self.has_replayed(scope, stored):
+                return self.outcome_of(scope, stored)
             if stored is not None and stored.has_result:  # only its delivery was cancelled
-                function, policy = partial(self._outcome_of, scope, stored), StepPolicy(is_ordered=policy.is_ordered)
+                function, policy = partial(self.outcome_of, scope, stored), StepPolicy(is_ordered=policy.is_ordered)
                 self._retain_result(entry, self.journal.body_of(stored))
             entry.is_ordered = policy.is_ordered
             retrying = stored if stored is not None and stored.outcome == "retrying" else None
@@ -142,7 +135,7 @@ class StepRunner:
             result, error, inner = await self._try(scope, entry, call, policy)
             if policy.commits and error is None:
                 break
-            if control.is_closed and not self._attempt.is_interrupted():  # in a task that has outlived the handler
+            if control.is_closed and not self.attempt.is_interrupted():  # in a task that has outlived the handler
                 break
             control.check_running()  # the function may have suppressed a cancellation, so its work may be partial
             if inner.is_discarded:
@@ -154,10 +147,10 @@ class StepRunner:
             if error is None or pause_ms is None:
                 entry.outlasts_timeout = timed_wait is not None and timed_wait.has_ended
                 parts = inner.parts or ()
-                error = await self._end(scope, entry, result, error, parts, may_refuse=policy.is_of_adapter)
+                error = await self.end(scope, entry, result, error, parts, may_refuse=policy.is_of_adapter)
                 break
             retrying = await self._count_try(entry, error, pause_ms, retrying)
-        if self._attempt.replays_always and self._is_outermost(scope) and entry.is_ordered and not inner.is_discarded:
+        if self.attempt.replays_always and self._is_outermost(scope) and entry.is_ordered and not inner.is_discarded:
             control.check_running()
             await control.force_replay()
         if error is not None:
@@ -166,7 +159,7 @@ class StepRunner:
 
     def _is_outermost(self, scope: Scope) -> bool:
         """Whether it is outside all steps, and no node of a graph is waiting for its steps."""
-        return scope is self._root and not step_prefix.get()()
+        return scope is self.root and not step_prefix.get()()
 
     def _retain_calls(self, discarded: Entry) -> None:
         """A step that is not stored must still give its calls their ids."""
@@ -176,11 +169,11 @@ class StepRunner:
     async def _admit(self, scope: Scope, entry: Entry) -> None:
         """Returns once a step may have its effect."""
         if max(entry.seen) >= self.journal.job.entries:  # what the handler has seen must hold before it acts on it
-            await self._flush()
-        if scope is self._root:
+            await self.flush()
+        if scope is self.root:
             self.control.check_may_begin(asyncio.current_task())
         await self.control.admit(is_between_steps=self._has_finished_step and self._is_outermost(scope))
-        self._check_capacity(entry)
+        self.check_capacity(entry)
         self.control.begin_effect()
 
     async def _try(
@@ -194,9 +187,9 @@ class StepRunner:
         self.has_begun_step = True
         self.control.running_steps += 1
         self.running[inner] = entry
-        is_watched = self._attempt.state is not None and scope is self._root and not is_self_contained(function)
+        is_watched = self.attempt.state is not None and scope is self.root and not is_self_contained(function)
         try:
-            with self._attempt.span(name):
+            with self.attempt.span(name):
                 call = policy.call(function, name)
                 result = await (self.audit.watch_step(entry, call) if is_watched and not policy.commits else call)
             if entry.calls:
@@ -225,7 +218,7 @@ class StepRunner:
             _scope.reset(scope_token)
             current_step.reset(path_token)
 
-    async def _end(
+    async def end(
         self,
         scope: Scope,
         entry: Entry,
@@ -249,7 +242,7 @@ class StepRunner:
             delivery = self.inside(scope)[0].record(ended, body)
         else:
             self.journal.append(ended, body)
-            delivery = self._flush()
+            delivery = self.flush()
         await self._deliver(scope, entry, ended, body, delivery)
         return error
 
@@ -258,7 +251,7 @@ class StepRunner:
     ) -> bytes:
         body = self.outcomes.encode(entry, result, error, parts)
         if entry.kind == "step":
-            self._check_capacity(entry, len(body))
+            self.check_capacity(entry, len(body))
         return body
 
     def _ended(self, scope: Scope, entry: Entry, error: BaseException | None) -> Entry:
@@ -278,7 +271,7 @@ class StepRunner:
             if ended.outcome == "done" and entry.kind == "step":
                 self._retain_result(entry, body)
             raise
-        if scope is self._root and self.control.phase is not HandlerPhase.RUNNING:
+        if scope is self.root and self.control.phase is not HandlerPhase.RUNNING:
             await self.control.check_not_cut_off(ended)
         self._has_finished_step |= entry.kind == "step"
 
@@ -289,8 +282,8 @@ class StepRunner:
 
     async def _commit(self, scope: Scope, entry: Entry, function: Callable[[], Any]) -> Any:
         """Call the function of a step with ``commit=True``. If it returns, store the step with the agent's state."""
-        state = self._attempt.state
-        if state is None or not state.may_commit or self._attempt.is_turn:
+        state = self.attempt.state
+        if state is None or not state.may_commit or self.attempt.is_turn:
             raise RuntimeError(
                 f"step {entry.name!r} has commit=True, which takes an agent of your own with save_state and load_state,"
                 " that is persisted, and a handler that doesn't interleave with per_agent=1"
@@ -332,7 +325,7 @@ class StepRunner:
             self.journal.append(retrying, body)
         else:
             self.journal.overwrite(earlier, retrying, body)
-        await self._flush()
+        await self.flush()
         return retrying
 
     async def _pause(self, scope: Scope, retrying: Entry) -> None:
@@ -340,7 +333,7 @@ class StepRunner:
         control = self.control
         await control.admit()
         pause_ms = retrying.deadline_ms - self._now_ms()
-        if scope is self._root and control.phase is HandlerPhase.RUNNING and pause_ms >= MIN_SUSPENDING_PAUSE_MS:
+        if scope is self.root and control.phase is HandlerPhase.RUNNING and pause_ms >= MIN_SUSPENDING_PAUSE_MS:
             control.check_may_begin(asyncio.current_task())
             with control.activity(-1):
                 await control.waits.until_end(Wait("sleep", retrying.name, retrying.ended_ms, retrying.deadline_ms))
@@ -358,7 +351,7 @@ class StepRunner:
     async def send(self, part: Any) -> None:
         """See ``send_part``."""
         self._send_encoded(self.codec.encode(part))
-        is_replayed = self.current_scope() is self._root
+        is_replayed = self.current_scope() is self.root
         await (asyncio.sleep(0) if is_replayed else self._parts.pace())  # lets readers and cancellation in
 
     def _send_encoded(self, part: Payload) -> None:
@@ -372,170 +365,18 @@ class StepRunner:
             scope = scope.outer
         self._parts.add(part)
 
-    # -- waits -------------------------------------------------------------------------------------------------
-
-    async def wait(
-        self, kind: WaitKind, name: str, deadline_of: Callable[[int], int], asked: ApprovalAsked | None = None
-    ) -> Payload | None:
-        """The value of a signal, or None at the deadline. ``deadline_of`` takes the time at which the wait begins."""
-        with self._asked_to_wait(f"the wait {name!r}") as scope:
-            entry, ended = await self._begin(scope, kind, name)
-            if asked is not None:
-                self.journal.guarded.add(entry.path)
-            if ended is None or not ended.has_ended or not await self._has_replayed(scope, ended):
-                entry = await self._open(entry, ended, deadline_of)
-                with self._abandonable(scope, entry):
-                    if asked is None:
-                        end = await self._until_end(Wait(kind, name, entry.started_ms, entry.deadline_ms), entry)
-                    else:
-                        end = await self._until_decided(entry, asked)
-                    outcome: Ending = "timeout" if end.is_timeout and kind == "signal" else "done"
-                    ended = replace(entry, ended_ms=self._now_ms(), outcome=outcome, signal=end.signal)
-                    # A replay would consume the same signal. But one that was on its way must not undo a timeout.
-                    await self.control.order.record(ended, must_write=end.is_timeout)
-                    self.control.check_running()
-                    await self.control.check_not_cut_off(ended)
-        if ended.outcome == "timeout" and self._attempt.state is not None:
-            self._attempt.state.mark()  # a late signal may undo it
-        mailbox = self.journal.mailbox
-        return None if ended.signal is None or mailbox is None else mailbox.signals[ended.signal].value
-
-    @contextmanager
-    def _asked_to_wait(self, subject: str) -> Iterator[Scope]:
-        """As ``_asked``. Every wait stands outside all steps."""
-        innermost = scope = self.current_scope()
-        while scope.outer is not None and scope.on_wait is not None:
-            scope.is_discarded = True
-            scope.on_wait()
-            scope = scope.outer
-        if enclosing := step_prefix.get()() if scope is self._root else scope.path[-1][0]:
-            raise RuntimeError(
-                f"{subject} is inside step {enclosing!r}, which could not finish while the job is suspended: wait"
-                " between steps"
-            )
-        with self._awaiting(innermost), self._asked(scope):
-            yield scope
-
-    async def _open(self, entry: Entry, stored: Entry | None, deadline_of: Callable[[int], int]) -> Entry:
-        """The entry of a wait that has no outcome yet. Its deadline counts from the first time that it was reached."""
-        await self.control.admit()
-        if self.control.phase is HandlerPhase.CLEANING_UP or self.control.has_handler_ended:
-            raise asyncio.CancelledError
-        if stored is not None and not stored.outcome:
-            return stored
-        if stored is not None and stored.outcome == "abandoned":
-            entry.started_ms = stored.started_ms
-            entry.deadline_ms = stored.deadline_ms
-        else:
-            self._check_capacity(entry)
-            entry.deadline_ms = deadline_of(entry.started_ms)
-        self.journal.append(entry)
-        return entry
-
-    async def _until_end(self, wait: Wait, entry: Entry) -> WaitEnd:
-        with self.control.activity(-1):
-            end = await self.control.waits.until_end(wait, entry)
-        self.control.check_running()
-        return end
-
-    async def _until_decided(self, entry: Entry, asked: ApprovalAsked) -> WaitEnd:
-        """As ``_until_end``, with the request in the inbox meanwhile."""
-        journal, control = self.journal, self.control
-        approval = asked.approval_for(journal.job, entry)
-        wait = GuardedWait("signal", approval.name, entry.started_ms, entry.deadline_ms, guard=approval.guard)
-        withdrawal = Write(approval.key, None, None)
-        phase = control.phase
-        try:
-            if journal.next_signal(wait) is None:
-                await self._file(approval, asked.content)
-            end = await self._until_end(wait, entry)
-        except asyncio.CancelledError:
-            if control.is_recording and control.phase is phase:  # by the handler, and not by a suspension
-                journal.change_request(withdrawal)
-                journal.write_soon()
-            raise
-        signals = [] if journal.mailbox is None else journal.mailbox.signals
-        if end.signal is None or not signals[end.signal].approval:  # a timeout, or an approver's early signal
-            journal.change_request(withdrawal)
-            journal.write_soon()
-        return end
-
-    async def _file(self, approval: Approval, content: Content) -> None:
-        """Put a request into the inbox, unless an earlier attempt has: an approver may be deciding it just now."""
-        try:
-            stored = await self.journal.read_request(approval.key)
-        except StoreError:
-            self.control.on_lost()
-            raise asyncio.CancelledError from None
-        if stored is None or stored.approval.id != approval.id:
-            self.journal.change_request(approval.write(content, is_conditional=False))
-            await self._flush()
-
-    # -- other jobs --------------------------------------------------------------------------------------------
-
-    async def result(self, key: str, fetch: Callable[[], Awaitable[Payload]]) -> Payload:
-        """Await another job without suspending. What ``fetch`` returns or raises is stored, as for a step."""
-        if self.control.has_handler_ended or not self.control.is_recording:
-            return await fetch()
-        scope = self.current_scope()
-        with self._asked(scope):
-            entry, stored = await self._begin(scope, "result", key)
-            if stored is not None and stored.has_ended and await self._has_replayed(scope, stored):
-                payload: Payload = self._outcome_of(scope, stored)
-                return payload
-            await self.control.admit()
-            with self._abandonable(scope, entry):
-                return await self._fetch(scope, entry, fetch)
-
-    async def wait_for_job(
-        self, key: str, deadline_of: Callable[[int], int], read: Callable[[WaitEnd], Awaitable[Payload]]
-    ) -> Payload:
-        """As ``result``, but the job is suspended until the wait ends. ``read`` then returns or raises the outcome."""
-        with self._asked_to_wait("wait_for_job") as scope:
-            entry, stored = await self._begin(scope, "result", key)
-            if stored is not None and stored.has_ended and await self._has_replayed(scope, stored):
-                payload: Payload = self._outcome_of(scope, stored)
-                return payload
-            if self.control.phase is HandlerPhase.CLEANING_UP:  # it can't suspend, so ``read`` has to wait
-                return await self._fetch(scope, entry, partial(read, WaitEnd(0)))
-            entry = await self._open(entry, stored, deadline_of)
-            wait = Wait("job", key, entry.started_ms, entry.deadline_ms)
-            with self._abandonable(scope, entry):
-                return await self._fetch(scope, entry, partial(read, await self._until_end(wait, entry)))
-
-    async def _fetch(self, scope: Scope, entry: Entry, fetch: Callable[[], Awaitable[Payload]]) -> Payload:
-        control, journal = self.control, self.journal
-        # Steps need the rest of the journal. Without an entry, a replay looks the job up again.
-        has_capacity = journal.entries.count < MAX_STEPS and journal.entries.size_bytes < MAX_JOURNAL_BYTES // 2
-        try:
-            with control.activity(-1), control.awaiting_child(entry.path[-1][0]):
-                payload = await fetch()
-        except BaseException as error:
-            if is_failure(error) and has_capacity and control.is_recording:
-                await self._end(scope, entry, None, error)
-            raise
-        if has_capacity and control.is_recording:
-            await self._end(scope, entry, payload, None)
-        return payload
-
-    @contextmanager
-    def reading_child(self, key: str) -> Iterator[None]:
-        """Surrounds a wait for another job's next part."""
-        with self._awaiting(self.current_scope()), self.control.awaiting_child(key):
-            yield
-
     # -- what steps, waits and results have in common ----------------------------------------------------------
 
     def current_scope(self) -> Scope:
         """The innermost running step of the calling code, or else the handler."""
         scope = _scope.get()
-        return scope if scope is not None and scope.journal is self.journal else self._root
+        return scope if scope is not None and scope.journal is self.journal else self.root
 
     def inside(self, scope: Scope) -> tuple[Order, Identities]:
         """What orders and names the entries in a scope."""
         if scope.inside is None:
             order = Order(self.journal, scope.path, scope.owner, self.control.on_lost)
-            scope.inside = order, Identities(self.journal, scope.path, scope.owner, self._attempt.warn)
+            scope.inside = order, Identities(self.journal, scope.path, scope.owner, self.attempt.warn)
         return scope.inside
 
     @property
@@ -543,18 +384,20 @@ class StepRunner:
         """Whether the calling code is outside all steps, and an earlier attempt has got further."""
         return self.journal.loaded_count > 0 and self._is_outermost(self.current_scope()) and self.audit.is_behind
 
-    def _asked(self, scope: Scope) -> _Asking:
-        return _Asking(self.control, scope, is_outermost=scope is self._root)
+    def asked(self, scope: Scope) -> AbstractContextManager[None]:
+        """Surrounds a step or a wait. Raises CancelledError unless it may begin."""
+        return _Asking(self.control, scope, is_outermost=scope is self.root)
 
     @contextmanager
-    def _awaiting(self, scope: Scope) -> Iterator[None]:
+    def awaiting(self, scope: Scope) -> Iterator[None]:
+        """In the block, the step does nothing by itself."""
         scope.begin_awaiting(self.control)
         try:
             yield
         finally:
             scope.end_awaiting(self.control)
 
-    async def _begin(
+    async def begin(
         self, scope: Scope, kind: EntryKind, name: str, function: Callable[[], Any] | None = None
     ) -> tuple[Entry, Entry | None]:
         """A new entry with its path, and the stored one that has this path."""
@@ -569,15 +412,15 @@ class StepRunner:
         if stored is not None:
             entry.calls = stored.calls
             entry.replaces = stored.index if stored.released and stored.replaces is None else stored.replaces
-        if self._attempt.replays_always:
-            entry.site = self._attempt.site()
+        if self.attempt.replays_always:
+            entry.site = self.attempt.site()
         if self.journal.loaded_count:
             self.audit.check_caught_up()
         return entry, stored
 
-    async def _has_replayed(self, scope: Scope, stored: Entry) -> bool:
+    async def has_replayed(self, scope: Scope, stored: Entry) -> bool:
         """Wait until a stored outcome is due. Returns False if the handler no longer cancels what it abandoned."""
-        if scope is self._root:
+        if scope is self.root:
             await self.control.check_not_cut_off(stored)
         try:
             await self.inside(scope)[0].replay(stored)
@@ -589,7 +432,7 @@ class StepRunner:
         self.audit.check_caught_up()
         return stored.outcome != "abandoned"
 
-    def _outcome_of(self, scope: Scope, stored: Entry) -> Any:
+    def outcome_of(self, scope: Scope, stored: Entry) -> Any:
         """Return or raise what is stored."""
         result, error, parts = self.outcomes.decode(stored, self.journal.body_of(stored))
         if stored.changed:
@@ -603,8 +446,8 @@ class StepRunner:
         return result
 
     @contextmanager
-    def _abandonable(self, scope: Scope, entry: Entry) -> Iterator[None]:
-        """See ``_abandon``."""
+    def abandonable(self, scope: Scope, entry: Entry) -> Iterator[None]:
+        """Surrounds a wait; see ``_abandon``."""
         phase = self.control.phase
         try:
             yield
@@ -625,11 +468,13 @@ class StepRunner:
             self.inside(scope)[0].saw(abandoned)
             scope.add_failure(cancelled, abandoned)
 
-    async def _flush(self) -> None:
+    async def flush(self) -> None:
+        """Write the journal. Raises CancelledError if the attempt has ended meanwhile."""
         await self.journal.flush()
         self.control.check_running()
 
-    def _check_capacity(self, entry: Entry, size_bytes: int = 0) -> None:
+    def check_capacity(self, entry: Entry, size_bytes: int = 0) -> None:
+        """Raises JobError unless another entry fits, or a body of this size."""
         is_full = not size_bytes and self.journal.entries.count >= MAX_STEPS
         if is_full or self.journal.entries.size_bytes + size_bytes > MAX_JOURNAL_BYTES:
             raise JobError(
@@ -641,7 +486,7 @@ class StepRunner:
 
     def release(self, error: BaseException, releasing: Releasing) -> bool:
         """The attempt has failed with this exception. Returns whether that is the failure of a step."""
-        return releasing is not Releasing.NOTHING and self._release(self._root, error, releasing)
+        return releasing is not Releasing.NOTHING and self._release(self.root, error, releasing)
 
     def _release(self, scope: Scope, error: BaseException, releasing: Releasing) -> bool:
         raised = scope.raised(error)
@@ -652,7 +497,7 @@ class StepRunner:
 
     def compensation(self, error: BaseException) -> str:
         """If the job has acted on this exception, says so, and how to continue it."""
-        failures, sequel = self._root.compensation(error)
+        failures, sequel = self.root.compensation(error)
         way_out = f"resume(rerun={[rerun_name_of(one) for one in failures[:4]]!r})" if failures else "resume()"
         subject = f"the failure of {label_of(failures[0])}" if failures else "a failure"
         return sequel and f"{sequel} may have compensated for {subject}. If that is harmless, use {way_out}"

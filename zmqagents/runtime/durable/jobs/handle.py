@@ -38,6 +38,7 @@ from zmqagents.runtime.durable.execution.effects import refuse_while_suspending
 from zmqagents.runtime.durable.execution.handler import current_attempt, current_steps
 from zmqagents.runtime.durable.execution.operations import JobOperations, new_id
 from zmqagents.runtime.durable.execution.parts import JOB_PARTS, NUMBERS_PER_ATTEMPT, PartsBatch, PartsRequest
+from zmqagents.runtime.durable.execution.waiting import WaitRunner
 from zmqagents.runtime.durable.execution.waits import WaitEnd
 from zmqagents.runtime.durable.hosts.absent_types import as_final
 from zmqagents.runtime.durable.jobs.client import JobClient, until
@@ -368,7 +369,9 @@ class Job:
         deadline_s = current_deadline_s(timeout_s, None, asyncio.get_running_loop().time())
         fetch = partial(self._fetch, client, deadline_s, is_poll=timeout_s is not None and timeout_s < LOOKUP_S)
         steps = current_steps()
-        return self._decode(client, await (fetch() if steps is None else steps.result(self._record_key, fetch)))
+        return self._decode(
+            client, await (fetch() if steps is None else WaitRunner(steps).result(self._record_key, fetch))
+        )
 
     async def _fetch(self, client: JobClient, deadline_s: float | None = None, *, is_poll: bool = False) -> Payload:
         """The job's result as it is stored. Raises as ``result`` does."""
@@ -418,7 +421,7 @@ class Job:
         if (steps := current_steps()) is None:
             deadline_of(0)  # checks the argument
             return self._decode(client, await read(WaitEnd(0)))
-        return self._decode(client, await steps.wait_for_job(self._record_key, deadline_of, read))
+        return self._decode(client, await WaitRunner(steps).wait_for_job(self._record_key, deadline_of, read))
 
     @property
     def _record_key(self) -> str:
@@ -455,7 +458,7 @@ class Job:
         has_attempt_ended = False
         while True:
             steps = current_steps()
-            with nullcontext() if steps is None else steps.reading_child(self._record_key):
+            with nullcontext() if steps is None else WaitRunner(steps).reading_child(self._record_key):
                 read = partial(self._next_parts, has_attempt_ended=has_attempt_ended)
                 runner, batch = await self._as_child(client, read, runner, after, reported_starts)
             if isinstance(batch, DurableMessage) and not batch.is_pending:

@@ -22,6 +22,7 @@ from zmqagents.runtime.durable.execution.control import HandlerPhase
 from zmqagents.runtime.durable.execution.handler import current_attempt, current_steps, warn_if_step_is_repeated
 from zmqagents.runtime.durable.execution.outcomes import NO_POLICY, StepPolicy, StoredJournal
 from zmqagents.runtime.durable.execution.steps import StepRunner
+from zmqagents.runtime.durable.execution.waiting import WaitRunner
 from zmqagents.runtime.durable.jobs.client import Retry, policy_of
 from zmqagents.runtime.durable.store.approvals import ApprovalAsked, Content, JobRun, check_group, to_json
 from zmqagents.runtime.serialization.failures import is_failure
@@ -146,7 +147,7 @@ async def wait_for_signal(
     if approvers is None and (text or arguments is not None):
         raise ValueError("text= and arguments= are for approvers: pass approvers= too")
     asked = None if approvers is None else _asked(check_group(approvers), name, text, arguments)
-    value = await steps.wait("signal", name, deadline_of, asked)
+    value = await WaitRunner(steps).wait("signal", name, deadline_of, asked)
     if value is None:
         raise TimeoutError(f"the signal {name!r} did not come within timeout_s={timeout_s}")
     return steps.codec.decode(value, response=True)
@@ -177,7 +178,7 @@ async def durable_sleep(name: str, duration_s: float) -> None:
         RuntimeError: It was called outside a job, or inside a step.
     """
     deadline_of = partial(_deadline_after, "duration_s", duration_s)
-    await _steps_for("durable_sleep", name, deadline_of).wait("sleep", name, deadline_of)
+    await WaitRunner(_steps_for("durable_sleep", name, deadline_of)).wait("sleep", name, deadline_of)
 
 
 async def sleep_until(name: str, when: datetime) -> None:
@@ -198,7 +199,7 @@ async def sleep_until(name: str, when: datetime) -> None:
             raise ValueError(f"when={when} has no time zone: add one, as in when.replace(tzinfo=timezone.utc)")
         return min(max(math.ceil((when - _EPOCH) / timedelta(milliseconds=1)), now_ms), NEVER_MS)
 
-    await _steps_for("sleep_until", name, deadline_of).wait("sleep", name, deadline_of)
+    await WaitRunner(_steps_for("sleep_until", name, deadline_of)).wait("sleep", name, deadline_of)
 
 
 def deadline_after(argument: str, timeout_s: float | None) -> Callable[[int], int]:
@@ -292,7 +293,7 @@ async def start_from(other: StoredJournal) -> None:
     """If the job's journal is empty, fill it with another job's steps and notes, and run from the top."""
     steps = current_steps()
     if steps is not None and not steps.journal.entries.count:
-        steps.journal.copy(other.entries)
+        steps.notes.copy(other.entries)
         await steps.journal.flush()
         steps.control.check_running()
         await stand_back(0)

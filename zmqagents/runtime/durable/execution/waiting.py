@@ -1,0 +1,196 @@
+"""Runs and replays the waits of one attempt: for signals, for times, for approvers and for other jobs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
+
+from msgspec.structs import replace
+
+from zmqagents.errors import StoreError
+from zmqagents.runtime.durable.core.entries import (
+    MAX_STEPS,
+    Ending,
+    Entry,
+)
+from zmqagents.runtime.durable.core.message import Payload, Wait, WaitKind
+from zmqagents.runtime.durable.execution.control import HandlerPhase
+from zmqagents.runtime.durable.execution.journal import MAX_JOURNAL_BYTES, Journal
+from zmqagents.runtime.durable.execution.scopes import Scope
+from zmqagents.runtime.durable.execution.steps import StepRunner
+from zmqagents.runtime.durable.execution.waits import WaitEnd
+from zmqagents.runtime.durable.store.approvals import Approval, ApprovalAsked, Content
+from zmqagents.runtime.durable.store.journal_records import GuardedWait
+from zmqagents.runtime.events.storage import step_prefix
+from zmqagents.runtime.serialization.failures import is_failure
+from zmqagents.state.records import Write
+
+
+def final_timeouts(journal: Journal) -> list[Entry]:
+    """The timeouts that a late signal undoes. An approver's deadline is final."""
+    if journal.mailbox is None:
+        return []
+    return [one for one in journal.entries.final_timeouts() if one.path not in journal.guarded]
+
+
+class WaitRunner:
+    """For one call of the handler's code."""
+
+    def __init__(self, steps: StepRunner) -> None:
+        self._steps = steps
+        self._journal = steps.journal
+        self._control = steps.control
+
+    # -- waits -------------------------------------------------------------------------------------------------
+
+    async def wait(
+        self, kind: WaitKind, name: str, deadline_of: Callable[[int], int], asked: ApprovalAsked | None = None
+    ) -> Payload | None:
+        """The value of a signal, or None at the deadline. ``deadline_of`` takes the time at which the wait begins."""
+        with self._asked_to_wait(f"the wait {name!r}") as scope:
+            entry, ended = await self._steps.begin(scope, kind, name)
+            if asked is not None:
+                self._journal.guarded.add(entry.path)
+            if ended is None or not ended.has_ended or not await self._steps.has_replayed(scope, ended):
+                entry = await self._open(entry, ended, deadline_of)
+                with self._steps.abandonable(scope, entry):
+                    if asked is None:
+                        end = await self._until_end(Wait(kind, name, entry.started_ms, entry.deadline_ms), entry)
+                    else:
+                        end = await self._until_decided(entry, asked)
+                    outcome: Ending = "timeout" if end.is_timeout and kind == "signal" else "done"
+                    ended = replace(entry, ended_ms=self._journal.now_ms(), outcome=outcome, signal=end.signal)
+                    # A replay would consume the same signal. But one that was on its way must not undo a timeout.
+                    await self._control.order.record(ended, must_write=end.is_timeout)
+                    self._control.check_running()
+                    await self._control.check_not_cut_off(ended)
+        if ended.outcome == "timeout" and self._steps.attempt.state is not None:
+            self._steps.attempt.state.mark()  # a late signal may undo it
+        mailbox = self._journal.mailbox
+        return None if ended.signal is None or mailbox is None else mailbox.signals[ended.signal].value
+
+    @contextmanager
+    def _asked_to_wait(self, subject: str) -> Iterator[Scope]:
+        """As ``StepRunner.asked``. Every wait stands outside all steps."""
+        innermost = scope = self._steps.current_scope()
+        while scope.outer is not None and scope.on_wait is not None:
+            scope.is_discarded = True
+            scope.on_wait()
+            scope = scope.outer
+        if enclosing := step_prefix.get()() if scope is self._steps.root else scope.path[-1][0]:
+            raise RuntimeError(
+                f"{subject} is inside step {enclosing!r}, which could not finish while the job is suspended: wait"
+                " between steps"
+            )
+        with self._steps.awaiting(innermost), self._steps.asked(scope):
+            yield scope
+
+    async def _open(self, entry: Entry, stored: Entry | None, deadline_of: Callable[[int], int]) -> Entry:
+        """The entry of a wait that has no outcome yet. Its deadline counts from the first time that it was reached."""
+        await self._control.admit()
+        if self._control.phase is HandlerPhase.CLEANING_UP or self._control.has_handler_ended:
+            raise asyncio.CancelledError
+        if stored is not None and not stored.outcome:
+            return stored
+        if stored is not None and stored.outcome == "abandoned":
+            entry.started_ms = stored.started_ms
+            entry.deadline_ms = stored.deadline_ms
+        else:
+            self._steps.check_capacity(entry)
+            entry.deadline_ms = deadline_of(entry.started_ms)
+        self._journal.append(entry)
+        return entry
+
+    async def _until_end(self, wait: Wait, entry: Entry) -> WaitEnd:
+        with self._control.activity(-1):
+            end = await self._control.waits.until_end(wait, entry)
+        self._control.check_running()
+        return end
+
+    async def _until_decided(self, entry: Entry, asked: ApprovalAsked) -> WaitEnd:
+        """As ``_until_end``, with the request in the inbox meanwhile."""
+        journal, control = self._journal, self._control
+        approval = asked.approval_for(journal.job, entry)
+        wait = GuardedWait("signal", approval.name, entry.started_ms, entry.deadline_ms, guard=approval.guard)
+        withdrawal = Write(approval.key, None, None)
+        phase = control.phase
+        try:
+            if journal.next_signal(wait) is None:
+                await self._file(approval, asked.content)
+            end = await self._until_end(wait, entry)
+        except asyncio.CancelledError:
+            if control.is_recording and control.phase is phase:  # by the handler, and not by a suspension
+                journal.change_request(withdrawal)
+                journal.write_soon()
+            raise
+        signals = [] if journal.mailbox is None else journal.mailbox.signals
+        if end.signal is None or not signals[end.signal].approval:  # a timeout, or an approver's early signal
+            journal.change_request(withdrawal)
+            journal.write_soon()
+        return end
+
+    async def _file(self, approval: Approval, content: Content) -> None:
+        """Put a request into the inbox, unless an earlier attempt has: an approver may be deciding it just now."""
+        try:
+            stored = await self._journal.read_request(approval.key)
+        except StoreError:
+            self._control.on_lost()
+            raise asyncio.CancelledError from None
+        if stored is None or stored.approval.id != approval.id:
+            self._journal.change_request(approval.write(content, is_conditional=False))
+            await self._steps.flush()
+
+    # -- other jobs --------------------------------------------------------------------------------------------
+
+    async def result(self, key: str, fetch: Callable[[], Awaitable[Payload]]) -> Payload:
+        """Await another job without suspending. What ``fetch`` returns or raises is stored, as for a step."""
+        if self._control.has_handler_ended or not self._control.is_recording:
+            return await fetch()
+        scope = self._steps.current_scope()
+        with self._steps.asked(scope):
+            entry, stored = await self._steps.begin(scope, "result", key)
+            if stored is not None and stored.has_ended and await self._steps.has_replayed(scope, stored):
+                payload: Payload = self._steps.outcome_of(scope, stored)
+                return payload
+            await self._control.admit()
+            with self._steps.abandonable(scope, entry):
+                return await self._fetch(scope, entry, fetch)
+
+    async def wait_for_job(
+        self, key: str, deadline_of: Callable[[int], int], read: Callable[[WaitEnd], Awaitable[Payload]]
+    ) -> Payload:
+        """As ``result``, but the job is suspended until the wait ends. ``read`` then returns or raises the outcome."""
+        with self._asked_to_wait("wait_for_job") as scope:
+            entry, stored = await self._steps.begin(scope, "result", key)
+            if stored is not None and stored.has_ended and await self._steps.has_replayed(scope, stored):
+                payload: Payload = self._steps.outcome_of(scope, stored)
+                return payload
+            if self._control.phase is HandlerPhase.CLEANING_UP:  # it can't suspend, so ``read`` has to wait
+                return await self._fetch(scope, entry, partial(read, WaitEnd(0)))
+            entry = await self._open(entry, stored, deadline_of)
+            wait = Wait("job", key, entry.started_ms, entry.deadline_ms)
+            with self._steps.abandonable(scope, entry):
+                return await self._fetch(scope, entry, partial(read, await self._until_end(wait, entry)))
+
+    async def _fetch(self, scope: Scope, entry: Entry, fetch: Callable[[], Awaitable[Payload]]) -> Payload:
+        control, journal = self._control, self._journal
+        # Steps need the rest of the journal. Without an entry, a replay looks the job up again.
+        has_capacity = journal.entries.count < MAX_STEPS and journal.entries.size_bytes < MAX_JOURNAL_BYTES // 2
+        try:
+            with control.activity(-1), control.awaiting_child(entry.path[-1][0]):
+                payload = await fetch()
+        except BaseException as error:
+            if is_failure(error) and has_capacity and control.is_recording:
+                await self._steps.end(scope, entry, None, error)
+            raise
+        if has_capacity and control.is_recording:
+            await self._steps.end(scope, entry, payload, None)
+        return payload
+
+    @contextmanager
+    def reading_child(self, key: str) -> Iterator[None]:
+        """Surrounds a wait for another job's next part."""
+        with self._steps.awaiting(self._steps.current_scope()), self._control.awaiting_child(key):
+            yield
