@@ -233,6 +233,15 @@ _ALL = (
     Contender("zmqagents-import", "zmqagents", "zmqagents_import", {}, _ALONE),
     _on_server("dbos", "DBOS on PostgreSQL", "dbos_queue", "postgresql", "dbos"),
     _on_server("zmqagents-steps", "zmqagents on PostgreSQL", _STEPS, "postgresql", type="planner", steps=STEPS),
+    _on_server(
+        "zmqagents-large-steps",
+        "zmqagents on PostgreSQL",
+        _STEPS,
+        "postgresql",
+        type="planner",
+        steps=STEPS,
+        large=True,
+    ),
     _on_server("dbos-steps", "DBOS on PostgreSQL", "dbos_queue", "postgresql", "dbos", steps=STEPS),
     *(
         Contender(name, title, _STEPS, {"engine": "sqlite", "type": "planner", "steps": steps}, _WITH_HOST)
@@ -287,6 +296,7 @@ _IN_CPU_ROWS = (
     "zmqagents-import",
     "zmqagents-hosted",
     "zmqagents-steps",
+    "zmqagents-large-steps",
     *STATEFUL_JOBS.values(),
     *TURN_HOSTS,
 )

@@ -68,6 +68,14 @@ RELEASE_ROWS = (
         {"zmqagents-steps": (0.8, 0.55)},
         how=job_measures.cpu_per_job,
     ),
+    Row(
+        "cpu-large-steps",
+        f"CPU of a job of {STEPS} steps with 100 kB of arguments each, beside release {LATEST}",
+        "µs",
+        LESS,
+        ("zmqagents-large-steps", f"zmqagents-large-steps-{LATEST}"),
+        job_measures.cpu_per_job,
+    ),
     _cpu_row(
         "cpu-long-turn",
         f"a turn over HTTP at {chat_measures.LONG_MESSAGES:,} messages, on SQLite",

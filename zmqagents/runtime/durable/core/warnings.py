@@ -28,6 +28,10 @@ class Doubt(Enum):
         "{} can't be told from a concurrent step with its name, so their outcomes may be swapped: put the item into"
         " the step's name"
     )
+    OUT_OF_PLACE = (
+        "{} follows a step that has run again, and may have got the outcome of a later item: put the item into the"
+        " step's name"
+    )
     SKIPPED = f"{{}} had its effect in an earlier attempt, but the job has finished without it: {_VARYING}"
     SKIPPED_COMPENSATION = (
         "{} acted on a failure that a retry has undone since: if it compensates, raise another exception `from None`;"

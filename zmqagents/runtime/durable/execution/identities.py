@@ -91,13 +91,19 @@ class Identities:
             self._warn(Doubt.OTHER_ARGUMENTS, label_of(entry))
         return found
 
-    async def claim_operation(self, entry: Entry, name: str) -> Entry | None:
+    async def claim_operation(self, entry: Entry, name: str, *, has_diverged: bool) -> Entry | None:
         """As ``claim``, for a submission or a signal whose ``arguments`` are set.
 
         The job may have built on an operation that a step or a wait follows, so that keeps its count whatever the
         message. Any other is set aside for an equal message: a handler without steps may rightly send others each time.
+        Once the handler ``has_diverged``, as when a batch's failed item succeeds, counts mean nothing.
         """
         use, stored = self._use_of(entry.kind, name)
+        if has_diverged and entry.arguments not in use.set_aside:
+            count = use.find(stored, entry.arguments)
+            if count is None:
+                count = use.unused_count(stored) if use.next_count in stored else use.next_count
+            return stored.get(self._take(use, entry, name, count))
         match = match_step(use, stored, [entry.arguments], is_shared=use.is_shared)
         if match.kind is MatchKind.AMBIGUOUS:
             self._set_aside_unfollowed(use, stored)
@@ -135,7 +141,8 @@ class Identities:
                 if one.is_set_aside:
                     use.claim(count)
                     use.set_aside.setdefault(one.arguments, []).append(one)
-        self._note_task(use)
+        if use.task is None or use.task is not asyncio.current_task():
+            self._note_task(use)
         return use, stored
 
     def _take(self, use: _Name, entry: Entry, name: str, count: int) -> int:

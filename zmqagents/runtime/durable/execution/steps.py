@@ -29,6 +29,7 @@ from zmqagents.runtime.durable.core.entries import (
 )
 from zmqagents.runtime.durable.core.message import Payload, Wait
 from zmqagents.runtime.durable.core.transitions import Releasing
+from zmqagents.runtime.durable.core.warnings import Doubt
 from zmqagents.runtime.durable.execution.agent_state import MAX_KEYS, AgentState
 from zmqagents.runtime.durable.execution.audit import ReplayAudit
 from zmqagents.runtime.durable.execution.control import Control, HandlerPhase, Suspendable
@@ -255,7 +256,9 @@ class StepRunner:
         return body
 
     def _ended(self, scope: Scope, entry: Entry, error: BaseException | None) -> Entry:
-        self.inside(scope)[1].reserve_running(entry)
+        order, identities = self.inside(scope)
+        if not order.is_sequential or entry.digest:
+            identities.reserve_running(entry)
         if error is None:
             return replace(
                 entry, ended_ms=self._now_ms(), outcome="done", calls=None, compensation="", has_result=False
@@ -410,6 +413,8 @@ class StepRunner:
         if kind == "step":
             scope.note_beginning(entry, entry.seen[-1])
         if stored is not None:
+            if entry.arguments and stored.has_ended and order.is_out_of_place(stored):
+                self.attempt.warn(Doubt.OUT_OF_PLACE, label_of(entry))
             entry.calls = stored.calls
             entry.replaces = stored.index if stored.released and stored.replaces is None else stored.replaces
         if self.attempt.replays_always:

@@ -27,6 +27,7 @@ from zmqagents import (
     PeerLost,
     Retry,
     SerializationError,
+    durable_sleep,
     step,
 )
 from zmqagents.runtime.dispatch import failures
@@ -237,3 +238,34 @@ async def test_step_that_has_returned_as_its_handler_gave_up_does_not_run_again(
 
     assert await (await host.submit(script(cashier), ACTOR, retry=Retry(backoff_s=0))).result() == "'paid 1'"
     assert calls["cashier"] == 2
+
+
+def batch_whose_first_item_fails_once(then):
+    async def batch(agent):
+        errors, outcomes = [], []
+        for item in range(3):
+            try:
+                await step(f"charge-{item}", flaky, str(item), int(item == 0))
+                outcomes.append(await then(agent, item))
+            except ConnectionError as error:
+                errors.append(error)
+        if errors:
+            raise_group(errors)
+        await durable_sleep("replay", 0.1)
+        return outcomes
+
+    return script(batch)
+
+
+async def test_item_that_succeeds_in_a_retry_gets_a_child_of_its_own(host):
+    async def submit(agent, item):
+        return await (await agent.runtime.submit(f"ship {item}", SOLOIST, in_s=600)).message()
+
+    job = await host.submit(batch_whose_first_item_fails_once(submit), ACTOR, retry=AGAIN)
+    assert (await job.result(), await warnings_of(job)) == (repr(["ship 0", "ship 1", "ship 2"]), ())
+    assert len([one async for one in host.jobs(SOLOIST)]) == 3
+
+
+async def test_item_that_succeeds_in_a_retry_and_takes_the_step_of_another_gets_a_warning(host):
+    job = await host.submit(batch_whose_first_item_fails_once(lambda *_: step("ship", int)), ACTOR, retry=AGAIN)
+    assert "step 'ship' follows a step that has run again" in (await warnings_of(job))[0]
