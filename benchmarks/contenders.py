@@ -296,14 +296,13 @@ _IN_CPU_ROWS = (
     "zmqagents-import",
     "zmqagents-hosted",
     "zmqagents-steps",
-    "zmqagents-large-steps",
     *STATEFUL_JOBS.values(),
     *TURN_HOSTS,
 )
 _IN_RELEASES = {
     "0.2.0": ("store-sqlite", "zmqagents-hosted", *JOB_QUEUES),
     BASELINE: ("store-sqlite", *_IN_CPU_ROWS),
-    LATEST: ("turns-counted", *STORES, *_IN_CPU_ROWS),
+    LATEST: ("turns-counted", "zmqagents-large-steps", *STORES, *_IN_CPU_ROWS),
 }
 
 CONTENDERS: dict[str, Contender] = {contender.name: contender for contender in _ALL}

@@ -155,7 +155,8 @@ class AgentState:
             if activation.initial_digest is None:
                 activation.initial_digest = hash(self._snapshots.take())
             self._base = activation.initial_digest
-        self._solitude = activation.solitude_of_next
+        is_base_exact = activation.is_stored or not activation.handlers_begun
+        self._solitude = activation.solitude_of_next if is_base_exact else None
         self._mark: _Mark | None = None
 
     # -- changes ---------------------------------------------------------------------------------------------------

@@ -323,6 +323,10 @@ def test_job_that_follows_the_guide_ends_as_if_undisturbed_and_has_no_warning(pr
 @given(programs.careless_programs, conditions)
 @example([("change in step", 0), SUSPENSION], Conditions(is_exclusive=True, suspends=True))
 @example([("change in step", 0)], Conditions(is_exclusive=False, faults=((5, "outage"),)))
+@example(
+    [("change in step", 0.045)],
+    Conditions(is_exclusive=False, faults=((12, "outage"),), neighbour_at=7, always_replay=True),
+)
 @example([("change outside",), SUSPENSION], Conditions(is_exclusive=False, suspends=True))
 @example([("varying loop", ("step", 0))], Conditions(is_exclusive=False, always_replay=True))
 @example([("call outside",), SUSPENSION], Conditions(is_exclusive=True, suspends=True))
