@@ -30,7 +30,7 @@ class Assistant(RoutedAgent):
             return "nobody decided within two days"
         if answer is not True:
             return "rejected"
-        await step("pay", pay, message, idempotency_key=f"{self.id}/{ctx.message_id}/pay")
+        await step("pay", pay, message, idempotency_key=f"{self.id.key}/{ctx.message_id}")
         return f"{verdict}, approved, and paid to {current_user()}"
 
 
