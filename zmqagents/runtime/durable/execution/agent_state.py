@@ -15,7 +15,6 @@ import inspect
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar
-from weakref import WeakSet
 
 from autogen_core import Agent
 
@@ -32,9 +31,6 @@ T = TypeVar("T")
 MAX_RESUMPTIONS = 16  # that are observed one by one, since each costs two snapshots
 MAX_KEYS = 4  # that a warning names
 
-_unobservable: WeakSet[type[Any]] = WeakSet()
-"""The agent classes whose ``save_state`` has waited or failed in the middle of a handler."""
-
 
 class _Snapshots:
     """Those of one attempt. Most steps leave the state alone, and comparing it is much cheaper than encoding it."""
@@ -43,17 +39,19 @@ class _Snapshots:
         self._agent = agent
         self._encoded: bytes | None = None
         self._decoded: dict[str, Any] | None = None
+        self.is_observable = True
+        """False once ``save_state`` has waited or failed, as it may in the middle of a handler."""
 
     def take(self) -> bytes | None:
         """None if the state can't be observed."""
-        if type(self._agent) in _unobservable:
+        if not self.is_observable:
             return None
         with suppress(Exception):  # comparing arrays has no truth value
             if self._decoded is not None and at_once(self._agent.save_state()) == self._decoded:
                 return self._encoded
         earlier, self._encoded, self._decoded = self._encoded, snapshot_of(self._agent), None
         if self._encoded is None:
-            _unobservable.add(type(self._agent))
+            self.is_observable = False
         elif self._encoded == earlier:
             with suppress(SerializationError):
                 self._decoded = decode_state(self._encoded)
@@ -169,7 +167,7 @@ class AgentState:
     def has_changed(self) -> bool:
         """Whether it certainly has. Ask once it has ended."""
         was_alone = self._solitude is not None and self._solitude == self._activation.handlers_begun
-        return was_alone and type(self._activation.agent) not in _unobservable and self.may_have_changed()
+        return was_alone and self.may_have_changed() and self._snapshots.is_observable
 
     def mark(self) -> None:
         """What the handler changes from now on may be committed, and then be changed again by its replay."""

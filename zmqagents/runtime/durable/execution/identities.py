@@ -91,20 +91,19 @@ class Identities:
             self._warn(Doubt.OTHER_ARGUMENTS, label_of(entry))
         return found
 
-    async def claim_operation(self, entry: Entry, name: str, *, has_diverged: bool) -> Entry | None:
+    async def claim_operation(self, entry: Entry, name: str, is_out_of_place: Callable[[Entry], bool]) -> Entry | None:
         """As ``claim``, for a submission or a signal whose ``arguments`` are set.
 
         The job may have built on an operation that a step or a wait follows, so that keeps its count whatever the
         message. Any other is set aside for an equal message: a handler without steps may rightly send others each time.
-        Once the handler ``has_diverged``, as when a batch's failed item succeeds, counts mean nothing.
         """
         use, stored = self._use_of(entry.kind, name)
-        if has_diverged and entry.arguments not in use.set_aside:
-            count = use.find(stored, entry.arguments)
-            if count is None:
-                count = use.unused_count(stored) if use.next_count in stored else use.next_count
-            return stored.get(self._take(use, entry, name, count))
         match = match_step(use, stored, [entry.arguments], is_shared=use.is_shared)
+        if match.kind is MatchKind.AMBIGUOUS and is_out_of_place(stored[match.count]):
+            # A batch's failed item has succeeded in a retry, so the next count is a later item's. Its own entry, if
+            # it has one yet, followed the same outcome.
+            own = (count for count, one in stored.items() if one.seen == entry.seen and not use.is_claimed(count))
+            return stored.get(self._take(use, entry, name, min(own, default=use.unused_count(stored))))
         if match.kind is MatchKind.AMBIGUOUS:
             self._set_aside_unfollowed(use, stored)
         if match.kind is not MatchKind.STORED and (equal := use.set_aside.get(entry.arguments)):

@@ -104,7 +104,7 @@ class JobOperations:
         order, identities = self._steps.inside(scope)
         entry = Entry("note", (), self._journal.now_ms(), seen=(*scope.seen, order.seen), arguments=digest)
         scope.note_beginning(entry, order.seen)
-        stored = await identities.claim_operation(entry, name, has_diverged=order.has_diverged)
+        stored = await identities.claim_operation(entry, name, order.is_out_of_place)
         return entry, stored
 
     async def _needs_new_child(self, stored: Entry, agent: AgentKey) -> bool:

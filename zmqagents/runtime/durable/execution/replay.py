@@ -92,7 +92,7 @@ class Order:
         self._pauses = 0
         self._is_pause_over = False
         self.is_sequential = True
-        self.has_diverged = False
+        self._has_diverged = False
         """Whether the handler has got the new outcome of a released step, and so may take another branch."""
         self.seen = -1
         self.seen_ms = 0
@@ -110,7 +110,7 @@ class Order:
 
     def is_out_of_place(self, stored: Entry) -> bool:
         """Whether another branch has led to this entry: it followed an outcome that the only task has not asked for."""
-        return self.has_diverged and self.is_sequential and bool(stored.seen) and stored.seen[-1] in self._unasked
+        return self._has_diverged and self.is_sequential and bool(stored.seen) and stored.seen[-1] in self._unasked
 
     def timed_wait(self) -> TimedWait | None:
         """What the owner is in while another task begins a step."""
@@ -181,7 +181,7 @@ class Order:
         """The handler has cancelled a step or a wait, which is an outcome too."""
         self.seen = max(self.seen, entry.index)
         self.seen_ms = max(self.seen_ms, entry.ended_ms)
-        self.has_diverged |= entry.replaces is not None
+        self._has_diverged |= entry.replaces is not None
 
     def close(self) -> None:
         """The enclosing step or the handler has ended. The tasks that it has left behind get their outcomes."""

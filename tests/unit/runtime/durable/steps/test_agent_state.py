@@ -258,3 +258,17 @@ async def test_change_after_a_timeout_that_a_late_signal_undoes_gets_a_warning(h
     await job.signal("answer", "yes")
     gates["late"].set()
     assert "'notes' of the agent's state was changed after a timeout" in (await warnings_of(job))[0]
+
+
+async def test_state_that_could_not_be_observed_once_hides_no_change_of_another_agent(host):
+    async def unstorable_meanwhile(agent):
+        agent.notes.append(object())
+        await step("look", len, agent.notes)
+        agent.notes.clear()
+
+    async def careless(agent):
+        await step("number", draw, agent)
+        await wait_for_signal("go")
+
+    await (await host.submit(script(unstorable_meanwhile), AgentId("soloist", "other"))).result()
+    assert await warnings_of(await signalled(host, careless, SOLOIST))

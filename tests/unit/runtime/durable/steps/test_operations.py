@@ -9,6 +9,7 @@ import pytest
 from autogen_core import AgentId, TopicId
 
 from tests.integration.clusters import eventually
+from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.steps.scripts import (
     ACTOR,
     SOLOIST,
@@ -34,6 +35,8 @@ from zmqagents import (
 )
 from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.durable.execution import audit, operations
+from zmqagents.runtime.durable.retention import purge
+from zmqagents.runtime.durable.store.schema import OWNED
 
 AGAIN = Retry(attempts=3, backoff_s=0)
 
@@ -304,3 +307,15 @@ async def test_task_that_a_failed_attempt_leaves_behind_submits_once(host):
     await (await host.submit(script(parent), ACTOR, retry=AGAIN)).result()
     first, second = await asyncio.gather(*left_behind)
     assert first.id == second.id
+
+
+@pytest.mark.parametrize("state", ["failed", "succeeded"])
+async def test_child_is_retained_while_its_parent_can_run_again(host, data, state):
+    async def parent(agent):
+        await (await agent.runtime.submit(script(pay), SOLOIST, retention_s=0.001)).result()
+        await flaky("ship", int(state == "failed"))
+
+    job = await host.submit(script(parent), ACTOR)
+    status = await reach(job, state)
+    await purge(MemoryRecordStore(data), OWNED, int(status.finished.timestamp() * 1_000) + 3_600_000)
+    assert len([key for key in data.table("message/") if key.startswith("message/soloist")]) == (state == "failed")

@@ -17,6 +17,7 @@ from tests.unit.runtime.durable.steps.scripts import (
     flaky,
     paid,
     script,
+    signalled,
     warnings_of,
 )
 from tests.unit.runtime.durable.workers import gates
@@ -29,6 +30,7 @@ from zmqagents import (
     SerializationError,
     durable_sleep,
     step,
+    wait_for_signal,
 )
 from zmqagents.runtime.dispatch import failures
 from zmqagents.runtime.durable.execution import replay
@@ -269,3 +271,22 @@ async def test_item_that_succeeds_in_a_retry_gets_a_child_of_its_own(host):
 async def test_item_that_succeeds_in_a_retry_and_takes_the_step_of_another_gets_a_warning(host):
     job = await host.submit(batch_whose_first_item_fails_once(lambda *_: step("ship", int)), ACTOR, retry=AGAIN)
     assert "step 'ship' follows a step that has run again" in (await warnings_of(job))[0]
+
+
+@pytest.mark.parametrize("items", [1, 3])
+async def test_varying_message_after_a_retried_step_gets_no_new_child_in_each_replay(host, items):
+    async def batch(agent):
+        errors = []
+        for item in range(items):
+            try:
+                await step(f"charge-{item}", flaky, str(item), int(item == 0))
+                await agent.runtime.submit(f"ship {item} {calls['batch']}", SOLOIST, in_s=600)
+            except ConnectionError as error:
+                errors.append(error)
+        if errors:
+            raise_group(errors)
+        await wait_for_signal("go")
+
+    job = await signalled(host, batch, retry=AGAIN)
+    assert "was replayed with another message" in (await warnings_of(job))[0]
+    assert len([one async for one in host.jobs(SOLOIST)]) == items

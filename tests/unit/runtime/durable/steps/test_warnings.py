@@ -30,12 +30,12 @@ from tests.unit.runtime.durable.steps.scripts import (
 from zmqagents import (
     JobFailedError,
     Retry,
-    durable_sleep,
     step,
     wait_for_signal,
 )
 from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.execution import digests, identities, replay
+from zmqagents.testing import AgentCluster, ReplayWarning
 
 
 @pytest.fixture(autouse=True)
@@ -56,12 +56,15 @@ async def only_warning(job):
 async def test_loop_is_matched_by_count_when_its_argument_moves_on(host, wrap):
     async def rental(_):
         invoices = []
-        for _day in range(3):
+        for day in range(3):
             invoices.append(await wrap(step("bill", paid, f"day {calls['rental']}")))
-            await durable_sleep("day", 0.1)
+            await wait_for_signal(f"midnight {day}")
         return invoices
 
     job = await host.submit(script(rental), ACTOR)
+    for day in range(3):
+        await reach(job, "waiting")
+        await job.signal(f"midnight {day}")
     assert await job.result() == repr(["day 1 1", "day 2 1", "day 3 1"])
     assert "step 'bill' was replayed with other arguments" in await only_warning(job)
 
@@ -147,6 +150,14 @@ async def test_concurrent_steps_that_differ_only_in_opaque_values_get_a_warning(
 
     warnings = await warnings_of(await signalled(host, quotes))
     assert ["can't be told from a concurrent step" in one for one in warnings] == [True] * (count - 1)
+
+
+def test_digest_of_release_0_4_0_is_the_one_that_it_has_stored():
+    calls_and_digests = [
+        (partial(print, "tea", 1.0), "eb7e1c0b2f4fa4c0"),
+        (partial(print, [{"role": "user"}], page=Page([1])), "723531d01175cf0a"),
+    ]
+    assert [(call, digests.digest_of_0_4_0(call).hex()) for call, _ in calls_and_digests] == calls_and_digests
 
 
 # -- branches and effects
@@ -328,3 +339,19 @@ async def test_always_replay_runs_the_handler_again_after_each_outermost_step(st
     job = await (await start_host(Actor, always_replay=True)).submit(script(three), ACTOR)
     assert await job.result() == repr((["slow", "quick 1"], "inner 1", "last 1"))
     assert (calls["three"], (await job.status()).attempts, await warnings_of(job)) == (4, 1, ())
+
+
+async def test_forced_replay_shows_a_test_the_line_to_change():
+    async def careless(_):
+        await step("ask", str, calls["careless"])
+
+    async def run():
+        async with AgentCluster() as cluster:
+            runtime = cluster.runtime(state=cluster.store, always_replay=True)
+            await Actor.register(runtime, "actor", Actor)
+            await runtime.start()
+            await (await runtime.submit(script(careless), ACTOR)).result()
+
+    with pytest.warns(ReplayWarning, match="step 'ask' was replayed with other arguments") as caught:
+        await run()
+    assert (caught[0].filename, caught[0].lineno) == (__file__, careless.__code__.co_firstlineno + 1)
