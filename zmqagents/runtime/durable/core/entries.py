@@ -23,6 +23,8 @@ EntryKind: TypeAlias = Literal["step", "signal", "sleep", "job", "result", "canc
 Ending: TypeAlias = Literal["", "done", "timeout", "abandoned", "failed", "retrying"]
 Path: TypeAlias = tuple[tuple[str, int], ...]
 """From the outermost step inwards: a name, and how often it was used before. A child job has its key as its name."""
+Round: TypeAlias = tuple[EntryKind, str, int]
+"""The kind, name and count of the entry with which an iteration of a loop has begun; see ``execution/rounds.py``."""
 
 
 class CallRound(Struct, frozen=True, array_like=True, gc=False):
@@ -66,6 +68,8 @@ class Entry(Struct, omit_defaults=True, gc=False):
     """Whether it was abandoned after its function had returned. Its body is the result, for when it is released."""
     replaces: int | None = None
     """The index of its first outcome that was released."""
+    round: Round | None = None
+    """Set if a step of its task had failed before."""
     compensation: str = ""
     """For a failure: names an inner step that has acted on it."""
     calls: dict[str, CallRound] | None = None
@@ -75,6 +79,8 @@ class Entry(Struct, omit_defaults=True, gc=False):
     """The file and the line that have asked for it; only with ``always_replay``."""
     token: str = ""
     """The id that an operation has given to its job or signal."""
+    is_in_except: bool = False
+    """Whether an operation was made while an exception was handled, as in ``except`` or ``finally``."""
     is_set_aside: bool = False
     """Whether a later attempt has had another operation in its place. Once it is moved, it has no ``arguments``."""
     is_accepted: bool = False
@@ -124,6 +130,11 @@ class Entry(Struct, omit_defaults=True, gc=False):
     def is_failure(self) -> bool:
         """Whether it has ended without a result, in a way that a retry of the job may undo."""
         return self.outcome in ("failed", "abandoned") and not self.released
+
+    @property
+    def is_rerun(self) -> bool:
+        """Whether its step runs again, or has done so, after an outcome that was released."""
+        return self.released > 0 or self.replaces is not None
 
     @property
     def name(self) -> str:
@@ -187,12 +198,6 @@ class EntryIndex:
         """The latest entry of this kind and path."""
         name, count = path[-1]
         return self.names_in(path[:-1]).get((kind, name), {}).get(count)
-
-    def last_step_or_wait(self, scope: Path) -> int:
-        """The greatest index of those directly inside the step with this path; -1 if there is none."""
-        names = self.names_in(scope).items()
-        others = (counts for (kind, _), counts in names if kind not in ("note", "job", "cancel"))
-        return max((entry.index for counts in others for entry in counts.values()), default=-1)
 
     def final_timeouts(self) -> list[Entry]:
         """The waits for signals that have timed out, and that no step or wait has followed."""

@@ -32,6 +32,10 @@ class Doubt(Enum):
         "{} follows a step that has run again, and may have got the outcome of a later item: put the item into the"
         " step's name"
     )
+    PASSED_OVER = (
+        "{} has run a second time, since the loop before it has ended with an item that was run again: put the"
+        " whole loop into a step"
+    )
     SKIPPED = f"{{}} had its effect in an earlier attempt, but the job has finished without it: {_VARYING}"
     SKIPPED_COMPENSATION = (
         "{} acted on a failure that a retry has undone since: if it compensates, raise another exception `from None`;"

@@ -75,6 +75,8 @@ class ReplayAudit:
         operations = (one for one in entries if one.is_operation and one.arguments and one.outcome != "failed")
         skipped = [*order.undelivered_steps(), *(one for one in operations if not identities.is_claimed(one))]
         undone = {one.replaces for one in entries if one.replaces is not None}
+        if repeated := [one for one in skipped if identities.was_passed_over(one)]:
+            self.warn(Doubt.PASSED_OVER, label_of(repeated[0]), _site_in(repeated[0]))
         reported: set[Doubt] = set()  # the first of each kind, or a loop's steps would crowd out all other warnings
         for entry in skipped:
             followed = {index for index in undone if entry.seen and index <= entry.seen[-1]}

@@ -15,9 +15,11 @@ from zmqagents.runtime.durable.core.matching import Match, MatchKind, NameUse, m
 from zmqagents.runtime.durable.core.warnings import Doubt
 from zmqagents.runtime.durable.execution.digests import Arguments, are_identical
 from zmqagents.runtime.durable.execution.journal import Journal
-from zmqagents.runtime.durable.execution.stacks import TimedWait
+from zmqagents.runtime.durable.execution.rounds import Rounds
+from zmqagents.runtime.durable.execution.stacks import acting_task
 
 CLAIM_S = 0.5  # for the other tasks to find their own steps, before one with unknown arguments takes the next
+_NO_STEPS = ("note", "job", "cancel")
 
 
 class _Name(NameUse):
@@ -49,6 +51,8 @@ class Identities:
         self._names: dict[tuple[EntryKind, str], _Name] = {}
         self._owner = owner
         self._tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self._rounds: Rounds | None = None
+        """Created by the first failure, or by the first step that has run again."""
 
     def tasks(self) -> list[asyncio.Task[Any]]:
         """Those besides the owner that have begun a step, a wait or an operation here."""
@@ -57,7 +61,7 @@ class Identities:
     def clear(self) -> None:
         """Drop the references to tasks, and to the attempt."""
         self._names.clear()
-        self._owner = None
+        self._owner = self._rounds = None
         self._warn = lambda _doubt, _name: None
 
     def is_claimed(self, entry: Entry) -> bool:
@@ -66,6 +70,14 @@ class Identities:
         use = self._names.get((entry.kind, name))
         return use is not None and use.is_claimed(count) and not entry.is_set_aside
 
+    def was_passed_over(self, entry: Entry) -> bool:
+        """Whether another step has run in its place, since it belonged to a later item of a loop."""
+        return self._rounds is not None and entry.index in self._rounds.passed_over
+
+    def note_failure(self) -> None:
+        """The current task is about to get the exception of a step."""
+        self._track_rounds().note_failure()
+
     async def claim(self, entry: Entry, name: str, arguments: Arguments | None, *, is_sequential: bool) -> Entry | None:
         """Set the path of a new entry, and return the stored one with that path.
 
@@ -73,44 +85,45 @@ class Identities:
         """
         use, stored = self._use_of(entry.kind, name)
         if arguments is None:
-            return stored.get(self._take(use, entry, name, use.next_count))
+            count = use.next_count if use.is_shared else self._next_count(use, stored, entry, name)
+            return self._take(use, stored, entry, name, count)
         is_concurrent = use.is_shared or not is_sequential
         arguments.describe(entry, is_concurrent=is_concurrent)
         if is_concurrent:
             use.unreserved.append(entry)
         if not use.is_shared and not use.is_of_0_4_0:
-            found = stored.get(self._take(use, entry, name, use.next_count))
+            found = self._take(use, stored, entry, name, self._next_count(use, stored, entry, name))
             has_changed = found is not None and found.arguments not in (b"", entry.arguments)
         else:
             digests = [entry.fingerprint, entry.arguments, *([arguments.digest_of_0_4_0()] if use.is_of_0_4_0 else ())]
-            match = await self._match(use, stored, digests)
-            found = stored.get(self._take(use, entry, name, match.count))
+            match = await self._match(use, stored, entry, name, digests)
+            found = self._take(use, stored, entry, name, match.count)
             has_changed = match.kind is MatchKind.AMBIGUOUS
             self._check_distinct(use, entry, arguments, found)
         if has_changed and found is not None and found.has_ended and found.outcome != "abandoned":
             self._warn(Doubt.OTHER_ARGUMENTS, label_of(entry))
         return found
 
-    async def claim_operation(self, entry: Entry, name: str, is_out_of_place: Callable[[Entry], bool]) -> Entry | None:
+    async def claim_operation(self, entry: Entry, name: str) -> Entry | None:
         """As ``claim``, for a submission or a signal whose ``arguments`` are set.
 
         The job may have built on an operation that a step or a wait follows, so that keeps its count whatever the
         message. Any other is set aside for an equal message: a handler without steps may rightly send others each time.
+        So is one that has reacted to an exception, once the job gets past that.
         """
         use, stored = self._use_of(entry.kind, name)
         match = match_step(use, stored, [entry.arguments], is_shared=use.is_shared)
-        if match.kind is MatchKind.AMBIGUOUS and is_out_of_place(stored[match.count]):
-            # A batch's failed item has succeeded in a retry, so the next count is a later item's. Its own entry, if
-            # it has one yet, followed the same outcome.
-            own = (count for count, one in stored.items() if one.seen == entry.seen and not use.is_claimed(count))
-            return stored.get(self._take(use, entry, name, min(own, default=use.unused_count(stored))))
+        is_by_count = not use.is_shared or match.kind is MatchKind.AMBIGUOUS
+        if is_by_count and (count := self._next_count(use, stored, entry, name)) != use.next_count:
+            return self._take(use, stored, entry, name, count)
         if match.kind is MatchKind.AMBIGUOUS:
-            self._set_aside_unfollowed(use, stored)
+            self._set_aside_others(use, stored, entry)
         if match.kind is not MatchKind.STORED and (equal := use.set_aside.get(entry.arguments)):
-            self._take(use, entry, name, use.next_count if use.next_count not in stored else use.unused_count(stored))
+            count = use.next_count if use.next_count not in stored else use.unused_count(stored)
+            self._take(use, stored, entry, name, count)
             return self._move(equal.pop(0), entry.path)
-        match = await self._match(use, stored, [entry.arguments])
-        return stored.get(self._take(use, entry, name, match.count))
+        match = await self._match(use, stored, entry, name, [entry.arguments])
+        return self._take(use, stored, entry, name, match.count)
 
     def _move(self, operation: Entry, path: Path) -> Entry:
         """Give one that was set aside its place in this attempt's order, which later replays count."""
@@ -120,14 +133,21 @@ class Identities:
         self._journal.amend(operation)
         return moved
 
-    def _set_aside_unfollowed(self, use: _Name, stored: Mapping[int, Entry]) -> None:
-        followed_until = self._journal.entries.last_step_or_wait(self._scope)
+    def _set_aside_others(self, use: _Name, stored: Mapping[int, Entry], entry: Entry) -> None:
+        followed_until = self._last_unclaimed_step_or_wait()
         for count, one in sorted(stored.items()):
-            if one.index > followed_until and not use.is_claimed(count):
+            is_of_failure = one.is_in_except and not entry.is_in_except  # which this attempt has not had
+            if (one.index > followed_until or is_of_failure) and not use.is_claimed(count):
                 one.is_set_aside = True
                 self._journal.amend(one)
                 use.claim(count)
                 use.set_aside.setdefault(one.arguments, []).append(one)
+
+    def _last_unclaimed_step_or_wait(self) -> int:
+        """Its index, or -1. One that is claimed comes earlier in the code, even if a retry has stored it later."""
+        names = self._journal.entries.names_in(self._scope).items()
+        entries = (one for (kind, _), counts in names if kind not in _NO_STEPS for one in counts.values())
+        return max((one.index for one in entries if not self.is_claimed(one)), default=-1)
 
     def _use_of(self, kind: EntryKind, name: str) -> tuple[_Name, Mapping[int, Entry]]:
         stored = self._journal.entries.names_in(self._scope).get((kind, name), {})
@@ -144,11 +164,22 @@ class Identities:
             self._note_task(use)
         return use, stored
 
-    def _take(self, use: _Name, entry: Entry, name: str, count: int) -> int:
+    def _next_count(self, use: _Name, stored: Mapping[int, Entry], entry: Entry, name: str) -> int:
+        """The least that is unclaimed, unless a failed item of a loop is catching up."""
+        return use.next_count if self._rounds is None else self._rounds.count_for(entry, name, stored)
+
+    def _take(self, use: _Name, stored: Mapping[int, Entry], entry: Entry, name: str, count: int) -> Entry | None:
         use.claim(count)
         entry.path = (*self._scope, (name, count))
         entry.is_shared = use.is_shared
-        return count
+        found = stored.get(count)
+        if self._rounds is not None or (found is not None and found.is_rerun):
+            self._track_rounds().note_beginning(entry, found)
+        return found
+
+    def _track_rounds(self) -> Rounds:
+        self._rounds = self._rounds or Rounds(self._journal, self._owner, self._names)
+        return self._rounds
 
     def reserve_running(self, ending: Entry) -> None:
         """Store the arguments of the other running steps with its name, so that a replay knows their counts."""
@@ -163,14 +194,18 @@ class Identities:
         task = asyncio.current_task()
         if task is not self._owner and task is not None:
             self._tasks.add(task)
-            if not use.is_shared and (wait := TimedWait.of(self._owner)) is not None and wait.wraps(task):
-                task = self._owner
+            if not use.is_shared:
+                task = acting_task(self._owner)
         use.is_shared |= use.task not in (None, task)
         use.task = task
 
-    async def _match(self, use: _Name, stored: Mapping[int, Entry], digests: list[bytes]) -> Match:
+    async def _match(
+        self, use: _Name, stored: Mapping[int, Entry], entry: Entry, name: str, digests: list[bytes]
+    ) -> Match:
         by_arguments = use.is_shared or use.is_of_0_4_0
         match = match_step(use, stored, digests, is_shared=by_arguments)
+        if match.kind is MatchKind.AMBIGUOUS and (count := self._next_count(use, stored, entry, name)) != match.count:
+            return Match(MatchKind.AMBIGUOUS if count in stored else MatchKind.NEW, count)
         if match.kind is MatchKind.AMBIGUOUS and use.is_shared and not use.has_waited:
             await asyncio.sleep(CLAIM_S)
             use.has_waited = True

@@ -10,6 +10,7 @@ failure stand.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Awaitable, Callable
 from typing import TypeAlias
 
@@ -103,8 +104,9 @@ class JobOperations:
     async def _claim(self, scope: Scope, name: str, digest: bytes) -> tuple[Entry, Entry | None]:
         order, identities = self._steps.inside(scope)
         entry = Entry("note", (), self._journal.now_ms(), seen=(*scope.seen, order.seen), arguments=digest)
+        entry.is_in_except = sys.exc_info()[1] is not None
         scope.note_beginning(entry, order.seen)
-        stored = await identities.claim_operation(entry, name, order.is_out_of_place)
+        stored = await identities.claim_operation(entry, name)
         return entry, stored
 
     async def _needs_new_child(self, stored: Entry, agent: AgentKey) -> bool:

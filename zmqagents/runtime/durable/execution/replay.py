@@ -109,8 +109,9 @@ class Order:
         return [entry for entry in unasked if entry.kind == "step" and entry.outcome == "done"]
 
     def is_out_of_place(self, stored: Entry) -> bool:
-        """Whether another branch has led to this entry: it followed an outcome that the only task has not asked for."""
-        return self._has_diverged and self.is_sequential and bool(stored.seen) and stored.seen[-1] in self._unasked
+        """Whether another branch has led to this entry: it followed an outcome that the owner has got past unasked."""
+        is_owner = asyncio.current_task() is self._owner
+        return self._has_diverged and is_owner and bool(stored.seen) and stored.seen[-1] in self._unasked
 
     def timed_wait(self) -> TimedWait | None:
         """What the owner is in while another task begins a step."""

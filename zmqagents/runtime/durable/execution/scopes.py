@@ -145,6 +145,8 @@ class Scope(Struct, eq=False):
         """One of its steps is about to raise this."""
         marker = create_task(asyncio.sleep(0)) if is_failure(error) else None
         self.failures[id(error)] = Failure(error, entry, marker)
+        if self.inside is not None:
+            self.inside[1].note_failure()
 
     def note_beginning(self, entry: Entry, seen: int) -> None:
         """A step or a child begins, or is replayed. ``seen`` is the latest outcome of this scope so far."""

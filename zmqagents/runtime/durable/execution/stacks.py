@@ -102,6 +102,13 @@ class TimedWait(NamedTuple):
         return self.call.cr_frame is None
 
 
+def acting_task(owner: asyncio.Task[Any] | None) -> asyncio.Task[Any] | None:
+    """The current task, or ``owner`` if that has only wrapped it in ``wait_for``."""
+    task = asyncio.current_task()
+    is_wrapped = task is not owner and (wait := TimedWait.of(owner)) is not None and wait.wraps(task)
+    return owner if is_wrapped else task
+
+
 class Timer(NamedTuple):
     """One that ``asyncio.sleep``, ``asyncio.timeout`` or the like has set."""
 

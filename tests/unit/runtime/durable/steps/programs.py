@@ -72,10 +72,17 @@ def _compounds(nodes):
 _nodes = st.recursive(_leaves, _compounds, max_leaves=4)
 
 
+_batches = st.tuples(
+    st.just("batch"),
+    st.sampled_from([(0,), (1,), (0, 1), (0, 2)]),
+    st.lists(_effects | _readings | _waits | _nested, min_size=1, max_size=2),
+)
+
+
 @st.composite
 def _careful(draw):
     ending = draw(st.sampled_from([[], [], [], [("compensate", False)], [("compensate", True)]]))
-    return draw(st.lists(_nodes, min_size=1, max_size=4)) + ending
+    return draw(st.lists(st.one_of(_nodes, _nodes, _nodes, _batches), min_size=1, max_size=4)) + ending
 
 
 @st.composite
@@ -230,11 +237,11 @@ class Run:
         self.see(f"{place} read", value := self.reading(source, place))
         return await self.node(user, f"{name}.0", f"{place}.0", value)
 
-    async def _flaky(self, name, place, value):
+    async def _flaky(self, name, place, value, fails=True):
         """It fails until the handler has seen that, so the job's retry succeeds."""
 
         def ship(place):
-            if f"{place} failed" not in self.world.observed:
+            if fails and f"{place} failed" not in self.world.observed:
                 raise RefusedError(place)
 
         try:
@@ -415,6 +422,20 @@ class Run:
     async def _loop(self, name, place, value, body):
         for item in await step(f"{name} items", list, range(2)):
             value = await self.node(body, f"{name}.0", f"{place}#{item}", value)
+        return value
+
+    async def _batch(self, name, place, value, failing, body):
+        """It goes on after a failed item. All items use the same names."""
+        errors = []
+        for item in range(3):
+            try:
+                await self._flaky(f"{name}.0", f"{place}#{item}.0", value, item in failing)
+            except RefusedError as error:
+                errors.append(error)
+                continue
+            await self.node(("sequence", body), f"{name}.1", f"{place}#{item}.1", value)
+        if errors:
+            raise errors[-1]
         return value
 
     async def _varying_loop(self, name, place, value, body):

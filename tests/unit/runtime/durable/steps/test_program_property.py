@@ -310,6 +310,11 @@ searching = settings(
 @given(programs.careful_programs, conditions)
 @example([("two calls", 0.004)], Conditions(is_exclusive=False, faults=((5, "outage"),), store_delay_s=0.001))
 @example([("finally", SUSPENSION, ("child",)), ("signal",), SUSPENSION], Conditions(is_exclusive=True, suspends=True))
+@example([("finally", ("sequence", [("flaky",), ("child",)]), ("child",))], Conditions(is_exclusive=False))
+@example(
+    [("finally", ("finally", ("sequence", [("flaky",), ("signal",)]), ("signal",)), ("step", 0)), SUSPENSION],
+    Conditions(is_exclusive=False, suspends=True),
+)
 @example([("compensate", True)], Conditions(is_exclusive=False))
 def test_job_that_follows_the_guide_ends_as_if_undisturbed_and_has_no_warning(program, conditions):
     note(f"{program=}, {conditions=}")

@@ -28,7 +28,6 @@ from zmqagents import (
     PeerLost,
     Retry,
     SerializationError,
-    durable_sleep,
     step,
     wait_for_signal,
 )
@@ -242,39 +241,10 @@ async def test_step_that_has_returned_as_its_handler_gave_up_does_not_run_again(
     assert calls["cashier"] == 2
 
 
-def batch_whose_first_item_fails_once(then):
-    async def batch(agent):
-        errors, outcomes = [], []
-        for item in range(3):
-            try:
-                await step(f"charge-{item}", flaky, str(item), int(item == 0))
-                outcomes.append(await then(agent, item))
-            except ConnectionError as error:
-                errors.append(error)
-        if errors:
-            raise_group(errors)
-        await durable_sleep("replay", 0.1)
-        return outcomes
+@pytest.mark.parametrize(("items", "children"), [(1, 1), (3, 4)])
+async def test_varying_message_after_a_retried_step_gets_no_new_child_in_each_replay(host, items, children):
+    """Nothing follows the last of three submits in the first attempt, so its next message is a new one."""
 
-    return script(batch)
-
-
-async def test_item_that_succeeds_in_a_retry_gets_a_child_of_its_own(host):
-    async def submit(agent, item):
-        return await (await agent.runtime.submit(f"ship {item}", SOLOIST, in_s=600)).message()
-
-    job = await host.submit(batch_whose_first_item_fails_once(submit), ACTOR, retry=AGAIN)
-    assert (await job.result(), await warnings_of(job)) == (repr(["ship 0", "ship 1", "ship 2"]), ())
-    assert len([one async for one in host.jobs(SOLOIST)]) == 3
-
-
-async def test_item_that_succeeds_in_a_retry_and_takes_the_step_of_another_gets_a_warning(host):
-    job = await host.submit(batch_whose_first_item_fails_once(lambda *_: step("ship", int)), ACTOR, retry=AGAIN)
-    assert "step 'ship' follows a step that has run again" in (await warnings_of(job))[0]
-
-
-@pytest.mark.parametrize("items", [1, 3])
-async def test_varying_message_after_a_retried_step_gets_no_new_child_in_each_replay(host, items):
     async def batch(agent):
         errors = []
         for item in range(items):
@@ -289,4 +259,4 @@ async def test_varying_message_after_a_retried_step_gets_no_new_child_in_each_re
 
     job = await signalled(host, batch, retry=AGAIN)
     assert "was replayed with another message" in (await warnings_of(job))[0]
-    assert len([one async for one in host.jobs(SOLOIST)]) == items
+    assert len([one async for one in host.jobs(SOLOIST)]) == children

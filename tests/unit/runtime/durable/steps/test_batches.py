@@ -1,0 +1,207 @@
+"""A loop goes on after a failed item, and the item catches up in a retry."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from itertools import product
+
+import pytest
+
+from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, calls, flaky, paid, script, warnings_of
+from zmqagents import JobFailedError, RemoteCallError, Retry, durable_sleep, step, wait_for_signal
+from zmqagents.runtime.dispatch import failures
+
+if sys.version_info < (3, 11):
+    from exceptiongroup import ExceptionGroup
+
+AGAIN = Retry(attempts=6, on=(ConnectionError, asyncio.TimeoutError), backoff_s=0)
+
+
+@pytest.fixture(autouse=True)
+def _retry_quickly(monkeypatch):
+    monkeypatch.setattr(failures, "BACKOFF_MS", 1)
+
+
+def charge_by_item(item, failing):
+    return step(f"charge-{item}", flaky, f"charge {item}", failing)
+
+
+def charge_by_count(item, failing):
+    return step("charge", flaky, f"charge {item}", failing)
+
+
+def charge_with_timeout(item, failing):
+    async def charge():
+        if int((await paid(f"charge {item}")).split()[-1]) <= failing:
+            await asyncio.Event().wait()
+
+    return asyncio.wait_for(step("charge", charge), 0.05 if calls[f"charge {item}"] < failing else 30)
+
+
+def batch_of(failings, then, charge=charge_by_item):
+    """Each item's charge fails so many times. The job ends with a replay."""
+
+    async def batch(agent):
+        errors, outcomes = [], []
+        for item, failing in enumerate(failings):
+            try:
+                await charge(item, failing)
+                outcomes.append(await then(agent, item))
+            except (ConnectionError, asyncio.TimeoutError) as error:
+                errors.append(error)
+        if errors:
+            raise ExceptionGroup("items have failed", errors)
+        await step("report", paid, "report", len(outcomes))
+        await durable_sleep("replay", 0.05)
+        return outcomes
+
+    return script(batch)
+
+
+async def with_arguments(_, item):
+    return await step("ship", paid, f"ship {item}")
+
+
+async def with_a_closure(_, item):
+    return await step("ship", lambda: paid(f"ship {item}"))
+
+
+async def without_arguments(*_):
+    return await step("ship", int)
+
+
+async def with_a_drawn_number(agent, item):
+    def draw():
+        agent.notes.append(item)
+        return agent.notes[-1]
+
+    drawn = await step.options(commit=True)("number", draw)
+    await durable_sleep("pause", 0)
+    return await step(f"ship-{item}", paid, f"ship {drawn}")
+
+
+async def with_a_child(agent, item):
+    child = await agent.runtime.submit(f"ship {item}", SOLOIST, in_s=600)
+    return await step(f"note-{item}", paid, await child.message())
+
+
+def shipped_once(items):
+    return repr([f"ship {item} 1" for item in range(items)])
+
+
+@pytest.mark.parametrize("then", [with_arguments, with_a_closure, with_a_drawn_number, with_a_child])
+@pytest.mark.parametrize("failings", [(1, 0, 0), (0, 1, 0), (2, 1, 0, 0), (1, 2, 0, 3, 0)], ids=str)
+async def test_item_that_succeeds_in_a_retry_gets_steps_of_its_own(host, then, failings):
+    job = await host.submit(batch_of(failings, then), ACTOR, retry=AGAIN)
+    assert (await job.result(), await warnings_of(job), calls["report"]) == (shipped_once(len(failings)), (), 1)
+
+
+async def test_items_that_are_alike_each_get_a_step(host):
+    job = await host.submit(batch_of((1, 0, 0), lambda *_: step("number", paid, "number")), ACTOR, retry=AGAIN)
+    assert (await job.result(), await warnings_of(job)) == (repr(["number 3", "number 1", "number 2"]), ())
+
+
+@pytest.mark.parametrize("charge", [charge_by_count, charge_with_timeout])
+async def test_failing_step_may_share_its_name_too(host, charge):
+    job = await host.submit(batch_of((1, 0, 0), with_a_closure, charge), ACTOR, retry=AGAIN)
+    assert (await job.result(), await warnings_of(job)) == (shipped_once(3), ())
+    assert [calls[f"charge {item}"] for item in range(3)] == [2, 1, 1]
+
+
+async def test_items_that_fail_at_different_steps_all_catch_up(host):
+    for number, (charges, shipments) in enumerate(product([(1, 0, 0), (0, 2, 1)], product([0, 1], repeat=3))):
+        calls.clear()
+
+        async def then(_, item, shipments=shipments):
+            await step("ship", flaky, f"courier {item}", shipments[item])
+            return await step("invoice", paid, f"ship {item}")
+
+        job = await host.submit(batch_of(charges, then), ACTOR, retry=AGAIN, job_id=str(number))
+        assert (await job.result(), await warnings_of(job)) == (shipped_once(3), ())
+        assert [calls[f"courier {item}"] - 1 for item in range(3)] == list(shipments)
+
+
+async def test_item_that_an_operator_runs_again_gets_steps_and_waits_of_its_own(host):
+    async def then(_, item):
+        return await step("ship", paid, f"ship {await wait_for_signal('address')}")
+
+    job = await host.submit(batch_of((1, 0, 0), then), ACTOR, retry=Retry(attempts=1))
+    for address in "120":
+        await job.signal("address", address)
+    with pytest.raises((JobFailedError, RemoteCallError, ExceptionGroup)):
+        await job.result()
+    await job.resume(rerun=["charge-0"])
+    assert (await job.result(), await warnings_of(job)) == (shipped_once(3), ())
+
+
+async def test_step_that_may_follow_the_loop_is_not_repeated_and_gets_a_warning(host):
+    job = await host.submit(batch_of((1, 0), without_arguments), ACTOR, retry=AGAIN)
+    assert "step 'ship' follows a step that has run again" in (await warnings_of(job))[0]
+
+
+async def test_step_after_a_concurrent_failure_gets_a_warning(host):
+    def charge(item, failing):
+        return asyncio.gather(charge_by_item(item, failing))
+
+    job = await host.submit(batch_of((1, 0, 0), without_arguments, charge), ACTOR, retry=AGAIN)
+    assert "step 'ship' follows a step that has run again" in (await warnings_of(job))[0]
+
+
+def fallback_then_payment(amount_of):
+    async def fallback(_):
+        errors = []
+        for provider in ["primary", "backup"]:
+            try:
+                await step(provider, flaky, provider, int(provider == "primary"))
+                break
+            except ConnectionError as error:
+                errors.append(error)
+        await step("pay", paid, "pay", amount_of(provider))
+        if errors:
+            raise errors[0]
+
+    return script(fallback)
+
+
+async def test_step_after_a_loop_that_breaks_earlier_in_a_retry_is_not_repeated(host):
+    await (await host.submit(fallback_then_payment(lambda _: 5), ACTOR, retry=AGAIN)).result()
+    assert calls["pay"] == 1
+
+
+async def test_step_that_runs_again_after_such_a_loop_with_other_arguments_gets_a_warning(host):
+    job = await host.submit(fallback_then_payment(len), ACTOR, retry=AGAIN)
+    assert "step 'pay' has run a second time" in (await warnings_of(job))[0]
+
+
+async def test_step_after_a_failed_alert_is_not_taken_for_a_later_items(host):
+    async def alerting(_):
+        await step("pay", paid, "pay", "deposit")
+        error = None
+        try:
+            await step("check", flaky, "check")
+        except ConnectionError as failure:
+            error = failure
+            with pytest.raises(ConnectionError):
+                await step("alert", flaky, "alert")
+        await step("pay", paid, "pay", f"rest {error}")
+        if error:
+            raise error
+
+    await (await host.submit(script(alerting), ACTOR, retry=AGAIN)).result()
+    assert calls["pay"] == 2
+
+
+async def test_last_submit_of_a_failed_attempt_does_not_stand_in_for_another_message(host):
+    async def reporting(agent):
+        errors = []
+        try:
+            await step("charge", flaky, "charge")
+        except ConnectionError as error:
+            errors.append(error)
+        report = await agent.runtime.submit(f"failed {len(errors)}", SOLOIST, in_s=600)
+        if errors:
+            raise errors[0]
+        return await report.message()
+
+    assert await (await host.submit(script(reporting), ACTOR, retry=AGAIN)).result() == "'failed 0'"

@@ -1,0 +1,121 @@
+"""Follows a loop that goes on after a failed step, so that the failed item can catch up in a retry.
+
+A batch skips the rest of a failed item, so the counts of that item's other steps go to the next one. When the failed
+step runs again and succeeds, those counts are taken. To tell whose they are, each entry that follows a failure names
+its *round*: the latest step with which its task came back to a position at which one had failed. A position is the
+whole stack of the application, so only a loop comes back to it. Positions are compared within one attempt, and never
+stored, so a deploy may move the code.
+
+Only an item that is catching up looks at rounds. All other steps of one task are matched by name and count.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from types import CodeType
+from typing import Any, TypeAlias
+from weakref import WeakKeyDictionary
+
+from msgspec import Struct, field
+
+from zmqagents.runtime.durable.core.entries import Entry, EntryKind, Round
+from zmqagents.runtime.durable.core.matching import NameUse
+from zmqagents.runtime.durable.execution.journal import Journal
+from zmqagents.runtime.durable.execution.stacks import acting_task, own_frames, suspended_frames
+
+_Position: TypeAlias = tuple[tuple[CodeType, int], ...]
+
+
+class _Progress(Struct):
+    """That of one task, from its first failure on."""
+
+    failed_at: set[_Position] = field(default_factory=set)
+    round: Round | None = None
+    rerun_at: _Position | None = None
+    """That of a step which has run again, until the loop is back there."""
+    since_rerun: list[Round] = field(default_factory=list)
+    """The entries from that step on. In an earlier attempt, any of them may have begun a round."""
+
+
+class Rounds:
+    """For the entries directly inside one step, or outside all steps. ``names`` says which are claimed."""
+
+    def __init__(
+        self, journal: Journal, owner: asyncio.Task[Any] | None, names: Mapping[tuple[EntryKind, str], NameUse]
+    ) -> None:
+        self._journal = journal
+        self._owner = owner
+        self._names = names
+        self._progress: WeakKeyDictionary[asyncio.Task[Any], _Progress] = WeakKeyDictionary()
+        self._counts: dict[tuple[EntryKind, str], dict[Round | None, list[int]]] = {}
+        """A cache: the counts of the stored entries, by name and round."""
+        self.passed_over: set[int] = set()
+        """The indexes of the entries that were left for a later item."""
+
+    def note_failure(self) -> None:
+        """The current task is about to get the exception of a step."""
+        self._progress_of_task().failed_at.add(self._position())
+
+    def note_beginning(self, entry: Entry, stored: Entry | None) -> None:
+        """Set the round of an entry that has got its path."""
+        progress, position = self._progress_of_task(), self._position()
+        is_rerun = stored is not None and stored.is_rerun
+        entry.round = progress.round
+        if stored is not None and progress.rerun_at is not None and not self._has_reached(stored.round):
+            stored.round = entry.round  # a later replay, which finds more entries, must not decide otherwise
+            self._journal.amend(stored)
+        if is_rerun or position == progress.rerun_at:
+            progress.rerun_at = position if is_rerun else None
+            progress.since_rerun.clear()
+        if is_rerun:
+            progress.failed_at.add(position)
+        key = entry.kind, *entry.path[-1]
+        if position in progress.failed_at:
+            progress.round = key
+        if progress.rerun_at is not None:
+            progress.since_rerun.append(key)
+
+    def count_for(self, entry: Entry, name: str, stored: Mapping[int, Entry]) -> int:
+        """The next count of a name, unless that belongs to a later item."""
+        use = self._names[entry.kind, name]
+        following = stored.get(use.next_count)
+        if following is None or self._has_reached(following.round):
+            return use.next_count
+        progress = self._progress_of_task()
+        if progress.rerun_at is None:  # no item is catching up, so a deploy has removed that round
+            return use.next_count
+        counts = self._counts_by_round(entry.kind, name, stored)
+        own = [count for key in progress.since_rerun for count in counts.get(key, ()) if not use.is_claimed(count)]
+        # A step after the loop has the last round too, and comes next if the loop breaks at its first success.
+        may_follow_loop = len(counts) == 1 and following.arguments == entry.arguments
+        if may_follow_loop and not own:
+            return use.next_count
+        self.passed_over.add(following.index)
+        return min(own) if own else use.unused_count(stored)
+
+    def _counts_by_round(
+        self, kind: EntryKind, name: str, stored: Mapping[int, Entry]
+    ) -> dict[Round | None, list[int]]:
+        counts = self._counts.get((kind, name))
+        if counts is None:
+            counts = self._counts[kind, name] = {}
+            for count, one in stored.items():
+                counts.setdefault(one.round, []).append(count)
+        return counts
+
+    def _has_reached(self, key: Round | None) -> bool:
+        if key is None:
+            return True
+        kind, name, count = key
+        use = self._names.get((kind, name))
+        return use is not None and use.is_claimed(count)
+
+    def _progress_of_task(self) -> _Progress:
+        task = acting_task(self._owner)
+        return _Progress() if task is None else self._progress.setdefault(task, _Progress())
+
+    def _position(self) -> _Position:
+        task = acting_task(self._owner)
+        frames = [*own_frames(), *(() if task is asyncio.current_task() else suspended_frames(task))]
+        return tuple((frame.f_code, frame.f_lineno) for frame in frames)
