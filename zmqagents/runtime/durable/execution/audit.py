@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Coroutine
 from typing import Any, TypeVar
 
+from msgspec.structs import replace
+
 from zmqagents.runtime.activations.interleaving import Stepwise
 from zmqagents.runtime.durable.core.entries import Entry, Path, label_of, rerun_name_of
 from zmqagents.runtime.durable.core.warnings import Doubt
@@ -93,6 +95,25 @@ class ReplayAudit:
         if names and not self._attempt.is_turn:
             self.warn(Doubt.FUTILE_RETRIES, f"step {', '.join(names[:10])}")
 
+    def record_call(self, scope: Scope, step: Entry, call: CallInStep, message_class: type) -> None:
+        """Store a step's first call of each class, so that its repeat after a crash shows if the message varies.
+
+        The call doesn't wait for the write, since the step's later events would then overtake it.
+        """
+        journal = self._journal
+        scope.called_with = scope.called_with or set()
+        if message_class in scope.called_with or self._attempt.is_turn or not self._control.is_recording:
+            return
+        scope.called_with.add(message_class)
+        sent = {call.name: replace(call.round, sent_ms=call.round.sent_ms or journal.now_ms())}
+        stored = journal.entries.find("step", step.path)
+        if stored is None:
+            journal.append(replace(step, calls=sent))
+        else:
+            stored.calls = (stored.calls or {}) | sent
+            journal.amend(stored)
+        journal.write_soon(at_once=True)
+
     def check_calls_repeated(self, scope: Scope, step: Entry) -> None:
         """A step has succeeded after a try in which it made calls. One of those may have been applied."""
         repeated = {call.name for call in scope.calls or ()}
@@ -103,7 +124,7 @@ class ReplayAudit:
         """A step is about to make a call, which its callee may have applied before."""
         journal = self._journal
         sent_ms = call.round.sent_ms
-        # No entry shows a step that was cut off, but it is one that follows no outcome of this attempt.
+        # An entry has only some calls of a step that was cut off. But such a step follows no outcome of this attempt.
         if not sent_ms and max(step.seen) < journal.loaded_count and (since_ms := journal.job.cut_off_since_ms):
             outer = scope.outer
             while outer is not None:

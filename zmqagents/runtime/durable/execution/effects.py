@@ -44,6 +44,7 @@ def as_call_of_job(call: Call, work: Coroutine[Any, Any, Any], *, needs_id: bool
         return work
     step_call = scope.new_call(scope.entry, call.key, call.message)
     steps.audit.check_not_expired(scope, scope.entry, step_call)
+    steps.audit.record_call(scope, scope.entry, step_call, type(call.message))
     call.message_id = step_call.message_id
     return _tracked(call, work, step_call, steps.journal.now_ms())
 

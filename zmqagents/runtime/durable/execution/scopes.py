@@ -85,6 +85,8 @@ class Scope(Struct, eq=False):
     """By the ``id`` of the exception."""
     sequels: list[_Sequel] | None = None
     calls: list[CallInStep] | None = None
+    called_with: set[type] | None = None
+    """The classes of the messages that it has sent."""
     counts: Counter[tuple[str, bytes]] | None = None
     awaited: int = 0
     """Inner steps and child jobs. While there are any, a step does nothing by itself."""

@@ -226,6 +226,24 @@ async def test_call_is_applied_once_when_its_step_is_cut_off(start_host, kill):
     assert await (await start_host(Actor)).job(ACTOR, job.id).result() == repr("1")
 
 
+async def test_step_that_is_cut_off_and_then_sends_another_message_gets_a_warning(start_host, kill):
+    async def order(agent):
+        async def paying():
+            await agent.send_message(f"{script(pay)} {await paid('time')}", SOLOIST)
+            await gates["crash"].wait()
+
+        return await step("pay", paying)
+
+    await start_host(Soloist)
+    first = await start_host(Actor, drain_timeout_s=0)
+    job = await first.submit(script(order), ACTOR)
+    await eventually(lambda: "crash" in gates)
+    kill(first)
+    gates["crash"].set()
+    [warning] = await warnings_of((await start_host(Actor)).job(ACTOR, job.id))
+    assert "build the message in an earlier step" in warning
+
+
 @pytest.fixture
 def losing_responses(monkeypatch):
     """The first call of a step is handled, but times out."""
