@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import sys
 from collections.abc import Awaitable, Coroutine
-from contextvars import Context
+from contextvars import Context, ContextVar, copy_context
 from itertools import count
 from typing import Any, NamedTuple, TypeVar
 
@@ -13,6 +13,9 @@ T = TypeVar("T")
 
 _TAKES_CONTEXT = sys.version_info >= (3, 11)  # as an argument of ``loop.create_task``
 _numbers = count(1)
+
+timer_owner: ContextVar[object] = ContextVar("zmqagents_timer_owner", default=None)
+"""The attempt whose handler sets the timers of this context. The library's tasks, such as a store's, have none."""
 
 
 def create_task(
@@ -25,6 +28,9 @@ def create_task(
     """
     if loop is None:
         loop = asyncio.get_running_loop()
+    if context is None and timer_owner.get() is not None:
+        context = copy_context()
+        context.run(timer_owner.set, None)
     has_factory = loop.get_task_factory() is not None
     if context is not None:
         if _TAKES_CONTEXT and not has_factory:  # much cheaper than entering the context

@@ -18,6 +18,7 @@ from autogen_core import MessageContext
 from msgspec.structs import replace
 
 from zmqagents._platform import environment
+from zmqagents._tasks import timer_owner
 from zmqagents.errors import RemoteCallError, StateError, StateVersionError, StoreError
 from zmqagents.runtime.activations.state_manager import Activation
 from zmqagents.runtime.context import RunningHandler, user_in
@@ -99,6 +100,7 @@ class Attempt:
         self.record.message = message
         handler.running.task = self._services.runtime_tasks.current()
         current_attempt.set(handler)
+        timer_owner.set(handler)
         self._services.parts.expect(self.key)
         if message.is_running:  # in a process that is gone
             message = self._apply(message, t.Crashed(self._services.view.own)).message
@@ -118,6 +120,7 @@ class Attempt:
             has_parts = handler.parts is not None and handler.parts.size_bytes > 0
             self._services.parts.close(self.key, lifetime_s(latest, self._now_ms()) if has_parts else 0)
             current_attempt.set(None)
+            timer_owner.set(None)
         return latest
 
     async def abandon_if_superseded(self) -> None:

@@ -10,6 +10,7 @@ from contextvars import Context, ContextVar
 from functools import lru_cache
 from pathlib import PurePath
 
+from zmqagents._tasks import timer_owner
 from zmqagents.protocol.causality.ancestry import DETACHED
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.activations.persistence import has_state
@@ -319,9 +320,9 @@ class AttemptHandler:
         return next((one.text for one in self.steps.journal.warnings if not one.is_accepted), None)
 
 
-def _owner_of_timer(context: Context) -> AttemptHandler | None:
+def _owner_of_timer(context: Context) -> object:
     """One that a step has left behind, as a client's pool does, delays nothing of the handler."""
-    return None if context.get(current_step) else context.get(current_attempt)
+    return None if context.get(current_step) else context.get(timer_owner)
 
 
 def new_timers() -> Timers:

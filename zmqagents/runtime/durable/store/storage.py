@@ -14,6 +14,7 @@ from autogen_core import UnknownPayload
 from msgspec.structs import replace
 
 from zmqagents._platform import environment
+from zmqagents._tasks import create_task
 from zmqagents.errors import MessageTooLargeError, SerializationError, StoreError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.protocol.wire.records import Record
@@ -184,7 +185,7 @@ class MessageStore:
     def submit(self, writes: Sequence[Write]) -> asyncio.Future[Sequence[bool]]:
         """Start one transaction, without a task of its own. The future has any StoreError."""
         if not isinstance(self.store, GroupCommit):
-            return asyncio.ensure_future(self.store.transact([Transaction(writes)]))
+            return create_task(self.store.transact([Transaction(writes)]))
         try:
             return self.store.submit([Transaction(writes)])
         except StoreError as error:

@@ -270,6 +270,19 @@ async def test_timer_that_a_step_leaves_behind_gets_no_warning(host):
     pool[0].cancel()
 
 
+async def test_timer_of_a_slow_store_gets_no_warning(host, data):
+    async def racing(_):
+        waiting = asyncio.ensure_future(wait_for_signal("go"))
+        loser = asyncio.ensure_future(wait_for_signal("never"))
+        await step("pause", asyncio.sleep, 0.01)
+        data.delay_s = 0.1  # so the write of this cancellation is under way at the suspension
+        loser.cancel()
+        await waiting
+
+    job = await host.submit(script(racing), ACTOR)
+    assert (await reach(job, "waiting")).warnings == ()
+
+
 # -- the mechanism
 
 
