@@ -8,9 +8,9 @@ from a2a.types import a2a_pb2 as pb
 STATE = {name.removeprefix("TASK_STATE_"): number for name, number in pb.TaskState.items()}
 
 
-async def connect(client, binding="JSONRPC"):
+async def connect(client, binding="JSONRPC", name="support"):
     config = ClientConfig(httpx_client=client, supported_protocol_bindings=[binding])
-    return await ClientFactory(config).create_from_url(f"{client.base_url}/a2a/support")
+    return await ClientFactory(config).create_from_url(f"{client.base_url}/a2a/{name}")
 
 
 def message(*parts, **fields):

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import hashlib
-import uuid
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, contextmanager, suppress
 from typing import Any, NoReturn, TypeAlias
 
-import msgspec
 from a2a.server.context import ServerCallContext
 from a2a.server.request_handlers.request_handler import RequestHandler, validate_request_params
 from a2a.types import a2a_pb2 as pb
@@ -26,6 +23,7 @@ from a2a.utils.task import (
 from autogen_core import AgentId
 from starlette.requests import Request
 
+from zmqagents._logging import get_logger
 from zmqagents.conversations import Conversation, TextDelta, TurnInput, TurnResponse
 from zmqagents.conversations.messages import dump
 from zmqagents.conversations.turn import digest_of
@@ -33,12 +31,15 @@ from zmqagents.errors import JobConflictError, JobNotFoundError, UnsupportedErro
 from zmqagents.http.a2a.content import CONTENT
 from zmqagents.http.a2a.parts import answers_of, check_media_types, input_of_parts, response_parts
 from zmqagents.http.a2a.profiles import Profiles
+from zmqagents.http.a2a.resends import context_for, state_of
 from zmqagents.http.a2a.tasks import TaskId, TaskView, UnrecordedTurn, read_task, read_tasks, read_turn
 from zmqagents.http.access import MAX_ID_CHARS, USER, check_id, user_key
 from zmqagents.http.jobs import UNFINISHED, follow
 from zmqagents.http.problems import ProblemError, problem_of
 from zmqagents.http.turns import ConversationService, TextDigest, input_of, part_of
 from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
+
+logger = get_logger("zmqagents.http")
 
 Event: TypeAlias = pb.Task | pb.TaskStatusUpdateEvent | pb.TaskArtifactUpdateEvent
 
@@ -90,6 +91,7 @@ class ConversationHandler(RequestHandler):
     def __init__(self, service: ConversationService, profiles: Profiles) -> None:
         self._service = service
         self._profiles = profiles
+        self._has_logged_resend = False
 
     @validate_request_params
     async def on_message_send(self, params: pb.SendMessageRequest, context: ServerCallContext) -> pb.Task | pb.Message:
@@ -226,10 +228,26 @@ class ConversationHandler(RequestHandler):
             if message.context_id not in ("", view.id.context):
                 raise a2a_errors.InvalidParamsError("contextId is not that of the task")
             return chat, await self._answer(chat, view, message_id, given)
-        task_id = TaskId(message.context_id or _first_context(message_id, parts), message_id)
-        chat = self._service.open(request, task_id.context, "contextId")
+        context_id, is_reused = message.context_id, False
+        if not context_id:
+            context_id, is_reused = await context_for(self._service, request, message_id, parts)
+        chat = self._service.open(request, context_id, "contextId")
+        has_failed = await state_of(chat, message_id) == "failed"  # first, or a new turn that fails at once runs twice
         job = await self._start(chat, message_id, given, metadata)
-        return chat, TaskView(task_id, current=UnrecordedTurn.submitted(job, given))
+        if has_failed:  # a retry keeps the steps that had finished, so no tool runs twice
+            await self._service.retry(chat, job)
+        if has_failed or is_reused:
+            self._log_resend()
+        return chat, TaskView(TaskId(context_id, message_id), current=UnrecordedTurn.submitted(job, given))
+
+    def _log_resend(self) -> None:
+        """Once, for clients of release 0.4.0, where a resend only read its task."""
+        if not self._has_logged_resend:
+            self._has_logged_resend = True
+            logger.warning(
+                "an A2A client has resent the message of a task that has failed, or that it has answered or cancelled,"
+                " so the message runs again. To only read a task, use GetTask"
+            )
 
     async def _start(self, chat: Conversation, turn_id: str, given: TurnInput, metadata: dict[str, Any] | None) -> Job:
         """Metadata is the turn's context. It never gets a message refused, since clients add it unasked."""
@@ -305,12 +323,6 @@ class ConversationHandler(RequestHandler):
     async def on_get_extended_agent_card(self, params: Any, context: ServerCallContext) -> NoReturn:  # noqa: ARG002
         """There is none."""
         raise a2a_errors.UnsupportedOperationError("the agent has no extended card")
-
-
-def _first_context(message_id: str, parts: list[Any]) -> str:
-    """The same for a resent message, on every server. A client that reuses an id for other content gets a new one."""
-    digest = hashlib.blake2b(msgspec.json.encode([message_id, parts], order="sorted"), digest_size=16).digest()
-    return str(uuid.UUID(bytes=digest, version=4))
 
 
 class ArtifactStream:

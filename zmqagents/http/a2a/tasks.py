@@ -168,7 +168,7 @@ async def read_task(service: ConversationService, chat: Conversation, task_id: T
             return TaskView(task_id, current=current)
     if not entries or entries[0].answers is not None:
         raise TaskNotFoundError
-    view = _finished_tasks(task_id.context, entries)[0]
+    view = finished_tasks(task_id.context, entries)[0]
     await _add_answer(view, unfinished)
     return view
 
@@ -177,7 +177,7 @@ async def read_tasks(service: ConversationService, chat: Conversation, context: 
     """All tasks of a context."""
     jobs = await service.jobs_of(chat, (*UNFINISHED, "failed", "cancelled"))
     history = await chat.history()
-    views = _finished_tasks(context, history)
+    views = finished_tasks(context, history)
     finished = {entry.turn_id for entry in history}
     if views:
         await _add_answer(
@@ -197,7 +197,8 @@ async def read_turn(job: Job, given: TurnInput | None = None) -> UnrecordedTurn:
     return UnrecordedTurn(job, given, document.state, document.updated, response, error["detail"] if error else "")
 
 
-def _finished_tasks(context: str, entries: Sequence[HistoryEntry]) -> list[TaskView]:
+def finished_tasks(context: str, entries: Sequence[HistoryEntry]) -> list[TaskView]:
+    """The tasks that have turns among these entries, oldest first."""
     views: list[TaskView] = []
     for entry in entries:
         if entry.role == "user" and entry.answers is None:

@@ -1,0 +1,96 @@
+"""Chooses the context of a message that names neither a context nor a task.
+
+A client that has got no response lacks the task's id, and can only send its message again. That must be the same task,
+on every server. An answer or a cancellation shows that the client has the id, so after that the same message starts a
+new task.
+
+Nothing is stored for this. The contexts of one message are numbered, and their ids are a digest of the message, XOR
+that number. So they share a prefix, by which the store finds the latest, even if earlier ones have expired or were
+deleted. Number 0 is the one context that release 0.4.0 uses.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import uuid
+from contextlib import suppress
+from typing import Any
+
+import msgspec
+from autogen_core import AgentId
+from starlette.requests import Request
+
+from zmqagents.conversations import Conversation
+from zmqagents.conversations.client.handles import is_hosted
+from zmqagents.errors import JobNotFoundError, UnsupportedError
+from zmqagents.http.a2a.tasks import finished_tasks
+from zmqagents.http.access import USER, user_key
+from zmqagents.http.jobs import UNFINISHED
+from zmqagents.http.turns import ConversationService, history_since, input_of
+from zmqagents.runtime.operations.requests import UNREACHABLE
+from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
+
+_LAST_GROUP = re.compile("[0-9a-f]{12}")  # of a UUID
+
+
+async def context_for(
+    service: ConversationService, request: Request, message_id: str, parts: list[Any]
+) -> tuple[str, bool]:
+    """The context's id, and whether it starts a new task for a message that has had one."""
+    digest = hashlib.blake2b(msgspec.json.encode([message_id, parts], order="sorted"), digest_size=16).digest()
+    first = str(uuid.UUID(bytes=digest, version=4))
+    prefix, _, first_group = first.rpartition("-")
+
+    def context(number: int) -> str:
+        return f"{prefix}-{int(first_group, 16) ^ number:012x}"
+
+    agent_type = (await service.open(request, first, "contextId").agent_id()).type
+    groups = await _key_suffixes(service.runtime, AgentId(agent_type, user_key(request.scope[USER], f"{prefix}-")))
+    numbers = [int(first_group, 16) ^ int(group, 16) for group in groups if _LAST_GROUP.fullmatch(group)]
+    if not numbers:
+        return first, False
+    latest = max(numbers)
+    if await _is_answered_or_cancelled(service, service.open(request, context(latest), "contextId"), message_id):
+        return context(latest + 1), True
+    return context(latest), False
+
+
+async def state_of(chat: Conversation, turn_id: str) -> str | None:
+    """That of the turn's job; None if it has none."""
+    try:
+        return (await chat.turn(turn_id).status()).state
+    except JobNotFoundError:
+        return None
+
+
+async def _key_suffixes(runtime: ZmqAgentRuntime, prefix: AgentId) -> set[str]:
+    """Of the conversations that have a job, or a state, which outlasts ``retention_s``."""
+    keys = {job.agent.key async for job in runtime.jobs(prefix, prefix=True)}
+    if await is_hosted(runtime, prefix.type):  # only hosts list states, but a message is accepted without any
+        with suppress(UnsupportedError, *UNREACHABLE):  # the host is of release 0.3.0, or has just been lost
+            keys |= {summary.agent.partition("/")[2] for summary in await internals_of(runtime).summaries(prefix)}
+    return {key.removeprefix(prefix.key) for key in keys}
+
+
+async def _is_answered_or_cancelled(service: ConversationService, chat: Conversation, message_id: str) -> bool:
+    state = await state_of(chat, message_id)
+    if state == "cancelled":
+        return True
+    if state in UNFINISHED:
+        return False
+    # First, so that an answer which ends now is in at least one of the two.
+    unrecorded = await service.jobs_of(chat, (*UNFINISHED, "failed", "cancelled"))
+    entries = await history_since(chat, message_id)
+    if not entries:
+        return False
+    task = finished_tasks("", entries)[0].entries
+    if task[-1].cancelled or task[-1].stopped:
+        return True
+    # An approver's decision says nothing about the client, whose resend must not ask for the same payment again.
+    own_requests = {one.id for entry in task for one in entry.requests if one.approvers is None}
+    answers = [entry.answers for entry in task]
+    for job in unrecorded:
+        with suppress(JobNotFoundError):  # it has just expired
+            answers.append((await input_of(job)).answers)
+    return any(own_requests.intersection(one or ()) for one in answers)
