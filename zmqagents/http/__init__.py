@@ -12,8 +12,9 @@ It needs no message classes either: hosts describe their types, so a deploy of t
 from zmqagents._extras import importing_extra
 
 with importing_extra("http"):
-    from zmqagents.http.access import TokenFile, user_key
+    from zmqagents.http.access import user_key
     from zmqagents.http.app import create_app
     from zmqagents.http.page import chat_page
+    from zmqagents.http.token_file import TokenFile
 
 __all__ = ["TokenFile", "chat_page", "create_app", "user_key"]

@@ -16,7 +16,7 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zmqagents.endpoints import ip_or_none
-from zmqagents.http.access import USER
+from zmqagents.http.access import IS_REVOKED, REVOKED_EVENT, USER
 from zmqagents.http.bodies import BYTE_COST_S, decoded, measure
 from zmqagents.http.problems import ProblemError, problem_of
 from zmqagents.http.routing import BODY, own_path
@@ -104,6 +104,8 @@ class RequestGuard:
             raise ProblemError("unavailable", "the server has too many open requests")
         user = await self._user_of(scope)
         user_id = scope[USER] = None if user is None else user.id
+        if IS_REVOKED in scope:
+            send = _until_revoked(scope, send)
         self._shares.open(user_id)
         try:
             with acting_as(user):  # every call, job and signal is that user's
@@ -206,6 +208,23 @@ class RequestGuard:
             return prepare()
         async with self._shares.preparing(request.scope[USER]):
             return await asyncio.to_thread(prepare)
+
+
+def _until_revoked(scope: Scope, send: Send) -> Send:
+    """Ends a stream at its next event or keep-alive. The server then tells the route that its client has left."""
+    has_ended = False
+
+    async def send_unless_revoked(message: Message) -> None:
+        nonlocal has_ended
+        is_revoked = message.get("more_body") and await scope[IS_REVOKED]()
+        if has_ended:
+            return
+        if is_revoked:
+            has_ended = True
+            message = {"type": "http.response.body", "body": scope.get(REVOKED_EVENT, b"")}
+        await send(message)
+
+    return send_unless_revoked
 
 
 async def _receive_body(receive: Receive, limit: int) -> bytes:
