@@ -3,6 +3,9 @@
 Every coroutine is true, so ``if ask("Pay?", kind="approval"):`` would pay without asking. A coroutine's truth can't be
 changed, so these functions return a proxy. Frameworks choose whether to await by ``inspect.iscoroutinefunction`` and
 ``inspect.iscoroutine``, so both the function and the proxy pass for what they wrap.
+
+``if pending:`` on a stored coroutine is the same operation as that mistake, so it is refused too. Therefore only
+``ask`` and the waits that return a result are guarded. A step's coroutine is an ordinary one.
 """
 
 from __future__ import annotations
@@ -93,4 +96,7 @@ class _GuardedCoroutine(Coroutine[Any, Any, Any]):
     def _mistake(self) -> TypeError:
         if getattr(self._coroutine, "cr_await", None) is None and not getattr(self._coroutine, "cr_running", False):
             self._coroutine.close()  # it has not started, and a warning would follow the error
-        return TypeError(f"{self._name}(...) was not awaited, so it has no result: write `await {self._name}(...)`")
+        return TypeError(
+            f"{self._name}(...) was not awaited, so it has no result: write `await {self._name}(...)`. To test whether"
+            " a variable holds the coroutine, write `is not None`"
+        )
