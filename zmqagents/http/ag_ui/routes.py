@@ -23,7 +23,7 @@ from zmqagents.conversations import (
     Usage,
 )
 from zmqagents.conversations.messages import CustomEvent, TurnPart
-from zmqagents.http.access import check_id
+from zmqagents.http.access import REVOKED_EVENT, check_id
 from zmqagents.http.ag_ui.runs import RunInput, RunStarter, files_of, is_frontend_call, stored_file
 from zmqagents.http.ag_ui.thread import Card, Message, Thread, response_id
 from zmqagents.http.bodies import encode_json, read_struct
@@ -84,6 +84,7 @@ class AgUiRoutes:
         events = RunStream(run, chat, thread).events(jobs, None if job is None else job.id)
         # The client doesn't reconnect, and would take a stream that just ends for a complete answer.
         cut_off = _event("RUN_ERROR", message="the server is stopping: run again to continue", code="unavailable")
+        request.scope[REVOKED_EVENT] = _event("RUN_ERROR", message="the token was revoked", code="unauthenticated")
         return event_stream(events, cut_off)
 
     async def _file(self, request: Request) -> Response:

@@ -87,7 +87,7 @@ def _options(*, retry: Retry | None = None, timeout_s: float | None = None, comm
     policy = StepPolicy(
         None if retry is None else policy_of(retry), None if timeout_s is None else float(timeout_s), commits=commit
     )
-    return cast("StepCall", partial(_step_with_options, policy))
+    return cast("StepCall", partial(_run_step, policy))
 
 
 async def _run_step(policy: StepPolicy, name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -113,10 +113,9 @@ async def _run_step(policy: StepPolicy, name: str, function: Callable[..., Any],
 
 
 # It stays a coroutine function, which is how programs may have inspected it.
-_step.__name__ = _step.__qualname__ = _run_step.__name__ = "step"
+_step.__name__ = _step.__qualname__ = _run_step.__qualname__ = "step"
 vars(_step)["options"] = _options
-step = cast("_Step", must_be_awaited(_step))
-_step_with_options = must_be_awaited(_run_step)
+step = cast("_Step", _step)
 
 
 @must_be_awaited
