@@ -76,6 +76,14 @@ async def test_deletion_needs_no_final_line_break(server, text):
     assert await server.users(ANN, BOB) == [None, "bob"]
 
 
+async def test_file_that_never_had_a_final_line_break_needs_none(server):
+    server.start(f"ann {ANN}")
+    server.path.write_text(f"ann {ANN[:20]}")
+    assert await server.users(ANN, ANN[:20]) == ["ann", None]
+    server.path.write_text(f"ann {NEW}")
+    assert await server.users(ANN, NEW) == [None, "ann"]
+
+
 @pytest.mark.parametrize(("before", "after"), [(f"ann {ANN}\n", ""), (BOTH, "# nobody\n"), (BOTH, "\n")])
 async def test_last_token_can_be_deleted(server, before, after):
     server.start(before)

@@ -36,10 +36,13 @@ MAX_POLLS = 20  # for which one request waits
 
 
 class _Tokens(NamedTuple):
-    """One version of the file, as digests, so that the duration of a lookup reveals nothing about a token."""
+    """One version of the file."""
 
     users: dict[bytes, User | str]
-    lines: frozenset[bytes]
+    """By the token's digest, so that the duration of a lookup reveals nothing about a token."""
+    lines: frozenset[str]
+    is_terminated: bool
+    """Whether its last line has a line break."""
 
 
 class TokenFile:
@@ -144,9 +147,10 @@ class TokenFile:
         if not text and len(known) > 1:  # with one line, it is also what deleting that line leaves
             raise ConfigError(f"{self._label} is empty: to revoke all tokens, leave a comment line in it")
         # Any part of a line may be valid: a shorter token or group, or the user alone, as a token of `default`.
-        # Some editors write no final line break, so a line that is known needs none.
-        unterminated = credential_lines(text.rpartition("\n")[2])
-        if any(_digest(line.strip()) not in known for line in unterminated.values()):
+        last = "".join(credential_lines(text.rpartition("\n")[2]).values()).strip()
+        # Some editors and secret stores never write a final line break, so only its loss is suspect.
+        is_suspect = self._settled.is_terminated or any(line.startswith(last) for line in known)
+        if last and last not in known and is_suspect:
             raise ConfigError(f"{self._label} may be half-written: end its last line with a line break")
 
     def _read(self) -> str:
@@ -159,7 +163,8 @@ class TokenFile:
     def _parse(self, text: str) -> _Tokens:
         """Raises ConfigError."""
         users = {_digest(token): user for token, user in users_by_token(text, self._label).items()}
-        return _Tokens(users, frozenset(_digest(line.strip()) for line in credential_lines(text).values()))
+        lines = frozenset(line.strip() for line in credential_lines(text).values())
+        return _Tokens(users, lines, is_terminated=text.endswith("\n"))
 
 
 def _digest(text: str) -> bytes:
