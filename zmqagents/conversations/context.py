@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, replace
@@ -51,6 +52,7 @@ T = TypeVar("T")
 SETTLE_S = 0.02  # for the parallel tools of one model response to start, and to ask as well
 MAX_SETTLE_S = 60.0  # for running steps to finish before a turn pauses; they may need a lock that the asking one holds
 MAX_REPORTED = 1_000  # warnings per hosted agent; an adapter may put a call's id into each
+_USER_PREFIX = re.compile(r"[0-9a-f]{32}\.")  # of every conversation that an HTTP server with authentication reaches
 
 
 @dataclass
@@ -95,11 +97,20 @@ class TurnContext:
         on_usage: Callable[[Usage], None] | None = None,
         approvers: Mapping[str, str] | None = None,
         tool_errors: ToolErrors | None = None,
+        is_trusted: bool | None = True,
+        input_keys: Sequence[str] | None = None,
     ) -> None:
         self.identity = identity
         """The same as ``current_turn()``."""
         self.input = input
         """Its ``answers`` are complete and valid, and have the ids that the adapter gave its requests."""
+        may_be_from_earlier_server = is_trusted is None and _USER_PREFIX.match(identity.conversation)
+        self.is_trusted = False if may_be_from_earlier_server else is_trusted
+        """True if a Python ``Conversation`` has sent the input. False if an HTTP client may have, whose ``data`` must
+        set only ``input_keys``. None if the message doesn't say, as before release 0.5.0: then it is from Python, or
+        from a server without authentication, which serves only its own machine."""
+        self.input_keys = input_keys
+        """As passed to ``host``."""
         self.state = state
         """From the last ``TurnResult``; None in the first turn. Don't change it: a rollback needs it."""
         self.token = token
@@ -314,10 +325,20 @@ class TurnContext:
         """
         if not self._is_on_loop():
             return await _run_on(self._loop, lambda: self.unrecorded(what, why))
-        if what not in self._reported and len(self._reported) < MAX_REPORTED:
-            self._reported.add(what)
+        if self._is_first_report(what):
             logger.warning("a retried turn of %r repeats %s: %s", self.identity.agent, what, why)
         return await self.add_to_timeline(f"not recorded: {what}", why)
+
+    def warn_once(self, subject: str, text: str) -> None:
+        """Log a warning about how the agent is hosted, unless this host has logged one with that subject."""
+        if self._is_first_report(subject):
+            logger.warning("hosting %r: %s", self.identity.agent, text)
+
+    def _is_first_report(self, subject: str) -> bool:
+        if subject in self._reported or len(self._reported) >= MAX_REPORTED:
+            return False
+        self._reported.add(subject)
+        return True
 
     async def add_to_timeline(self, event: str, detail: Any) -> None:
         """Show an event among the steps of the turn's job. Call it in the turn's event loop."""

@@ -234,6 +234,10 @@ class ConversationTurn:
     input: dict[str, Any]
     id: str = ""
     """Empty for a call that needs no deduplication."""
+    is_trusted: bool | None = field(default=None, compare=False)
+    """False from an HTTP server, True from a Python caller; None from a release before 0.5.0, whose workers skip it.
+
+    Comparisons leave it out, so that a turn which is submitted again after an upgrade finds its job."""
 
 
 @dataclass
@@ -245,6 +249,7 @@ class ExtendedConversationTurn:
     context: dict[str, Any] = field(default_factory=dict)
     replaces: str = ""
     force: bool = False
+    is_trusted: bool | None = field(default=None, compare=False)
 
 
 @dataclass

@@ -52,7 +52,9 @@ FIRST_SEARCHED_TURNS = 8  # clients mostly ask for recent ones
 
 
 class MaskedConversation(Conversation):
-    """Its history lacks the texts of failed tools."""
+    """A client's view: its turns are not trusted, and its history lacks the texts of failed tools."""
+
+    _is_trusted = False
 
     async def _query(self, asked: ConversationQuery) -> ConversationView:
         view = await super()._query(asked)

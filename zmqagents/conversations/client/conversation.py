@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import Any, TypeAlias, overload
+from typing import Any, ClassVar, TypeAlias, overload
 
 from autogen_core import AgentId
 from pydantic_core import to_jsonable_python
@@ -64,6 +64,9 @@ class Conversation:
         id: Names the conversation, for example after its user.
     """
 
+    _is_trusted: ClassVar[bool] = True
+    """False where the turns come from HTTP clients."""
+
     def __init__(self, runtime: ZmqAgentRuntime, name: str, id: str) -> None:  # noqa: A002
         if not hasattr(runtime, "send_message"):
             raise TypeError(
@@ -119,7 +122,7 @@ class Conversation:
             UnsupportedError: The agent's worker is too old for ``context`` or ``replaces``.
             Exception: What the agent raised, or a delivery error.
         """
-        message = _turn(_input(text, files, data, answers), turn_id, context, replaces, force=force)
+        message = self._message(_input(text, files, data, answers), turn_id, context, replaces, force=force)
         agent = await self.agent_id()
         while True:
             with self._explaining_refusal(message):
@@ -143,7 +146,7 @@ class Conversation:
         user: User | str | None = None,
     ) -> AsyncIterator[TurnPart | TurnResponse]:
         """As ``send``, but yield the turn's parts, and finally its response. Closing the iterator cancels the turn."""
-        message = _turn(_input(text, files, data, answers), turn_id, context, replaces, force=force)
+        message = self._message(_input(text, files, data, answers), turn_id, context, replaces, force=force)
         while True:
             with self._explaining_refusal(message):
                 agent = await self.agent_id()
@@ -155,6 +158,9 @@ class Conversation:
                 yield _read(response)
                 return
             await self._wait_for(response.behind, timeout_s)
+
+    def _message(self, given: TurnInput, turn_id: str | None, context: Any, replaces: Any, *, force: bool) -> Message:
+        return replace(_turn(given, turn_id, context, replaces, force=force), is_trusted=self._is_trusted)
 
     @contextmanager
     def _explaining_refusal(self, message: Message) -> Iterator[None]:
@@ -220,7 +226,7 @@ class Conversation:
             StateError: The agent's hosts have no store, or the store failed.
         """
         turn_id = environment.current.token_hex(16) if turn_id is None else turn_id
-        message = _turn(_input(text, files, data, answers), turn_id, context, replaces, force=force)
+        message = self._message(_input(text, files, data, answers), turn_id, context, replaces, force=force)
         agent = await self.agent_id()
         if await is_hosted(self._runtime, agent.type):
             with suppress(StateError, *UNREACHABLE):  # the turn checks again when it runs
