@@ -7,7 +7,6 @@ import json
 import logging
 import uuid
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, TypeAlias
 
 from agent_framework import (
@@ -22,9 +21,10 @@ from agent_framework import (
     WorkflowAgent,
 )
 from agent_framework._mcp import MCPTool
-from pydantic import BaseModel, PydanticUserError, TypeAdapter
+from pydantic import BaseModel
 
 from zmqagents.agent_framework import checkpoints, steps
+from zmqagents.agent_framework.answers import as_type, check_speaks_as_user, expected_type
 from zmqagents.agent_framework.contents import agents_in, tools_of, why_unguarded, workflows_with_history
 from zmqagents.agent_framework.guardrails import TurnText, current_text
 from zmqagents.agent_framework.streams import as_stream
@@ -170,7 +170,7 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
             raise RuntimeError(f"workflow {self.name!r} has changed or was lost since it asked: dismiss its requests")
         else:
             requests = {key: Content.from_dict(copied(one)) for key, one in state["requests"].items()}
-            contents = [await self._answer(requests[key], answer) for key, answer in turn.input.answers.items()]
+            contents = [await self._answer(requests[key], answer, turn) for key, answer in turn.input.answers.items()]
             for key, decision in turn.input.decisions.items():
                 if decision.reason and turn.input.answers[key] is False:
                     reasons[(requests[key].function_call or requests[key]).call_id] = decision.reason
@@ -199,12 +199,14 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
                 continue
             yield key, (content, request)
 
-    async def _answer(self, request: Content, answer: Any) -> Content:
+    async def _answer(self, request: Content, answer: Any, turn: TurnContext) -> Content:
         if request.type == "function_approval_request":
             return request.to_function_approval_response(answer)
         if isinstance(self.agent, WorkflowAgent) and request.name == WorkflowAgent.REQUEST_INFO_FUNCTION_NAME:
             pending = await self.agent.workflow._runner_context.get_pending_request_info_events()  # noqa: SLF001
-            typed = _as_type(answer, pending[request.call_id or ""].response_type)
+            typed = as_type(answer, expected_type(self.agent.workflow, pending[request.call_id or ""]))
+            if turn.is_trusted is False:
+                check_speaks_as_user(typed)
             return Content("function_result", call_id=request.call_id, result=typed)
         return Content.from_function_result(request.call_id or "", result=answer)
 
@@ -229,17 +231,6 @@ def _without_event(request: Content) -> dict[str, Any]:
     if request.type == "function_call" and request.name == WorkflowAgent.REQUEST_INFO_FUNCTION_NAME:
         request = Content.from_function_call(request.call_id or "", request.name)
     return to_dict(request)
-
-
-def _as_type(answer: Any, expected: Any) -> Any:
-    if isinstance(answer, str):
-        if expected in (list, list[Message]):  # as a handoff workflow asks for the next message
-            return [Message("user", [answer])]
-        if hasattr(expected, "from_strings"):  # the orchestrations' AgentRequestInfoResponse; no text approves
-            return expected.from_strings([answer] if answer else [])
-    with suppress(PydanticUserError):
-        return TypeAdapter(expected).validate_python(answer)
-    return answer
 
 
 def _contents_of(given: TurnInput) -> Iterator[Content]:
