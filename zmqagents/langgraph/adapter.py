@@ -2,26 +2,26 @@
 
 from __future__ import annotations
 
-import base64
 import copy
-import json
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterator, Mapping
 from contextlib import aclosing
 from dataclasses import replace
 from typing import Any, ClassVar, cast
 
-from langchain_core.messages import HumanMessage, ToolMessage, convert_to_messages
+from langchain_core.messages import ToolMessage, convert_to_messages
 from langchain_core.runnables.config import merge_configs
 from langgraph import errors
 from langgraph.channels import DeltaChannel
 from langgraph.graph.state import CompiledStateGraph, StateGraph
 from langgraph.pregel import Pregel
 
-from zmqagents.conversations import Adapter, File, TurnContext, TurnResponse, TurnResult
+from zmqagents.conversations import Adapter, TurnContext, TurnResponse, TurnResult
 from zmqagents.errors import InvalidAnswerError
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.approvers import check_reviews, why_unguarded
 from zmqagents.langgraph.context import context_for
+from zmqagents.langgraph.inputs import ROOT, graph_input, input_keys_of
+from zmqagents.langgraph.parts import StreamUsageCheck
 from zmqagents.langgraph.requests import BREAKPOINT, requests_of, resumption_of
 from zmqagents.langgraph.run import GraphRun
 from zmqagents.langgraph.saver import LongLists, Place, TurnSaver
@@ -64,30 +64,13 @@ class LangGraphAdapter(Adapter[Graph]):
         """Return the graph's input for a message.
 
         If it takes ``messages``, the members of ``data`` that it takes too are passed as they are, and all else is one
-        ``HumanMessage``. Any other graph gets the data or the text.
+        ``HumanMessage``. An HTTP client fills only the host's ``input_keys``. Any other graph gets the data or text.
         """
-        given, keys = turn.input, self._input_keys()
-        if "messages" not in keys:
-            if given.files or (given.data is not None and given.text):
-                raise ValueError("a graph without 'messages' in its input takes either text or data, and no files")
-            if given.data is None and isinstance(self.agent, CompiledStateGraph) and "__root__" not in keys:
-                raise ValueError("the graph's input has no 'messages': send its input as data={...}")
-            return given.text if given.data is None else given.data
-        values, rest = {}, given.data
-        if isinstance(rest, dict):  # a caller must not forge the messages of other roles
-            values = {key: value for key, value in rest.items() if key in keys and key != "messages"}
-        if values:
-            rest = {key: value for key, value in rest.items() if key not in values} or None
-        text = "\n\n".join(filter(None, [given.text, "" if rest is None else json.dumps(rest)]))
-        if given.files:
-            blocks: list[Any] = [{"type": "text", "text": text}] if text else []
-            return {**values, "messages": [HumanMessage([*blocks, *map(_block_of, given.files)])]}
-        return values if values and not text else {**values, "messages": [HumanMessage(text)]}
+        return graph_input(self.agent, turn)
 
-    def _input_keys(self) -> set[str]:
-        if isinstance(self.agent, CompiledStateGraph):
-            return set(self.agent.builder.schemas[self.agent.builder.input_schema])
-        return self.agent.channels.keys() & {"messages"}
+    def fillable_keys(self) -> Collection[str]:
+        """Return the keys of the graph's input, except ``messages``."""
+        return input_keys_of(self.agent) - {"messages", ROOT}
 
     def run_options(self, turn: TurnContext) -> Mapping[str, Any]:  # noqa: ARG002
         """Return further arguments for ``astream``. Those from the ``options`` of ``host`` take precedence."""
@@ -125,8 +108,11 @@ class LangGraphAdapter(Adapter[Graph]):
         run.catch_up()
         self._run = run
         run.check_nodes(graph)
+        options = {**self.run_options(turn), **turn.options}
         try:
-            values, is_interrupted = await self._stream(graph, None if run.has_progress else given, run)
+            with context_for(graph, options, turn) as context:
+                options["context"] = context
+                values, is_interrupted = await self._stream(graph, None if run.has_progress else given, run, options)
         except ValueError as error:
             if _is_invalid_resume(error):
                 raise InvalidAnswerError(f"the answer doesn't match its response_schema: {error}") from None
@@ -158,16 +144,15 @@ class LangGraphAdapter(Adapter[Graph]):
         graph.checkpointer = saver
         return graph
 
-    async def _stream(self, graph: Graph, given: Any, run: GraphRun) -> tuple[Any, bool]:
+    async def _stream(self, graph: Graph, given: Any, run: GraphRun, options: dict[str, Any]) -> tuple[Any, bool]:
         """Returns the output, and whether the graph was interrupted."""
-        options = {**self.run_options(run.turn), **run.turn.options}
         own_config = options.pop("config", None)
-        context = options["context"] = context_for(graph, options.get("context"))
         modes = ["values", "updates"]
         if run.turn.is_streaming:
             modes.append("messages")  # it makes models stream
+            own_config = merge_configs(own_config, {"callbacks": [StreamUsageCheck(run.turn)]})
         values, is_interrupted = None, False
-        async with run.recording(graph, context) as config:
+        async with run.recording(graph, options["context"]) as config:
             stream = graph.astream(
                 given,
                 merge_configs(own_config, config),
@@ -203,9 +188,9 @@ class LangGraphAdapter(Adapter[Graph]):
         graph = self._graph_with(saver)
         unread_input = None
         if turn.input.answers is None and not run.has_read_input and isinstance(graph, CompiledStateGraph):
-            given, keys = self.input_of(turn), self._input_keys()
-            if "__root__" in keys:
-                unread_input = {"__root__": given}
+            given, keys = self.input_of(turn), input_keys_of(graph)
+            if ROOT in keys:
+                unread_input = {ROOT: given}
             else:
                 unread_input = {key: value for key, value in dict(given).items() if key in keys}
         await end_run(graph, saver, run.config, run.finished_tools(), unread_input)
@@ -254,10 +239,3 @@ def _version_of(channel: str, run: GraphRun) -> Any:
     """It changes with each write."""
     latest = run.saver.latest(run.root)
     return None if latest is None else run.saver.loaded(latest.checkpoint)["channel_versions"].get(channel)
-
-
-def _block_of(file: File) -> dict[str, Any]:
-    kind = file.media_type.partition("/")[0]
-    block = {"type": kind if kind in ("audio", "image", "video") else "file", "mime_type": file.media_type}
-    source = {"url": file.url} if file.content is None else {"base64": base64.b64encode(file.content).decode()}
-    return {**block, **source, **({"extras": {"filename": file.name}} if file.name else {})}

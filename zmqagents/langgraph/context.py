@@ -1,15 +1,18 @@
-"""Logs what tasks change in ``runtime.context``, which no checkpoint holds, and changes it again in a retry."""
+"""Creates ``runtime.context``. No checkpoint holds it, so what tasks change in it is logged for a retry."""
 
 from __future__ import annotations
 
 import dataclasses
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import contextmanager
 from typing import Any
 
 from langchain_core.runnables import Runnable
 from pydantic import BaseModel
+from typing_extensions import is_typeddict
 
+from zmqagents.conversations import TurnContext
 from zmqagents.conversations.replay.deps import DepsWatcher
 from zmqagents.conversations.replay.values import add_services
 from zmqagents.langgraph.entries import Entry
@@ -19,11 +22,45 @@ from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
 add_services(Runnable)
 
 
-def context_for(graph: Graph, given: Any) -> Any:
-    """The object that the graph's tasks get. LangGraph would convert a dictionary out of sight."""
+@contextmanager
+def context_for(graph: Graph, options: Mapping[str, Any], turn: TurnContext) -> Iterator[Any]:
+    """Surrounds a run, and yields the object that its tasks get: that in the options, or else the schema's defaults."""
     schema = graph.context_schema
-    is_record = isinstance(schema, type) and (issubclass(schema, BaseModel) or dataclasses.is_dataclass(schema))
-    return schema(**given) if schema is not None and is_record and isinstance(given, dict) else given
+    if schema is None or "context" in options:
+        given = options.get("context")
+        # LangGraph would convert a dictionary out of sight.
+        yield schema(**given) if schema is not None and _is_record(schema) and isinstance(given, dict) else given
+        return
+    remedy = "pass host(..., options=lambda turn: {'context': ...})"
+    try:
+        context = _defaults_of(schema)
+    except Exception as error:  # noqa: BLE001 - its validators may raise anything
+        why = f"runtime.context is None, since the context_schema has no defaults ({error}): {remedy}"
+    else:
+        turn.warn_once("default context", f"all users get the defaults of {schema.__name__} as the context: {remedy}")
+        yield context
+        return
+    try:
+        yield None  # the graph may never read it, or may expect None
+    except (AttributeError, TypeError) as error:
+        if "'NoneType'" in str(error):
+            error.args = (f"{error}; {why}",)
+        raise
+
+
+def _is_record(schema: Any) -> bool:
+    return isinstance(schema, type) and (issubclass(schema, BaseModel) or dataclasses.is_dataclass(schema))
+
+
+def _defaults_of(schema: Any) -> Any:
+    """Raises an error that names the required fields, if it has any."""
+    if _is_record(schema):
+        return schema()
+    if not is_typeddict(schema):
+        raise TypeError("it is no dataclass, pydantic model or TypedDict")
+    if schema.__required_keys__:
+        raise TypeError(f"{schema.__name__} requires {sorted(schema.__required_keys__)}")
+    return {}
 
 
 class ContextLog:

@@ -17,7 +17,7 @@ from langgraph.constants import TAG_NOSTREAM
 from langgraph.errors import GraphBubbleUp
 from langgraph.types import Command
 
-from zmqagents.conversations import CustomEvent, TextDelta, ToolCall, ToolResult, Usage
+from zmqagents.conversations import CustomEvent, TextDelta, ToolCall, ToolResult, TurnContext, Usage
 from zmqagents.conversations.messages import TurnPart, to_json
 from zmqagents.langgraph.tasks import current_task
 
@@ -124,3 +124,36 @@ class UsageCounter(BaseCallbackHandler):
         """A broken stream may have reported tokens."""
         if response is not None:
             self.on_llm_end(response)
+
+
+class StreamUsageCheck(BaseCallbackHandler):
+    """Warns of a chat model whose stream reports no tokens, in a turn that makes models stream.
+
+    The host doesn't ask for them itself. LangChain does so wherever that is known to be safe, and some servers that
+    imitate OpenAI's API reject a request with ``stream_options``.
+    """
+
+    run_inline = True
+    ignore_chain = True
+    ignore_chat_model = True  # as in UsageCounter
+
+    def __init__(self, turn: TurnContext) -> None:
+        self._turn = turn
+        self._streaming: set[UUID] = set()
+
+    def on_llm_new_token(self, token: Any, *, run_id: UUID, **kwargs: Any) -> None:
+        self._streaming.add(run_id)
+
+    def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
+        if run_id not in self._streaming:
+            return
+        message = getattr(response.generations[0][0], "message", None)
+        if message is None or (message.usage_metadata or {}).get("total_tokens"):
+            return
+        name = message.response_metadata.get("model_name")
+        model = f"the model {name!r}" if name else "a model"
+        self._turn.warn_once(
+            f"usage of {model}",
+            f"{model} has streamed without reporting its tokens, so they count as 0: create it with stream_usage=True,"
+            " or pass stream=False to host()",
+        )

@@ -1,0 +1,89 @@
+"""Translates a turn's message into a graph's input, and decides which keys of the state its sender may fill.
+
+The input schema grants an HTTP client nothing: by default it is the whole state, and ``create_agent`` generates one.
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from typing import Any
+
+from langchain_core.messages import HumanMessage
+from langgraph.graph.state import CompiledStateGraph
+
+from zmqagents.conversations import File, TurnContext
+from zmqagents.langgraph.tasks import Graph
+
+ROOT = "__root__"  # the only key of a state that is no mapping
+
+
+def input_keys_of(graph: Graph) -> set[str]:
+    """Those of its input schema. Any other graph is known to take only ``messages``."""
+    if isinstance(graph, CompiledStateGraph):
+        return set(graph.builder.schemas[graph.builder.input_schema])
+    return graph.channels.keys() & {"messages"}
+
+
+def graph_input(graph: Graph, turn: TurnContext) -> Any:
+    """See ``LangGraphAdapter.input_of``."""
+    given = turn.input
+    keys = input_keys_of(graph)
+    if "messages" in keys:
+        return _chat_input(turn, keys)
+    if given.files or (given.data is not None and given.text):
+        raise ValueError("a graph without 'messages' in its input takes either text or data, and no files")
+    if given.data is None:
+        if isinstance(graph, CompiledStateGraph) and ROOT not in keys:
+            raise ValueError("the graph's input has no 'messages': send its input as data={...}")
+        return given.text
+    if turn.input_keys is not None:
+        names = set(given.data) if isinstance(given.data, dict) else {ROOT}
+        if _withheld(turn, names):  # there is no message that could take them
+            raise ValueError(f"the data of an HTTP client may have only the keys in input_keys={list(turn.input_keys)}")
+    return given.data
+
+
+def _chat_input(turn: TurnContext, keys: set[str]) -> dict[str, Any]:
+    given = turn.input
+    values = {}
+    rest = given.data
+    if isinstance(rest, dict):
+        names = (rest.keys() & keys) - {"messages"}  # no caller may forge the messages of other roles
+        if withheld := _withheld(turn, names):
+            turn.warn_once(
+                "withheld input keys",
+                f"an HTTP client has sent data for the keys {sorted(withheld)} of the graph's state, which stays part"
+                " of its message: if clients may set them, list them in host(..., input_keys=)",
+            )
+        values = {key: value for key, value in rest.items() if key in names and key not in withheld}
+    if values:
+        rest = {key: value for key, value in rest.items() if key not in values} or None
+    text = "\n\n".join(filter(None, [given.text, "" if rest is None else json.dumps(rest)]))
+    if given.files:
+        blocks: list[Any] = [{"type": "text", "text": text}] if text else []
+        return {**values, "messages": [HumanMessage([*blocks, *map(_block_of, given.files)])]}
+    return values if values and not text else {**values, "messages": [HumanMessage(text)]}
+
+
+def _withheld(turn: TurnContext, names: set[str]) -> set[str]:
+    """Those of these keys that the turn's sender must not fill."""
+    unlisted = names.difference(turn.input_keys or ())
+    if turn.is_trusted or not unlisted:
+        return set()
+    if turn.is_trusted is False:
+        return unlisted
+    # A Python caller of an earlier release must keep working, and can't be told from that release's local server.
+    turn.warn_once(
+        "unmarked input keys",
+        f"a process of a release before 0.5.0 has set the keys {sorted(unlisted)} of the graph's state: upgrade it,"
+        " since input_keys= can't be enforced if it is an HTTP server without authentication",
+    )
+    return set()
+
+
+def _block_of(file: File) -> dict[str, Any]:
+    kind = file.media_type.partition("/")[0]
+    block = {"type": kind if kind in ("audio", "image", "video") else "file", "mime_type": file.media_type}
+    source = {"url": file.url} if file.content is None else {"base64": base64.b64encode(file.content).decode()}
+    return {**block, **source, **({"extras": {"filename": file.name}} if file.name else {})}
