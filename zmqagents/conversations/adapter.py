@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from dataclasses import dataclass
 from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
@@ -123,6 +123,10 @@ class Adapter(ABC, Generic[AgentT]):
     def why_unguarded(self, tool: str) -> str | None:  # noqa: ARG002
         """Return why ``host`` can't give this tool approvers; None if its calls, also in subagents, make requests."""
         return "its framework has no approvals of its own; call ask(approvers=...) in the tool"
+
+    def fillable_keys(self) -> Collection[str]:
+        """Return the keys of the agent's state that a message's ``data`` can set; ``input_keys`` may list these."""
+        return ()
 
     def unrecorded(self) -> Iterable[str]:
         """Name the model and tool calls that don't become steps. ``host`` logs them once."""

@@ -76,15 +76,17 @@ class TurnRequest:
     """Whether the caller waits for an earlier turn if the response names one. Other calls overtake a retry."""
     native: NativeTurn | None = None
     user: User | None = field(default_factory=current_user)
+    is_trusted: bool | None = None
 
     @classmethod
     def of(cls, message: ConversationTurn | ExtendedConversationTurn | str) -> TurnRequest:
         """The request in a message."""
         if isinstance(message, str):
             return cls(dump(TurnInput(message)))
+        request = cls(message.input, message.id, can_wait=True, is_trusted=message.is_trusted)
         if isinstance(message, ConversationTurn):
-            return cls(message.input, message.id, can_wait=True)
-        return cls(message.input, message.id, message.context, message.replaces, message.force, can_wait=True)
+            return request
+        return replace(request, context=message.context, replaces=message.replaces, force=message.force)
 
     @cached_property
     def given(self) -> TurnInput:
@@ -191,6 +193,14 @@ class TurnStart:
         notes = next((one.notes for one in same if one.notes is not None), None)
         job = next((one for one in same if one.journal is not None), None)
         return replace(self, failed_notes=notes, failed_job=job)
+
+    def is_trusted(self, request: TurnRequest) -> bool | None:
+        """Whether the adapter's input is trusted. It need not come from the sender of this request."""
+        phase = self.phase
+        if isinstance(phase, Paused):  # its own input runs again
+            return phase.paused.get("is_trusted")
+        has_earlier_answers = not isinstance(phase, Idle) and bool(phase.collected)
+        return False if has_earlier_answers else request.is_trusted
 
     def resumed(self) -> tuple[TurnInput, TurnNotes | None]:
         """The input for the adapter, and the notes of the paused or failed turn that it continues."""
@@ -407,5 +417,5 @@ def fields_after(
     if not is_paused:
         return {**members, "before": start.phase.before or packed_state, "key": digest_of([key, "answered"])}
     # The tool that has called `ask` runs again, and needs the same key for what it has done before.
-    paused = {"input": dump(turn.input), **turn.notes.stored()}
+    paused = {"input": dump(turn.input), "is_trusted": turn.is_trusted, **turn.notes.stored()}
     return {**members, "before": start.phase.before, "key": key, "paused": paused}

@@ -117,7 +117,8 @@ class GraphRun:
         configurable = {
             **self.config["configurable"],
             # Subgraphs use this writer too. It runs in the writing task, unlike a reader of the "custom" stream.
-            internals.RUNTIME: Runtime(store=graph.store, stream_writer=collector.write),
+            # LangGraph replaces a run's empty context with this one.
+            internals.RUNTIME: Runtime(context=context, store=graph.store, stream_writer=collector.write),
             internals.STREAM: StreamProtocol(lambda _: None, set()),
         }
         with _setting(_tracker, tracker), _setting(_counter, counter):

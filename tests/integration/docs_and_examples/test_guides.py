@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import re
 import socket
 from collections.abc import Iterator
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -41,8 +43,12 @@ def _own_collector_port(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 
 async def take_a_turn_with_each_hosted_agent(code: str, setup: Any) -> None:
     runtime = ZmqAgentRuntime(state="sqlite:worker.db")
-    try:
-        await setup(runtime)
+    async with AsyncExitStack() as stack:
+        stack.push_async_callback(runtime.close)
+        if inspect.isasyncgenfunction(setup):
+            await stack.enter_async_context(asynccontextmanager(setup)(runtime))
+        else:
+            await setup(runtime)
         if "runtime.start()" not in code:
             await runtime.start()
         for name in re.findall(r'await host\(.*\bname="(\w+)"', code):
@@ -51,8 +57,6 @@ async def take_a_turn_with_each_hosted_agent(code: str, setup: Any) -> None:
             if response.requests:
                 response = await chat.send(answers=dict.fromkeys((one.id for one in response.requests), True))
             assert response.text
-    finally:
-        await runtime.close()
 
 
 @pytest.mark.parametrize("block", BLOCKS)

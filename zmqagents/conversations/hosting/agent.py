@@ -412,6 +412,8 @@ class ConversationAgent(HostedAgent, Evictable):
             on_usage=self._count_tokens,
             approvers=self.hosting.approvers,
             tool_errors=tool_errors,
+            is_trusted=start.is_trusted(request),
+            input_keys=self.hosting.input_keys,
         )
 
     def _count_tokens(self, usage: Usage) -> None:

@@ -33,6 +33,7 @@ class Hosting:
     stopped: StoppedTurns = field(default_factory=StoppedTurns)
     media_types: Sequence[str] | None = None
     name: str = ""
+    input_keys: Sequence[str] | None = None
 
 
 class TurnOutcome(NamedTuple):

@@ -7,7 +7,7 @@ import logging
 import math
 import re
 import sys
-from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from importlib import import_module
 from typing import Any, TypeVar, cast
@@ -66,6 +66,7 @@ class HostOptions:
     media_types: Sequence[str] | None = field(default=None, kw_only=True)
     frontend_tools: bool = field(default=False, kw_only=True)
     idle_s: float | None = field(default=None, kw_only=True)
+    input_keys: Collection[str] | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.idle_s is not None:
@@ -74,6 +75,8 @@ class HostOptions:
             raise ConfigError(f"media_types={self.media_types!r:.80}: write a list, such as ['text/plain', 'image/*']")
         if not _has_only_names(self.approvers):
             raise ConfigError(f"approvers={self.approvers!r:.80}: write a group per tool, as {{'refund': 'managers'}}")
+        if self.input_keys is not None and not _are_keys(self.input_keys):
+            raise ConfigError(f"input_keys={self.input_keys!r:.80}: write a list, such as ['language']")
         if type(self.max_history) is not int or self.max_history < 1:
             raise ConfigError(f"max_history={self.max_history!r}: write a number of turns, 1 or more")
         if self.migrate is not None and not callable(self.migrate):
@@ -89,6 +92,10 @@ def _are_media_types(values: object) -> bool:
     if not isinstance(values, list | tuple) or not values:
         return False
     return all(isinstance(one, str) and re.fullmatch(r"[a-z*]+/[a-z0-9.+*-]+", one) for one in values)
+
+
+def _are_keys(values: object) -> bool:
+    return isinstance(values, list | tuple | set | frozenset) and all(isinstance(one, str) for one in values)
 
 
 def _has_only_names(groups: object) -> bool:
@@ -118,6 +125,7 @@ async def host(
     options: OptionsOf | None = None,
     frontend_tools: bool = False,
     approvers: Mapping[str, str] | None = None,
+    input_keys: Collection[str] | None = None,
 ) -> None:
     """Serve an agent of any framework to ``Conversation``. Several processes can host the same name.
 
@@ -143,6 +151,8 @@ async def host(
         frontend_tools: Offer the model the tools that a chat page declares by AG-UI. Their descriptions and results are
             the client's word. One with the name of an agent's tool is left out.
         approvers: For tools that the framework asks to approve: the group that decides, by the tool's name.
+        input_keys: The keys of a graph's state that an HTTP client's ``data`` may fill. By default there are none, or
+            all input keys if the graph takes no ``messages``. Python callers may fill any.
 
     Raises:
         TypeError: No adapter takes the agent, or a part of it can't be isolated, persisted and rolled back.
@@ -164,6 +174,7 @@ async def host(
         media_types=media_types,
         frontend_tools=frontend_tools,
         approvers={} if approvers is None else approvers,
+        input_keys=input_keys,
     )
     source = source_of(agent, adapter)
     name = source.first.name if name is None else name
@@ -178,6 +189,11 @@ async def host(
         raise ConfigError(f"options=: a run of {name!r} takes no further arguments; read current_turn() in its tools")
     if frontend_tools and not source.first.takes_frontend_tools:
         raise ConfigError(f"frontend_tools=: {name!r} can't be given tools for one turn; agents of Pydantic AI can")
+    fillable = sorted(source.first.fillable_keys())
+    if unknown := sorted(set(input_keys or ()).difference(fillable)):
+        raise ConfigError(
+            f"input_keys=: data can't fill {unknown[0]!r} in {name!r}; it can fill {fillable or 'no key'}"
+        )
     for tool in checked.approvers:
         if (why := source.first.why_unguarded(tool)) is not None:
             raise ConfigError(f"approvers= can't be enforced for the tool {tool!r} of {name!r}: {why}")
@@ -255,6 +271,7 @@ async def register(
         frontend_tools=options.frontend_tools,
         approvers=dict(options.approvers),
         name=name,
+        input_keys=None if options.input_keys is None else sorted(options.input_keys),
     )
     cls.idle_s = options.idle_s
     migrate = None if options.migrate is None else _migration(source.first, base.state_key, options.migrate)
