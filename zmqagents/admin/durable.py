@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, TypeAlias
@@ -45,7 +45,15 @@ PAGE = 100  # records read at a time; each may have megabytes
 SUBMISSION_S = 0.5  # for a running job's ``submit`` to reach the store
 _TURN_TYPES = ("ConversationTurn", "ExtendedConversationTurn")
 
-Rewrite: TypeAlias = Callable[[RecordStore, DurableMessage, int], Awaitable[DurableMessage | None]]
+
+class Rewritten(NamedTuple):
+    """A message's replacement, and the writes of its journal that go with it."""
+
+    message: DurableMessage | None
+    others: Sequence[Write] = ()
+
+
+Rewrite: TypeAlias = Callable[[RecordStore, DurableMessage, int], Awaitable[Rewritten]]
 """What a message becomes at this time; None deletes it. Raises JobError to refuse."""
 
 
@@ -123,34 +131,34 @@ async def change(
     """Replace or delete a message that hosts may be changing too. Returns False once it is not eligible."""
     latest: DurableMessage | None = message
     while latest is not None and is_eligible(latest):
-        if await records.swap_with_notice(latest, await rewrite(records.store, latest, now_ms)):
+        if await records.swap_with_notice(latest, *await rewrite(records.store, latest, now_ms)):
             return True
         latest = await records.get(message.key)
     return False
 
 
-async def cancelled(_store: RecordStore, job: DurableMessage, now_ms: int) -> DurableMessage:
+async def cancelled(_store: RecordStore, job: DurableMessage, now_ms: int) -> Rewritten:
     """A ``Rewrite``. A job with steps stays queued until a host has run its clean-up."""
-    return apply(job, CancelRequested(), now_ms=now_ms).message
+    return Rewritten(apply(job, CancelRequested(), now_ms=now_ms).message)
 
 
-async def retried(store: RecordStore, message: DurableMessage, now_ms: int) -> DurableMessage:
+async def retried(store: RecordStore, message: DurableMessage, now_ms: int) -> Rewritten:
     """A ``Rewrite``. It doesn't wait for a clean-up, since there may be no host to run that."""
     if message.is_cleaning_up:
         raise JobError(f"{message.label} can't be retried yet: its clean-up is still {message.state}")
     await _refuse_kept_turn(store, message)
-    return apply(message, Retried(), now_ms=now_ms).message
+    return Rewritten(apply(message, Retried(), now_ms=now_ms).message)
 
 
 async def resumed(
     store: RecordStore, message: DurableMessage, now_ms: int, *, rerun: Collection[str] = ()
-) -> DurableMessage:
+) -> Rewritten:
     """A ``Rewrite``. Reminders and events have no journal, and are retried."""
     if message.kind is not Kind.JOB:
-        return apply(message, Retried(), now_ms=now_ms).message
-    resumption = await resumption_of(store, message, rerun)
+        return Rewritten(apply(message, Retried(), now_ms=now_ms).message)
+    resumption, others = await resumption_of(store, message, rerun)
     await _refuse_kept_turn(store, message)
-    return apply(message, resumption, now_ms=now_ms).message
+    return Rewritten(apply(message, resumption, now_ms=now_ms).message, others)
 
 
 async def _refuse_kept_turn(store: RecordStore, job: DurableMessage) -> None:
@@ -162,8 +170,9 @@ async def _refuse_kept_turn(store: RecordStore, job: DurableMessage) -> None:
             raise JobError(f"{job.label} is a turn that was stopped and kept: continue with a new turn")
 
 
-async def deleted(_store: RecordStore, _message: DurableMessage, _now_ms: int) -> None:
+async def deleted(_store: RecordStore, _message: DurableMessage, _now_ms: int) -> Rewritten:
     """A ``Rewrite``."""
+    return Rewritten(None)
 
 
 async def cancel_descendants(records: MessageStore, jobs: list[DurableMessage]) -> list[DurableMessage]:

@@ -43,7 +43,7 @@ class _RepeatedSteps:
         self._by_key: dict[str, Repeats | None] = {}
         self.change = change._replace(rewrite=self._retried) if change is RETRY else change
 
-    async def _retried(self, store: RecordStore, job: DurableMessage, now_ms: int) -> DurableMessage:
+    async def _retried(self, store: RecordStore, job: DurableMessage, now_ms: int) -> durable.Rewritten:
         self._by_key[job.key] = await repeated_by_retry(store, job)
         return await durable.retried(store, job, now_ms)
 

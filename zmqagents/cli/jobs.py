@@ -112,8 +112,7 @@ class ResumeOptions(JobFilters):
         list[str] | None,
         typer.Option(
             metavar="STEP",
-            help="Also run this failed step of one job again, as `show` names it; repeatable."
-            " Hosts of release 0.4.0 ignore this, and replay the failure.",
+            help="Also run this failed step of one job again, as `show` names it; repeatable.",
         ),
     ] = field(default=None, compare=False)
 

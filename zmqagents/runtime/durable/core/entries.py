@@ -161,6 +161,8 @@ class EntryIndex:
         self.count = 0
         self.operations = 0
         """They have a limit of their own, and are not part of ``count``."""
+        self.tokens: set[str] = set()
+        """The ids that operations have given out."""
         self.size_bytes = 0
         self.consumed: set[int] = set()
         """The positions in the mailbox of the signals that waits have taken."""
@@ -173,6 +175,7 @@ class EntryIndex:
         entries[count] = entry
         if entry.token:
             self.operations += replaced is None
+            self.tokens.add(entry.token)
         else:
             self.count += replaced is None
         self.size_bytes += size_bytes

@@ -437,7 +437,7 @@ class Resumed(JobEvent, frozen=True):
     """It is queued again, with all of its retries, its journal and its signals."""
 
     rerun: Sequence[int] = ()
-    """The indexes of the entries that its next attempt releases."""
+    """The indexes of the entries that an operator has released."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         return Transition(replace(_resumed(message, now_ms), rerun=tuple(sorted({*message.rerun, *self.rerun}))))

@@ -29,8 +29,8 @@ class Doubt(Enum):
         " the step's name"
     )
     OUT_OF_PLACE = (
-        "{} follows a step that has run again, and may have got the outcome of a later item: put the item into the"
-        " step's name"
+        "{} follows a step that has run again, and may have got the outcome of a later item: put the item into its"
+        " name or id"
     )
     PASSED_OVER = (
         "{} has run a second time, since the loop before it has ended with an item that was run again: put the"

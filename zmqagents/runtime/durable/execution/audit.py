@@ -83,7 +83,9 @@ class ReplayAudit:
         for entry in skipped:
             followed = {index for index in undone if entry.seen and index <= entry.seen[-1]}
             doubt = Doubt.SKIPPED_COMPENSATION if followed else Doubt.SKIPPED
-            is_intended = not followed.isdisjoint(self._journal.job.rerun)  # by an operator
+            # An operator may skip a compensation on purpose, but may not expect another message in place of one.
+            is_replaced = entry.is_set_aside and not entry.is_in_except
+            is_intended = not followed.isdisjoint(self._journal.job.rerun) and not is_replaced
             if not is_intended and doubt not in reported:
                 reported.add(doubt)
                 self.warn(doubt, label_of(entry), _site_in(entry))

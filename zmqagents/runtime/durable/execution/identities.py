@@ -74,9 +74,13 @@ class Identities:
         """Whether another step has run in its place, since it belonged to a later item of a loop."""
         return self._rounds is not None and entry.index in self._rounds.passed_over
 
-    def note_failure(self) -> None:
+    def note_failure(self, entry: Entry) -> None:
         """The current task is about to get the exception of a step."""
-        self._track_rounds().note_failure()
+        self._track_rounds().note_failure(entry)
+
+    def note_rerun(self, entry: Entry) -> None:
+        """An operation that has got its path replaces a child that has failed."""
+        self._track_rounds().note_rerun(entry)
 
     async def claim(self, entry: Entry, name: str, arguments: Arguments | None, *, is_sequential: bool) -> Entry | None:
         """Set the path of a new entry, and return the stored one with that path.
@@ -109,25 +113,27 @@ class Identities:
 
         The job may have built on an operation that a step or a wait follows, so that keeps its count whatever the
         message. Any other is set aside for an equal message: a handler without steps may rightly send others each time.
-        So is one that has reacted to an exception, once the job gets past that.
+        So is one that has followed a failure, once the job gets past that.
         """
         use, stored = self._use_of(entry.kind, name)
         match = match_step(use, stored, [entry.arguments], is_shared=use.is_shared)
         is_by_count = not use.is_shared or match.kind is MatchKind.AMBIGUOUS
-        if is_by_count and (count := self._next_count(use, stored, entry, name)) != use.next_count:
-            return self._take(use, stored, entry, name, count)
-        if match.kind is MatchKind.AMBIGUOUS:
+        count = self._next_count(use, stored, entry, name) if is_by_count else use.next_count
+        is_stored = match.kind is MatchKind.STORED if count == use.next_count else count in stored
+        if match.kind is MatchKind.AMBIGUOUS and count == use.next_count:
             self._set_aside_others(use, stored, entry)
-        if match.kind is not MatchKind.STORED and (equal := use.set_aside.get(entry.arguments)):
-            count = use.next_count if use.next_count not in stored else use.unused_count(stored)
-            self._take(use, stored, entry, name, count)
-            return self._move(equal.pop(0), entry.path)
+            count = self._next_count(use, stored, entry, name)
+        if not is_stored and (equal := use.set_aside.get(entry.arguments)):
+            self._take(use, stored, entry, name, count if count not in stored else use.unused_count(stored))
+            return self._move(equal.pop(0), entry)
+        if count != use.next_count:
+            return self._take(use, stored, entry, name, count)
         match = await self._match(use, stored, entry, name, [entry.arguments])
         return self._take(use, stored, entry, name, match.count)
 
-    def _move(self, operation: Entry, path: Path) -> Entry:
+    def _move(self, operation: Entry, place: Entry) -> Entry:
         """Give one that was set aside its place in this attempt's order, which later replays count."""
-        moved = replace(operation, path=path, is_set_aside=False)
+        moved = replace(operation, path=place.path, round=place.round, is_set_aside=False)
         self._journal.append(moved, self._journal.body_of(operation) if operation.has_output else b"")
         operation.arguments = b""
         self._journal.amend(operation)
@@ -135,9 +141,13 @@ class Identities:
 
     def _set_aside_others(self, use: _Name, stored: Mapping[int, Entry], entry: Entry) -> None:
         followed_until = self._last_unclaimed_step_or_wait()
+        rounds = self._rounds
         for count, one in sorted(stored.items()):
-            is_of_failure = one.is_in_except and not entry.is_in_except  # which this attempt has not had
-            if (one.index > followed_until or is_of_failure) and not use.is_claimed(count):
+            if use.is_claimed(count) or (rounds is not None and rounds.is_of_later_item(one)):
+                continue
+            has_handled_failure = one.is_in_except and not entry.is_in_except
+            has_followed_failure = rounds is not None and rounds.precedes_rerun(one)
+            if one.index > followed_until or has_handled_failure or has_followed_failure:
                 one.is_set_aside = True
                 self._journal.amend(one)
                 use.claim(count)
@@ -178,7 +188,7 @@ class Identities:
         return found
 
     def _track_rounds(self) -> Rounds:
-        self._rounds = self._rounds or Rounds(self._journal, self._owner, self._names)
+        self._rounds = self._rounds or Rounds(self._journal, self._owner, self._names, self._warn)
         return self._rounds
 
     def reserve_running(self, ending: Entry) -> None:

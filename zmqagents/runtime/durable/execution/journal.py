@@ -142,8 +142,6 @@ class Journal:
                 self._bodies[entry.index] = body
         except DecodeError as error:
             raise StoreError(f"its journal is damaged: {error}", is_permanent=True) from error
-        if rerun := set(self.job.rerun):
-            self.release(entry for entry, _ in entries if entry.index in rerun)
         if self.job.planned_ms:  # ``retry()`` undoes the failures that the rest of the journal doesn't depend on
             self.release(one for one in unused_failures(self.entries.within(())) if one.epoch != self.job.planned_ms)
 

@@ -79,8 +79,13 @@ class JobOperations:
         entry = stored = None
         if self._control.is_recording:
             entry, stored = await self._claim(scope, name, digest)
-        if stored is not None and child_of and await self._needs_new_child(stored, child_of):
+        if entry is not None and stored is not None and child_of and await self._needs_new_child(stored, child_of):
+            entry.replaces = stored.index
+            steps.inside(scope)[1].note_rerun(entry)
             token, stored = scope.new_id(stored.token, digest).hex(), None
+        while entry is not None and stored is None and token in journal.entries.tokens:
+            # A later item of a loop has sent an equal message first, since this one had failed.
+            token = scope.new_id(token, digest).hex()
         is_full = stored is None and journal.entries.operations >= MAX_STEPS
         if is_full:
             steps.audit.warn(Doubt.UNRECORDED, name)

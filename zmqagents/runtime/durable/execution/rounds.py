@@ -12,19 +12,20 @@ Only an item that is catching up looks at rounds. All other steps of one task ar
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from types import CodeType
 from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary
 
 from msgspec import Struct, field
 
-from zmqagents.runtime.durable.core.entries import Entry, EntryKind, Round
+from zmqagents.runtime.durable.core.entries import Entry, EntryKind, Round, label_of
 from zmqagents.runtime.durable.core.matching import NameUse
+from zmqagents.runtime.durable.core.warnings import Doubt
 from zmqagents.runtime.durable.execution.journal import Journal
 from zmqagents.runtime.durable.execution.stacks import acting_task, own_frames, suspended_frames
 
-_Position: TypeAlias = tuple[tuple[CodeType, int], ...]
+_Position: TypeAlias = tuple[EntryKind, tuple[tuple[CodeType, int], ...]]  # one line may submit a job and await it
 
 
 class _Progress(Struct):
@@ -34,57 +35,83 @@ class _Progress(Struct):
     round: Round | None = None
     rerun_at: _Position | None = None
     """That of a step which has run again, until the loop is back there."""
+    rerun_index: int = 0
+    """The entries before this one in the journal were made while that step's failure stood."""
     since_rerun: list[Round] = field(default_factory=list)
     """The entries from that step on. In an earlier attempt, any of them may have begun a round."""
+
+
+def _key_of(entry: Entry) -> Round:
+    return entry.kind, *entry.path[-1]
 
 
 class Rounds:
     """For the entries directly inside one step, or outside all steps. ``names`` says which are claimed."""
 
     def __init__(
-        self, journal: Journal, owner: asyncio.Task[Any] | None, names: Mapping[tuple[EntryKind, str], NameUse]
+        self,
+        journal: Journal,
+        owner: asyncio.Task[Any] | None,
+        names: Mapping[tuple[EntryKind, str], NameUse],
+        warn: Callable[[Doubt, str], None],
     ) -> None:
         self._journal = journal
         self._owner = owner
         self._names = names
+        self._warn = warn
         self._progress: WeakKeyDictionary[asyncio.Task[Any], _Progress] = WeakKeyDictionary()
         self._counts: dict[tuple[EntryKind, str], dict[Round | None, list[int]]] = {}
         """A cache: the counts of the stored entries, by name and round."""
         self.passed_over: set[int] = set()
         """The indexes of the entries that were left for a later item."""
 
-    def note_failure(self) -> None:
+    def note_failure(self, entry: Entry) -> None:
         """The current task is about to get the exception of a step."""
-        self._progress_of_task().failed_at.add(self._position())
+        self._progress_of_task().failed_at.add(self._position(entry))
 
     def note_beginning(self, entry: Entry, stored: Entry | None) -> None:
         """Set the round of an entry that has got its path."""
-        progress, position = self._progress_of_task(), self._position()
-        is_rerun = stored is not None and stored.is_rerun
+        progress, position = self._progress_of_task(), self._position(entry)
         entry.round = progress.round
-        if stored is not None and progress.rerun_at is not None and not self._has_reached(stored.round):
+        if stored is not None and self.is_of_later_item(stored):
+            self._warn(Doubt.OUT_OF_PLACE, label_of(entry))
             stored.round = entry.round  # a later replay, which finds more entries, must not decide otherwise
             self._journal.amend(stored)
-        if is_rerun or position == progress.rerun_at:
-            progress.rerun_at = position if is_rerun else None
-            progress.since_rerun.clear()
-        if is_rerun:
-            progress.failed_at.add(position)
-        key = entry.kind, *entry.path[-1]
+        if stored is not None and stored.is_rerun:
+            self.note_rerun(entry, None if stored.released else stored)
+            return
+        if position == progress.rerun_at:
+            progress.rerun_at = None
         if position in progress.failed_at:
-            progress.round = key
+            progress.round = _key_of(entry)
         if progress.rerun_at is not None:
-            progress.since_rerun.append(key)
+            progress.since_rerun.append(_key_of(entry))
+
+    def note_rerun(self, entry: Entry, outcome: Entry | None = None) -> None:
+        """An item begins to catch up. ``outcome`` is the step's new one, if an earlier attempt has stored that."""
+        progress = self._progress_of_task()
+        progress.rerun_at = self._position(entry)
+        progress.rerun_index = self._journal.loaded_count if outcome is None else outcome.index
+        progress.failed_at.add(progress.rerun_at)
+        progress.round = _key_of(entry)
+        progress.since_rerun = [progress.round]
+
+    def is_of_later_item(self, stored: Entry) -> bool:
+        """Whether an item is catching up, and has yet to reach this entry's round."""
+        return not self._has_reached(stored.round) and self._progress_of_task().rerun_at is not None
+
+    def precedes_rerun(self, stored: Entry) -> bool:
+        """Whether an item is catching up, and this entry was made before its step ran again."""
+        progress = self._progress_of_task()
+        return progress.rerun_at is not None and stored.index < progress.rerun_index
 
     def count_for(self, entry: Entry, name: str, stored: Mapping[int, Entry]) -> int:
         """The next count of a name, unless that belongs to a later item."""
         use = self._names[entry.kind, name]
         following = stored.get(use.next_count)
-        if following is None or self._has_reached(following.round):
+        if following is None or not self.is_of_later_item(following):
             return use.next_count
         progress = self._progress_of_task()
-        if progress.rerun_at is None:  # no item is catching up, so a deploy has removed that round
-            return use.next_count
         counts = self._counts_by_round(entry.kind, name, stored)
         own = [count for key in progress.since_rerun for count in counts.get(key, ()) if not use.is_claimed(count)]
         # A step after the loop has the last round too, and comes next if the loop breaks at its first success.
@@ -108,6 +135,9 @@ class Rounds:
         if key is None:
             return True
         kind, name, count = key
+        child = self._journal.entries.find("job", ((name, 0),)) if kind == "result" else None
+        if child is not None and child.released:  # another child takes its place, so nothing awaits it again
+            return True
         use = self._names.get((kind, name))
         return use is not None and use.is_claimed(count)
 
@@ -115,7 +145,7 @@ class Rounds:
         task = acting_task(self._owner)
         return _Progress() if task is None else self._progress.setdefault(task, _Progress())
 
-    def _position(self) -> _Position:
+    def _position(self, entry: Entry) -> _Position:
         task = acting_task(self._owner)
         frames = [*own_frames(), *(() if task is asyncio.current_task() else suspended_frames(task))]
-        return tuple((frame.f_code, frame.f_lineno) for frame in frames)
+        return entry.kind, tuple((frame.f_code, frame.f_lineno) for frame in frames)

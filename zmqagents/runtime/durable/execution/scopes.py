@@ -22,7 +22,6 @@ from uuid import UUID
 
 from msgspec import Struct, field
 
-from zmqagents._tasks import create_task
 from zmqagents.runtime.durable.core.entries import CallRound, Entry, Path, label_of
 from zmqagents.runtime.durable.core.message import Payload
 from zmqagents.runtime.durable.execution.control import Control
@@ -145,10 +144,11 @@ class Scope(Struct, eq=False):
 
     def add_failure(self, error: BaseException, entry: Entry) -> None:
         """One of its steps is about to raise this."""
-        marker = create_task(asyncio.sleep(0)) if is_failure(error) else None
+        # It needs asyncio's default name, which has its number.
+        marker = asyncio.ensure_future(asyncio.sleep(0)) if is_failure(error) else None
         self.failures[id(error)] = Failure(error, entry, marker)
         if self.inside is not None:
-            self.inside[1].note_failure()
+            self.inside[1].note_failure(entry)
 
     def note_beginning(self, entry: Entry, seen: int) -> None:
         """A step or a child begins, or is replayed. ``seen`` is the latest outcome of this scope so far."""

@@ -53,6 +53,7 @@ from zmqagents.runtime.durable.store.journal_records import (
 from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec, Responder
+from zmqagents.state.records import Write
 
 T = TypeVar("T")
 
@@ -477,10 +478,10 @@ class JobServer:
         job = await self._get(request)
         if not allows(job, Resumed):
             return False
-        return await self._queue_again(job, await resumption_of(self._records.store, job, request.rerun))
+        return await self._queue_again(job, *await resumption_of(self._records.store, job, request.rerun))
 
-    async def _queue_again(self, job: DurableMessage, event: JobEvent) -> bool:
-        applied, latest = await self._records.apply(job, event)
+    async def _queue_again(self, job: DurableMessage, event: JobEvent, others: Sequence[Write] = ()) -> bool:
+        applied, latest = await self._records.apply(job, event, others)
         if latest is not None:
             await self._scheduler.announce(latest)
         return applied

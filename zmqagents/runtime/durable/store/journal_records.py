@@ -195,9 +195,24 @@ async def read_journal(store: RecordStore, job: DurableMessage) -> tuple[list[tu
     return list(latest.values()), mailbox_of(job, records[0])
 
 
-async def resumption_of(store: RecordStore, job: DurableMessage, rerun: Collection[str] = ()) -> Resumed:
-    """The event that resumes a job. Raises JobError; see ``released_by_resuming``."""
-    return Resumed(released_by_resuming(job, [entry for entry, _ in (await read_journal(store, job))[0]], rerun))
+async def resumption_of(
+    store: RecordStore, job: DurableMessage, rerun: Collection[str] = ()
+) -> tuple[Resumed, list[Write]]:
+    """The event that resumes a job, and the writes that release its failures, which share a transaction with it.
+
+    So a host of release 0.4.0 runs those steps too. Raises JobError; see ``released_by_resuming``.
+    """
+    entries = [entry for entry, _ in (await read_journal(store, job))[0]]
+    event = Resumed(released_by_resuming(job, entries, rerun))
+    indexes = set(event.rerun)
+    awaited = {one.path[-1][0] for one in entries if one.index in indexes and one.kind == "result"}
+    # As in ``Journal.release``, a failed child without an id is replaced.
+    released = [
+        replace(one, released=job.entries)
+        for one in entries
+        if not one.released and (one.index in indexes or (one.has_failed and one.path[0][0] in awaited))
+    ]
+    return event, [entry_write(journal_of(job.key), one, None) for one in released]
 
 
 async def _read_named_children(store: RecordStore, job: DurableMessage) -> list[DurableMessage | None]:

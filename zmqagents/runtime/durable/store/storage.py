@@ -203,12 +203,13 @@ class MessageStore:
         """Replace or delete ``old``, unless it has changed since it was read."""
         return await self._write(*replacement(old, new))
 
-    async def apply(self, message: DurableMessage, event: JobEvent) -> Swap:
-        """As ``swap``, with what the event makes of the message now."""
-        return await self.swap(message, apply(message, event, now_ms=self.clock.now_ms()).message)
+    async def apply(self, message: DurableMessage, event: JobEvent, others: Sequence[Write] = ()) -> Swap:
+        """As ``swap``, with what the event makes of the message now. ``others`` share its transaction."""
+        new = apply(message, event, now_ms=self.clock.now_ms()).message
+        return await self._write(*replacement(message, new), others)
 
-    async def _write(self, write: Write, new: DurableMessage | None) -> Swap:
-        [applied] = await self.store.transact([Transaction([write])])
+    async def _write(self, write: Write, new: DurableMessage | None, others: Sequence[Write] = ()) -> Swap:
+        [applied] = await self.store.transact([Transaction([write, *others])])
         return Swap(applied, new if applied else await self.get(write.key))
 
     async def delete(self, keys: Iterable[str]) -> None:
@@ -257,9 +258,12 @@ class MessageStore:
         async for records in by_prefix(self.store.list_records, prefix):
             yield messages_in(records)
 
-    async def swap_with_notice(self, old: DurableMessage, new: DurableMessage | None) -> bool:
+    async def swap_with_notice(
+        self, old: DurableMessage, new: DurableMessage | None, others: Sequence[Write] = ()
+    ) -> bool:
         """As ``swap``, for a tool outside the cluster: hosts learn of the change with their next sweep."""
-        return all(await self.store.transact([Transaction([replacement(old, new)[0], self._notice_of(old)])]))
+        writes = [replacement(old, new)[0], self._notice_of(old), *others]
+        return all(await self.store.transact([Transaction(writes)]))
 
     async def notify_hosts(self, outdated: Iterable[DurableMessage]) -> None:
         """As ``swap_with_notice``, for messages that the tool has changed already."""

@@ -75,6 +75,7 @@ _nodes = st.recursive(_leaves, _compounds, max_leaves=4)
 _batches = st.tuples(
     st.just("batch"),
     st.sampled_from([(0,), (1,), (0, 1), (0, 2)]),
+    st.lists(st.sampled_from([("child",), ("signal",), ("step", 0)]), max_size=1),
     st.lists(_effects | _readings | _waits | _nested, min_size=1, max_size=2),
 )
 
@@ -424,10 +425,11 @@ class Run:
             value = await self.node(body, f"{name}.0", f"{place}#{item}", value)
         return value
 
-    async def _batch(self, name, place, value, failing, body):
+    async def _batch(self, name, place, value, failing, head, body):
         """It goes on after a failed item. All items use the same names."""
         errors = []
         for item in range(3):
+            await self.node(("sequence", head), f"{name}.2", f"{place}#{item}.2", value)
             try:
                 await self._flaky(f"{name}.0", f"{place}#{item}.0", value, item in failing)
             except RefusedError as error:

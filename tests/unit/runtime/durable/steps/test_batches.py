@@ -7,9 +7,10 @@ import sys
 from itertools import product
 
 import pytest
+from autogen_core import AgentId
 
-from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, calls, flaky, paid, script, warnings_of
-from zmqagents import JobFailedError, RemoteCallError, Retry, durable_sleep, step, wait_for_signal
+from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, calls, flaky, paid, script, scripts, warnings_of
+from zmqagents import JobFailedError, RemoteCallError, Retry, durable_sleep, step, wait_for_job, wait_for_signal
 from zmqagents.runtime.dispatch import failures
 
 if sys.version_info < (3, 11):
@@ -86,6 +87,11 @@ async def with_a_child(agent, item):
     return await step(f"note-{item}", paid, await child.message())
 
 
+async def with_equal_children(agent, item):
+    await agent.runtime.submit("next", SOLOIST, in_s=600)
+    return await step(f"ship-{item}", paid, f"ship {item}")
+
+
 def shipped_once(items):
     return repr([f"ship {item} 1" for item in range(items)])
 
@@ -95,6 +101,48 @@ def shipped_once(items):
 async def test_item_that_succeeds_in_a_retry_gets_steps_of_its_own(host, then, failings):
     job = await host.submit(batch_of(failings, then), ACTOR, retry=AGAIN)
     assert (await job.result(), await warnings_of(job), calls["report"]) == (shipped_once(len(failings)), (), 1)
+
+
+async def test_equal_messages_of_items_are_different_children(host):
+    job = await host.submit(batch_of((1, 0, 0), with_equal_children), ACTOR, retry=AGAIN)
+    assert (await warnings_of(job), len([one async for one in host.jobs(SOLOIST)])) == ((), 3)
+
+
+@pytest.mark.parametrize("failing", ["a", "b", "ab", "bc"])
+@pytest.mark.parametrize("fails_in", ["step", "child"])
+async def test_children_around_the_failure_and_between_loops_are_each_submitted_once(host, failing, fails_in):
+    async def departments(agent):
+        async def note(text):
+            return await (await agent.runtime.submit(text, SOLOIST, in_s=600)).message()
+
+        errors, notes = [], []
+        for department in ["ab", "cd"]:
+            for item in department:
+                notes.append(await note(f"start {item}"))
+                try:
+                    if fails_in == "step":
+                        await step("charge", flaky, item, int(item in failing))
+                    else:
+                        await wait_for_job(await agent.runtime.submit(f"charge_{item}", AgentId("actor", "cashier")))
+                    notes.append(await note(f"slip {item}"))
+                except ConnectionError as error:
+                    errors.append(error)
+            notes.append(await note(f"report {department}"))
+        if errors:
+            raise ExceptionGroup("items have failed", errors)
+        await durable_sleep("replay", 0.05)
+        return notes
+
+    for item in "abcd":
+        scripts[f"charge_{item}"] = lambda _, item=item: flaky(item, int(item in failing))
+    job = await host.submit(script(departments), ACTOR, retry=AGAIN)
+    expected = [
+        text
+        for one, other in ["ab", "cd"]
+        for text in (f"start {one}", f"slip {one}", f"start {other}", f"slip {other}", f"report {one}{other}")
+    ]
+    assert (await job.result(), await warnings_of(job)) == (repr(expected), ())
+    assert len([one async for one in host.jobs(SOLOIST)]) == len(expected)
 
 
 async def test_items_that_are_alike_each_get_a_step(host):
