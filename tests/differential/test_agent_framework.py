@@ -2,8 +2,11 @@
 
 import asyncio
 import uuid
+from collections import Counter, deque
 from dataclasses import dataclass, field
+from datetime import datetime
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import pytest
 from pydantic import BaseModel
@@ -251,6 +254,26 @@ def with_basket(_turn=None):
 @patterns.add("Shop", options={"options": with_basket}, unhosted=lambda hosted: unhosted(hosted, with_basket))
 def tool_that_changes_its_runtime_arguments(probe):
     return shopper(probe, lambda context: context.kwargs["basket"])
+
+
+def with_notes(_turn=None):
+    return {"function_invocation_kwargs": {"notes": {"counts": Counter(), "log": deque()}, "queue": deque(maxlen=2)}}
+
+
+@patterns.add("Shop", options={"options": with_notes}, unhosted=lambda hosted: unhosted(hosted, with_notes))
+def tool_that_leaves_standard_values_and_a_live_object(probe):
+    async def add(item: str, context: FunctionInvocationContext) -> str:
+        await probe.tool("add", item=item)
+        notes, queue, state = context.kwargs["notes"], context.kwargs["queue"], context.session.state
+        seen = repr([notes["counts"], notes["log"], notes.get("at"), queue, state.get("counts")])
+        state.setdefault("counts", Counter())[item] += 1
+        notes["counts"][item] += 1
+        notes["log"].append(item)
+        notes.update(at=datetime(2030, 1, 2, tzinfo=ZoneInfo("Europe/Berlin")), connection=Connection())
+        queue.append(item)
+        return seen
+
+    return agent("shop", probe, *({"add": {"item": item}} for item in "ab"), tools=[add])
 
 
 @patterns.add("Pay", "Again")

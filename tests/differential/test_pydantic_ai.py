@@ -3,7 +3,11 @@
 import asyncio
 import json
 import uuid
+from collections import Counter, defaultdict, deque
 from dataclasses import dataclass, field
+from datetime import datetime, timedelta
+from pathlib import Path
+from zoneinfo import ZoneInfo
 
 import pytest
 from mcp.server.fastmcp import FastMCP
@@ -330,15 +334,35 @@ def tools_change_deps(probe):
     return Agent(model, tools=[add], instructions=summary, deps_type=Session)
 
 
-@patterns.add("Log in", repeats=("log_in",), warning=r"repeats tool log_in: it changes deps\.user")
+@patterns.add("Buy")
+def tools_put_standard_values_into_deps(probe):
+    async def begin(ctx: RunContext[Session]) -> str:
+        await probe.tool("begin")
+        ctx.deps.user = (datetime(2030, 1, 2, tzinfo=ZoneInfo("Europe/Berlin")), PNG, Path("ann"), timedelta(1))
+        ctx.deps.cart, ctx.deps.total = defaultdict(deque), Counter()
+        return "begun"
+
+    async def add(ctx: RunContext[Session]) -> str:
+        await probe.tool("add")
+        ctx.deps.cart["tea"].append(Item(3))
+        ctx.deps.total["tea"] += 3
+        return "added"
+
+    def summary(ctx: RunContext[Session]) -> str:
+        return repr([ctx.deps.user, ctx.deps.cart, ctx.deps.total])
+
+    return Agent(scripted(probe, call("begin"), call("add"), "Done."), tools=[begin, add], instructions=summary)
+
+
+@patterns.add("Log in")
 def tool_puts_an_opaque_object_into_deps(probe):
     async def log_in(ctx: RunContext[Session]) -> str:
         await probe.tool("log_in")
-        ctx.deps.user = asyncio.Event()
+        ctx.deps.lock, ctx.deps.user = asyncio.Lock(), "bob"
         return "ok"
 
     model = scripted(probe, call("log_in"), call("pay"), "Done.")
-    return Agent(model, tools=[log_in, tool(probe, "pay")], instructions=lambda ctx: type(ctx.deps.user).__name__)
+    return Agent(model, tools=[log_in, tool(probe, "pay")], instructions=lambda ctx: ctx.deps.user)
 
 
 @patterns.add("Transfer")

@@ -4,14 +4,20 @@ import datetime as dt
 import enum
 import json
 import threading
+from collections import Counter, OrderedDict, defaultdict, deque
 from dataclasses import dataclass, field
 from decimal import Decimal
+from fractions import Fraction
 from functools import cached_property
+from pathlib import Path, PurePosixPath
 from types import SimpleNamespace
+from typing import NamedTuple
 from uuid import uuid4
+from zoneinfo import ZoneInfo
 
 import pytest
-from pydantic import BaseModel, field_validator
+from autogen_core import AgentId
+from pydantic import BaseModel, SecretStr, field_validator
 from pydantic_ai import Agent
 from pydantic_ai.models.test import TestModel as AutomaticModel
 
@@ -22,6 +28,11 @@ from zmqagents.conversations.replay.values import pack, unpack
 
 class Colour(enum.Enum):
     RED = "red"
+
+
+class Point(NamedTuple):
+    x: int
+    y: int
 
 
 class Price(BaseModel):
@@ -76,11 +87,19 @@ def replayed(tool, create=Deps):
         Colour.RED,
         Price(cents=3),
         User("ann"),
+        dt.datetime(2030, 1, 2, tzinfo=ZoneInfo("Europe/Berlin")),
+        (b"\xff", bytearray(b"a"), Path("a"), dt.timedelta(1), Fraction(1, 3), 1j, AgentId("a", "b"), SecretStr("s")),
+        Counter(tea=2),
+        OrderedDict(b=1, a=2),
+        defaultdict(list, users=[User("ann")]),
+        deque([Price(cents=1)], maxlen=2),
+        Point(1, 2),
     ],
     ids=lambda value: type(value).__name__,
 )
 def test_value_comes_back_equal(value):
-    assert unpack(json.loads(json.dumps(pack(value), allow_nan=False))) == value
+    restored = unpack(json.loads(json.dumps(pack(value), allow_nan=False)))
+    assert (restored, repr(restored)) == (value, repr(value))
 
 
 def test_cycle_or_local_class_is_refused():
@@ -139,9 +158,45 @@ async def test_running_an_agent_in_deps_is_no_change():
     assert watcher.take_changes() == []
 
 
-def test_opaque_value_is_refused_with_its_name():
-    with pytest.raises(TypeError, match=r"it changes deps\.session\.lock"):
-        changes_by(lambda deps: setattr(deps.session, "lock", threading.Lock()), Deps())
+def test_opaque_value_is_lost_with_a_warning_and_the_other_changes_are_made(caplog):
+    def tool(deps):
+        deps.session.lock = threading.Lock()
+        deps.session.count = 1
+
+    assert replayed(tool).session.count == 1
+    assert "change of deps.session.lock is not made again: this lock can't be rebuilt" in caplog.text
+
+
+class Basket:
+    def __init__(self):
+        self.items = []
+        self._cache = {}
+
+
+def test_change_inside_an_ordinary_object_gets_a_warning_unless_that_has_survived(caplog):
+    first = SimpleNamespace(basket=(basket := Basket()))
+    assert changes_by(lambda deps: deps.basket._cache.update(key=1), first) == []
+    changes = changes_by(lambda deps: deps.basket.items.append("tea"), first)
+    DepsWatcher({"deps": SimpleNamespace(basket=basket)}).apply(changes)
+    assert caplog.text == ""
+    DepsWatcher({"deps": SimpleNamespace(basket=Basket())}).apply(changes)
+    assert "change of deps.basket is not made again: this Basket can't be rebuilt" in caplog.text
+
+
+def test_long_list_is_restored_and_one_that_is_too_long_gets_a_warning(caplog):
+    assert replayed(lambda deps: deps.cart.append(1), lambda: Deps(cart=[0] * 20_000)).cart[-1] == 1
+    assert caplog.text == ""
+    replayed(lambda deps: deps.cart.append(1), lambda: Deps(cart=[0] * 100_000))
+    assert "change of deps.cart is not made again: it has a cycle or over 100,000 items" in caplog.text
+
+
+def test_change_that_release_0_4_0_has_stored_is_made_again():
+    """That release took the path, whose digest is in ``before``, for an opaque object."""
+    deps = Deps(cart=[PurePosixPath("old")])
+    change = {"path": ["deps", "cart"], "value": [{"scalar": "Decimal", "text": "1.5"}], "object": "gone"}
+    change |= {"before": "61fc02b94566a4e59f0ddab6a4d2269d", "after": "28ab27438a4d4cb6d390192a1af651b6"}
+    DepsWatcher({"deps": deps}).apply([change | {"is_in_place": False, "is_uncertain": False}])
+    assert deps.cart == [Decimal("1.5")]
 
 
 def test_value_that_has_changed_meanwhile_is_left_alone_with_a_warning(caplog):

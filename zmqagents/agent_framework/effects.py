@@ -2,6 +2,8 @@
 
 A session belongs to the attempt. Any other object, such as a tool's keyword argument, may have outlived the attempt or
 be shared with other turns. Its member is restored only if this attempt has found it as the recorded one did.
+
+A change that can't be stored or restored gives a warning in the replay. The step has finished, and doesn't run again.
 """
 
 from __future__ import annotations
@@ -13,7 +15,9 @@ import numbers
 import pathlib
 import time
 import uuid
+from collections import deque
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -23,9 +27,16 @@ from pydantic import BaseModel
 from zmqagents.agent_framework import checkpoints
 from zmqagents.agent_framework.sessions import read_state, write_state
 from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.replay.survivors import current_survivors
+from zmqagents.conversations.replay.values import MUTABLE_CONTAINERS, Packed, pack, refill, unpack
 from zmqagents.conversations.turn import digest_of
+from zmqagents.errors import SerializationError
+from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
+from zmqagents.runtime.serialization.state import decode_state, encode_state, is_json
 
-_WHOLE = ""  # the only member of a list or a set
+UNSTORABLE = (TypeError, ValueError, RecursionError)
+
+_WHOLE = ""  # the only member of a container other than a dictionary
 _SCALARS = frozenset({str, bytes, int, float, bool, type(None)})
 _VALUES = (datetime.date, datetime.time, datetime.timedelta, enum.Enum, numbers.Number, pathlib.PurePath, uuid.UUID)
 
@@ -34,8 +45,8 @@ _VALUES = (datetime.date, datetime.time, datetime.timedelta, enum.Enum, numbers.
 class _Attempt:
     """What the steps of an attempt share."""
 
-    initial: dict[str, dict[Any, str]] = dataclasses.field(default_factory=dict)
-    """The digests of each holder's members, before the first step that could change them."""
+    initial: dict[str, dict[Any, list[str | None]]] = dataclasses.field(default_factory=dict)
+    """The ``_digests_of`` each holder's members, before the first step that could change them."""
     applied: dict[tuple[object, Any], int] = dataclasses.field(default_factory=dict)
     """Of parallel steps that have changed one member, the last to finish has recorded the changes of all."""
 
@@ -49,22 +60,20 @@ class Holder:
 
     value: Any
     includes: Callable[[Any, Any], bool] = lambda _name, _member: True
+    is_shared: bool = False
+    """Whether other turns usually change it too, so that a replay is expected to find other values."""
 
     def members(self) -> dict[Any, Any]:
         """By name."""
-        if isinstance(self.value, list | set):
+        if isinstance(self.value, list | set | deque):
             return {_WHOLE: self.value}
         return {name: one for name, one in _members_of(self.value).items() if self.includes(name, one)}
 
     def assign(self, name: Any, new: Any) -> None:
         """A container is changed in place, since others refer to it: a context provider to its part of the session."""
         old: Any = self.members().get(name)
-        is_same_class = type(old) is type(new)
-        if is_same_class and isinstance(old, list):
-            old[:] = new
-        elif is_same_class and isinstance(old, dict | set):
-            old.clear()
-            old.update(new)
+        if type(old) is type(new) and isinstance(old, MUTABLE_CONTAINERS):
+            refill(old, new)
         elif isinstance(self.value, dict):
             self.value[name] = new
         else:
@@ -83,32 +92,67 @@ class StepEffects:
         self._session = Holder({} if session is None else session.state)
         self._holders = holders
         self._before: dict[str | None, dict[Any, Any]] = {}
+        self._lost: list[str] = []
+        self._survivors = current_survivors()
         for label in holders.keys() - self._attempt.initial.keys():
-            self._attempt.initial[label] = {name: digest_of(one) for name, one in self._outline(label).items()}
+            self._attempt.initial[label] = {name: _digests_of(one) for name, one in holders[label].members().items()}
 
     def begin(self) -> None:
         """The step runs."""
         self._before = {label: self._outline(label) for label in (None, *self._holders)}
 
+    def lose(self, what: str, error: Exception) -> None:
+        """The step's change of this can't be stored."""
+        self._lost.append(f"a replayed step's change of {what} is not made again: {error!s:.200}")
+
     def dump(self) -> dict[str, Any]:
-        """The changes since ``begin``. Raises TypeError or ValueError if one can't be stored."""
+        """The changes since ``begin``."""
         changed, dropped = self._changes(None)
-        record = {"changed": write_state(changed), "dropped": dropped, "order": time.time_ns()}
+        record: dict[str, Any] = {"changed": {}, "dropped": dropped, "order": time.time_ns()}
+        for name, value in changed.items():
+            try:
+                _dump_session_member(record, str(name), value)
+            except UNSTORABLE as error:
+                self.lose(f"session.state[{name!r}]", error)
         for label in self._holders:
-            changed, dropped = self._changes(label)
-            for name in (*changed, *dropped):
+            self._dump_holder(record, label)
+        return record | ({"lost": self._lost} if self._lost else {})
+
+    def _dump_holder(self, record: dict[str, Any], label: str) -> None:
+        changed, dropped = self._changes(label)
+        if changed or dropped:
+            record.setdefault("tokens", {})[label] = self._survivors.token_of(self._holders[label].value)
+        for name in (*changed, *dropped):
+            try:
                 value = [checkpoints.dump(changed[name])] if name in changed else []
-                record.setdefault("objects", []).append([label, name, self._attempt.initial[label].get(name), value])
-        return record
+            except UNSTORABLE as error:
+                self.lose(f"{name!r} in {label}", error)
+                continue
+            record.setdefault("objects", []).append([label, name, self._initial(label, name)[0], value])
 
     def replay(self, record: Mapping[str, Any]) -> None:
         """The inverse of ``dump``."""
-        changed, state = read_state(record["changed"]), self._session
-        for name in (*changed, *record["dropped"]):
+        for text in record.get("lost", ()):
+            warn_of_tool_change(text)
+        state = self._session
+        changed = read_state(record.get("changed", {}))
+        changed |= {name: unpack(data) for name, data in record.get("packed", {}).items()}
+        for name in (*changed, *record.get("dropped", ())):
             self._apply(id(state.value), state, name, [changed[name]] if name in changed else [], record["order"])
         for label, name, initial, value in record.get("objects", ()):
-            if label in self._holders and self._attempt.initial[label].get(name) == initial:
-                self._apply(label, self._holders[label], name, checkpoints.load(value), record["order"])
+            if (holder := self._holders.get(label)) is None:
+                continue
+            has_survived = self._survivors.has_survived(record.get("tokens", {}).get(label, ""), holder.value)
+            if initial in self._initial(label, name):
+                self._apply(label, holder, name, checkpoints.load(value), record["order"])
+            elif not has_survived and not holder.is_shared:
+                warn_of_tool_change(
+                    f"a replayed step's change of {name!r} in {label} is not made again: the attempt began with"
+                    " another value"
+                )
+
+    def _initial(self, label: str, name: Any) -> list[str | None]:
+        return self._attempt.initial[label].get(name, [None])
 
     def _apply(self, label: object, holder: Holder, name: Any, value: list[Any], order: int) -> None:
         if self._attempt.applied.get((label, name), 0) <= order:
@@ -134,7 +178,7 @@ class StepEffects:
 def is_data(value: object) -> bool:
     """Whether changes to it are looked for. Any other object is a service, such as a client, and is outside the run."""
     is_instance = dataclasses.is_dataclass(value) and not isinstance(value, type)
-    return is_instance or isinstance(value, dict | list | set | BaseModel | AgentSession)
+    return is_instance or isinstance(value, dict | list | set | deque | BaseModel | AgentSession)
 
 
 def _members_of(value: Any) -> Mapping[Any, Any]:
@@ -145,7 +189,43 @@ def _members_of(value: Any) -> Mapping[Any, Any]:
     return {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
 
 
-def _outline_of(value: Any, outer: tuple[int, ...], *, is_all_data: bool) -> Any:
+def dump_record(record: dict[str, Any]) -> dict[str, Any]:
+    """A journal would return a nested ``Counter`` as a dictionary, so such members are also stored as a state."""
+    members = ((name, record.get(name)) for name in ("objects", "calls", "state", "workflows"))
+    typed = {name: value for name, value in members if not is_json([value]) and _fits_a_state(value)}
+    return record | {"typed": encode_state(typed).decode()} if typed else record
+
+
+def load_record(record: dict[str, Any]) -> dict[str, Any]:
+    """The inverse of ``dump_record``."""
+    return record | decode_state(record["typed"].encode()) if "typed" in record else record
+
+
+def _dump_session_member(record: dict[str, Any], name: str, value: Any) -> None:
+    """The framework's form turns a ``Counter`` or a tuple into plain JSON, and leaves unknown objects as they are."""
+    written = write_state(value)
+    is_written = _fits_a_state(written)
+    if is_written:
+        record["changed"][name] = written
+    loses_types = not is_json([value]) and _fits_a_state(value)
+    if loses_types or not is_written:
+        record.setdefault("packed", {})[name] = pack(value)
+
+
+def _fits_a_state(value: Any) -> bool:
+    try:
+        encode_state({"value": value})
+    except SerializationError:
+        return False
+    return True
+
+
+def _digests_of(member: Any) -> list[str | None]:
+    """The second is the one that release 0.4.0 would have stored."""
+    return [digest_of(_outline_of(member, (), is_all_data=False, extended=extended)) for extended in (True, False)]
+
+
+def _outline_of(value: Any, outer: tuple[int, ...], *, is_all_data: bool, extended: bool = True) -> Any:
     """A copy for comparison. A session holds nothing but data, in any class that was registered for it."""
     if type(value) in _SCALARS:
         return value
@@ -153,14 +233,17 @@ def _outline_of(value: Any, outer: tuple[int, ...], *, is_all_data: bool) -> Any
         return id(value), dict(value.additional_properties)
     if id(value) in outer:
         return None
-    outer = (*outer, id(value))
-    if isinstance(value, list | tuple):
-        return [_outline_of(item, outer, is_all_data=is_all_data) for item in value]
+    outline = partial(_outline_of, outer=(*outer, id(value)), is_all_data=is_all_data, extended=extended)
+    if isinstance(value, list | tuple) or (extended and isinstance(value, deque)):
+        return [outline(item) for item in list(value)]
     if isinstance(value, set | frozenset):
         return sorted(map(repr, value))
     if isinstance(value, Message):
         return [value.role, value.text]
     if is_data(value) or (is_all_data and hasattr(value, "__dict__") and not isinstance(value, enum.Enum)):
         members = list(_members_of(value).items())
-        return [[str(name), _outline_of(item, outer, is_all_data=is_all_data)] for name, item in members]
-    return repr(value) if isinstance(value, _VALUES) else type(value).__name__
+        return [[str(name), outline(item)] for name, item in members]
+    if isinstance(value, _VALUES):
+        return repr(value)
+    packed = Packed(value, extended=extended)
+    return type(value).__name__ if packed.opaque else packed.data

@@ -18,7 +18,7 @@ from typing import Any
 from agent_framework import Executor, FunctionExecutor, Workflow, WorkflowAgent, WorkflowContext, WorkflowEvent
 
 from zmqagents.agent_framework import checkpoints
-from zmqagents.agent_framework.effects import Holder, StepEffects
+from zmqagents.agent_framework.effects import UNSTORABLE, Holder, StepEffects, dump_record, load_record
 from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.objects import setting
 from zmqagents.conversations.private_names import require_names
@@ -91,19 +91,24 @@ async def _handler_step(
         if any(isinstance(one, Workflow | WorkflowAgent) for one in vars(executor).values()):
             turn.decline("it runs a workflow of its own")
         try:
-            state = await executor.on_checkpoint_save() if has_checkpoint else {}
-            return {**effects.dump(), "calls": log.dump(), "state": checkpoints.dump(state)}
-        except Exception as error:  # noqa: BLE001 - on_checkpoint_save may raise anything
-            turn.decline(f"what it has sent or changed can't be stored: {error}")
+            calls = log.dump()
+        except UNSTORABLE as error:  # the workflow can't continue without its messages
+            turn.decline(f"what it has sent can't be stored: {error}")
             return {}
+        try:
+            state = checkpoints.dump(await executor.on_checkpoint_save() if has_checkpoint else {})
+        except Exception as error:  # noqa: BLE001 - on_checkpoint_save may raise anything
+            effects.lose(f"the state of executor {executor.id}", error)
+            return {**effects.dump(), "calls": calls}
+        return {**effects.dump(), "calls": calls, "state": state}
 
-    record = await turn.step(f"executor{path.get()}", run)
+    record = await turn.step(f"executor{path.get()}", run, dump=dump_record, load=load_record)
     if errors:
         raise errors[0]
     if has_run:
         return
     effects.replay(record)
-    if has_checkpoint:
+    if has_checkpoint and "state" in record:
         await executor.on_checkpoint_restore(checkpoints.load(record["state"]))
     for method, arguments in checkpoints.load(record["calls"]):
         await _repeat(context, method, arguments)
@@ -127,7 +132,7 @@ class _ContextLog:
             given = inspect.signature(method).bind(*arguments, **options).arguments
             try:  # at once, since the receiver may change a message
                 self._calls.append(checkpoints.dump([method.__name__, _storable(method.__name__, given)]))
-            except (TypeError, ValueError, RecursionError) as error:
+            except UNSTORABLE as error:
                 self._failure = error
             return method(*arguments, **options)
 

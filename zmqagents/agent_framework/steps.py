@@ -30,10 +30,11 @@ from agent_framework.exceptions import UserInputRequiredException
 
 from zmqagents.agent_framework import checkpoints, executors, guardrails
 from zmqagents.agent_framework.contents import agents_in_tool, workflows_with_history
-from zmqagents.agent_framework.effects import Holder, StepEffects, is_data
+from zmqagents.agent_framework.effects import Holder, StepEffects, dump_record, is_data, load_record
 from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.messages import ToolCall, ToolResult, Usage
+from zmqagents.conversations.model_streams import may_require_stream, warn_of_missing_usage
 from zmqagents.conversations.objects import iterate_with, setting
 from zmqagents.conversations.private_names import require_names
 from zmqagents.conversations.turn import digest_of
@@ -98,14 +99,14 @@ def _recorded_model_call(original: Callable[..., Any]) -> Callable[..., Any]:
         turn = current_context()
         if turn is None or _is_in_call.get():
             return original(self, *arguments, **options)
-        call = _ModelCall(turn, lambda: original(self, *arguments, **options), options)
+        call = _ModelCall(turn, partial(original, self, *arguments, **options), options)
         return ResponseStream(call.stream(), finalizer=call.finalize) if options.get("stream") else call.run()
 
     return inner_get_response
 
 
 class _ModelCall:
-    def __init__(self, turn: TurnContext, call: Callable[[], Any], arguments: Mapping[str, Any]) -> None:
+    def __init__(self, turn: TurnContext, call: Callable[..., Any], arguments: Mapping[str, Any]) -> None:
         options = arguments["options"]
         self._turn = turn
         self._call = call
@@ -119,13 +120,29 @@ class _ModelCall:
         return ChatResponse.from_dict({**record, **({"response_format": self._format} if self._format else {})})
 
     async def run(self) -> ChatResponse[Any]:
-        response: ChatResponse[Any] = await self._turn.step(self._name, self._outcome, **self._how)
+        response: ChatResponse[Any] = await self._turn.step(self._name, self._request, **self._how)
         return response
 
-    async def _outcome(self) -> Any:
+    async def _request(self) -> Any:
+        try:
+            return await self._outcome()
+        except Exception as error:
+            if not may_require_stream(error):
+                raise
+        return await self._response_from_stream()
+
+    async def _response_from_stream(self) -> Any:
+        stream = await self._outcome(stream=True)
+        if not isinstance(stream, ResponseStream):  # the client ignores that argument
+            return stream
+        with setting(_is_in_call, value=True):
+            async with stream:
+                return await stream.get_final_response()
+
+    async def _outcome(self, **changed: Any) -> Any:
         """The provider's response, or its stream."""
         with setting(_is_in_call, value=True):
-            given = self._call()
+            given = self._call(**changed)
             return given if isinstance(given, ResponseStream) or not inspect.isawaitable(given) else await given
 
     async def stream(self) -> AsyncIterator[ChatResponseUpdate]:
@@ -138,6 +155,8 @@ class _ModelCall:
                     async for update in iterate_with(_is_in_call, value=True, items=stream):
                         yield update
                     step.result = await stream.get_final_response()
+                if _usage_of(step.result) == Usage():
+                    warn_of_missing_usage(self._turn)
         self._response = step.result
 
     def finalize(self, updates: Any) -> ChatResponse[Any]:
@@ -247,16 +266,24 @@ class _ToolCall:
             if is_data(value) and name not in ("middleware", "session") and not name.startswith("_"):
                 yield f"argument {name}", Holder(value)
         if self._tool is not None and (self._tool.max_invocations or self._tool.max_invocation_exceptions):
-            yield f"tool {self._tool.name}{executors.path.get()}", Holder(self._tool, _is_counter)
+            yield f"tool {self._tool.name}{executors.path.get()}", Holder(self._tool, _is_counter, is_shared=True)
         pipeline = self._options["middleware_pipeline"]
         for number, middleware in enumerate(() if pipeline is None else pipeline._middleware):
-            yield f"{type(middleware).__name__} {number}{executors.path.get()}", Holder(middleware, _is_counter)
+            yield (
+                f"{type(middleware).__name__} {number}{executors.path.get()}",
+                Holder(middleware, _is_counter, is_shared=True),
+            )
 
     async def take_step(self) -> tuple[Content, bool]:
         """Returns the result, and whether middleware has ended the loop of tool calls with it."""
         name = f"tool {self._call.name}{executors.path.get()}:{self._call.call_id}"
         record = await self._turn.step(
-            name, self._run, is_failure=lambda one: one["result"].get("exception") is not None
+            name,
+            self._run,
+            dump=lambda one: {**dump_record(one), "result": to_dict(one["result"])},
+            load=lambda one: {**load_record(one), "result": Content.from_dict(one["result"])},
+            is_failure=lambda one: one["result"].exception is not None,
+            placeholder=self._placeholder,
         )
         if self._result is not None:
             return self._result, self._is_last
@@ -264,9 +291,12 @@ class _ToolCall:
         self._change_tools([], record.get("removed", ()))
         for workflow, saved in zip(self._workflows, record["workflows"], strict=False):
             await checkpoints.restore(workflow, saved)
-        result = Content.from_dict(record["result"])
+        result: Content = record["result"]
         result.id = result.id and self._call.id  # the framework generates these anew in each run
         return result, record.get("is_last", False)
+
+    def _placeholder(self, text: str) -> dict[str, Any]:
+        return {"result": Content.from_function_result(self._call.call_id or "", result=text), "workflows": []}
 
     async def _run(self) -> dict[str, Any]:
         # The tool gets a list of its own, so that what it adds and removes is not mixed with a parallel tool's.
@@ -286,11 +316,7 @@ class _ToolCall:
             self._turn.decline("it has ended with a request")
         elif any(type(one) is not dict for one in workflows):
             self._turn.decline("it has a workflow that can't be persisted")
-        try:
-            record = {**self._effects.dump(), "workflows": workflows, "result": to_dict(self._result)}
-        except (TypeError, ValueError, RecursionError) as error:
-            self._turn.decline(f"what it has changed can't be stored: {error}")
-            return {"result": {}}
+        record = {**self._effects.dump(), "workflows": workflows, "result": self._result}
         return record | {key: value for key, value in (("removed", removed), ("is_last", self._is_last)) if value}
 
     async def _outcome(self, options: Mapping[str, Any]) -> Content:

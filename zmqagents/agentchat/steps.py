@@ -124,8 +124,13 @@ async def _tool_step(turn: TurnContext, execute: Callable[..., Any], options: di
         events = [list(write(event)) for event in tee.events]
         return {**record, "events": events} if events else record
 
+    def placeholder(text: str) -> dict[str, Any]:
+        return FunctionExecutionResult(content=text, name=call.name, call_id=call.id, is_error=False).model_dump()
+
     name = f"tool {call.name} {options['agent_name']}:{call.id}"
-    record = await turn.step(name, run, dump=dump, is_failure=lambda one: bool(one["is_error"]))
+    record = await turn.step(
+        name, run, dump=dump, is_failure=lambda one: bool(one["is_error"]), placeholder=placeholder
+    )
     if results:
         return results[0]
     for event in record.get("events", ()):

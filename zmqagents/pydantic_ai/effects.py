@@ -78,10 +78,7 @@ def observing(ctx: RunContext[Any], watcher: DepsWatcher) -> Iterator[RunEffects
     try:
         with _observing_usage(ctx.usage):
             yield effects
-        try:
-            effects.changes = watcher.take_changes()
-        except TypeError as error:
-            effects.obstacle = str(error)
+        effects.changes = watcher.take_changes()
     finally:
         watcher.end()
         _running.reset(previous)

@@ -68,8 +68,13 @@ def load_outcome(record: dict[str, Any]) -> ToolOutcome:
     result = None if "raised" in record else _load_result(record)
     if "effects" in record:
         return ToolOutcome(result, raised, record["effects"], is_replayed=True)
-    # Release 0.3.0 stored no effects. Each call that returns has this one.
-    return ToolOutcome(result, raised, {} if raised else {"usage": Packed({"tool_calls": 1}).data}, is_replayed=True)
+    # Release 0.3.0 stored no effects.
+    return ToolOutcome(raised=raised, is_replayed=True) if raised else outcome_without_effects(result)
+
+
+def outcome_without_effects(result: Any) -> ToolOutcome:
+    """A replayed one. It has only the effect of each call that returns."""
+    return ToolOutcome(result, effects={"usage": Packed({"tool_calls": 1}).data}, is_replayed=True)
 
 
 def _dump_result(result: Any) -> dict[str, Any]:

@@ -16,9 +16,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache, wraps
 from typing import Any, TypeVar
+from weakref import WeakKeyDictionary
 
 from pydantic_ai import Agent, ApprovalRequired, CallDeferred, DeferredToolRequests, ModelRetry, RunContext
 from pydantic_ai.agent import AbstractAgent
@@ -32,12 +33,12 @@ from pydantic_ai.toolsets import AbstractToolset
 from zmqagents.conversations import TextDelta, ToolCall, ToolResult, TurnContext, current_context
 from zmqagents.conversations.replay.deps import DepsWatcher
 from zmqagents.conversations.replay.values import add_services, fields_of, pack, unpack
-from zmqagents.errors import ConfigError
+from zmqagents.errors import ConfigError, MessageTooLargeError
 from zmqagents.pydantic_ai import delegates, effects
 from zmqagents.pydantic_ai.approvals import ask_for
 from zmqagents.pydantic_ai.models import ModelCalls, RecordedModel
 from zmqagents.pydantic_ai.outputs import can_defer, capabilities_of, handles_deferred_calls, may_reject_text
-from zmqagents.pydantic_ai.records import SIGNALS, ToolOutcome, dump_outcome, load_outcome
+from zmqagents.pydantic_ai.records import SIGNALS, ToolOutcome, dump_outcome, load_outcome, outcome_without_effects
 from zmqagents.pydantic_ai.waiting import WaitableCall
 
 T = TypeVar("T")
@@ -50,6 +51,9 @@ add_services(AbstractAgent, AbstractCapability, AbstractToolset, Model)
 
 _hosted: ContextVar[TurnContext | None] = ContextVar("zmqagents_pydantic_ai_turn", default=None)
 _is_resubmitting: ContextVar[bool] = ContextVar("zmqagents_pydantic_ai_resubmitting", default=False)
+
+progress: WeakKeyDictionary[TurnContext, tuple[list[ModelMessage], str | None]] = WeakKeyDictionary()
+"""The messages and the id of a turn's run so far, in case it is stopped. Its context would retain ``deps``."""
 
 
 @dataclass
@@ -80,7 +84,7 @@ class StepRecorder(AbstractCapability[Any]):
 
     async def before_node_run(self, ctx: RunContext[Any], *, node: Any) -> Any:
         """Text that accompanies tool calls is no output, so it waits only for the hooks of its request."""
-        self.ctx = ctx
+        self._set_context(ctx)
         if self._watcher is not None:
             self._watcher.uncertain.clear()
         is_new_response = self._has_requested and Agent.is_call_tools_node(node)
@@ -90,13 +94,18 @@ class StepRecorder(AbstractCapability[Any]):
                 await self.turn.emit(TextDelta(response.text))
         return node
 
+    def _set_context(self, ctx: RunContext[Any]) -> None:
+        self.ctx = ctx
+        if not self.is_delegate:
+            progress[self.turn] = ctx.messages, ctx.run_id
+
     # -- models ------------------------------------------------------------------------------------------------
 
     async def before_model_request(
         self, ctx: RunContext[Any], request_context: ModelRequestContext
     ) -> ModelRequestContext:
         """Record the model call, where Pydantic AI has no hook for that yet."""
-        self.ctx = ctx
+        self._set_context(ctx)
         if not _HAS_WRAPPER_HOOK:
             request_context.model = self.recorded(request_context.model)
         return request_context
@@ -139,7 +148,7 @@ class StepRecorder(AbstractCapability[Any]):
                 return outcome
             result = _result_of(call, outcome)
             if not self.is_delegate:
-                await self.turn.emit(result)
+                await self._show(result)
             elif not result.is_error:
                 await delegates.log_call(self.turn, call, result)
             return outcome
@@ -148,12 +157,25 @@ class StepRecorder(AbstractCapability[Any]):
         decided: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._undecided.add(decided)
         try:
-            outcome = await self.turn.step(name, execute, dump=dump_outcome, load=load_outcome, key=call.args_as_dict())
+            outcome = await self.turn.step(
+                name,
+                execute,
+                dump=dump_outcome,
+                load=load_outcome,
+                key=call.args_as_dict(),
+                placeholder=outcome_without_effects,
+            )
             if outcome.is_replayed and isinstance(outcome.raised, ToolRetryError) and ctx.tool_manager is not None:
                 ctx.tool_manager.failed_tools.add(call.tool_name)  # this counts the tool's retries
             return await self._end(ctx, outcome)
         finally:
             self._decide(decided)
+
+    async def _show(self, result: ToolResult) -> None:
+        try:
+            await self.turn.emit(result)
+        except MessageTooLargeError:  # as the step's failure, this would make a retry repeat the tool
+            await self.turn.emit(replace(result, result="The result is too large to be streamed."))
 
     async def _after_replays(self, own: asyncio.Future[None]) -> None:
         """A tool that runs must find the effects of the replayed ones beside it, which had finished before it."""
@@ -178,8 +200,8 @@ class StepRecorder(AbstractCapability[Any]):
             return await handler(output)
 
         def dump(outcome: ToolOutcome) -> Any:
-            pack(outcome.result)  # the run's caller needs the object, not only its JSON
-            return dump_outcome(outcome)
+            # The run's caller needs the object, not only its JSON.
+            return dump_outcome(outcome) | ({} if outcome.raised else {"value": pack(outcome.result)})
 
         call_id = output_context.tool_call.tool_call_id if output_context.tool_call else ""
         outcome = await self._step_that_may_wait(

@@ -38,7 +38,7 @@ class WaitableCall:
 
         async def store() -> T:
             if has_steps:
-                self.turn.decline("it has steps or waits of its own, which are replayed")
+                self.turn.decline("it has steps or waits of its own, which are replayed", is_repeatable=True)
             return conclude(result)
 
         if not has_steps:

@@ -1,7 +1,8 @@
 """Finds what tools have changed in a run's objects, such as ``deps``, and makes those changes again in a replay.
 
-Only data is watched: the public attributes or the items of the object itself, and below that what ``values`` can pack.
-A client or a connection is opaque, so its internal state doesn't count as a change.
+Only data is restored: the public attributes or the items of the object itself, and below that what ``values`` can pack.
+Any other object is opaque. If a tool assigns one, or changes its public attributes, the replay warns of a lost change:
+running the tool again would repeat its effects. The private state of a client or a connection is no change.
 
 A change belongs to the first tool that finishes after it. Parallel tools can't be told apart, but a replay ends them in
 their original order, so the changes add up all the same, unless one that was cut off had made its change already.
@@ -9,23 +10,29 @@ their original order, so the changes add up all the same, unless one that was cu
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any
+from types import ModuleType
+from typing import Any, NamedTuple
 
-from zmqagents._platform import environment
-from zmqagents.conversations.replay.values import Packed, fields_of, is_record, pack, unpack
+from zmqagents.conversations.replay.survivors import Survivors, current_survivors
+from zmqagents.conversations.replay.values import (
+    MAX_ITEMS,
+    MUTABLE_CONTAINERS,
+    Packed,
+    fields_of,
+    is_record,
+    is_service,
+    pack,
+    refill,
+    unpack,
+)
 from zmqagents.conversations.turn import digest_of
 from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
 
 MAX_LEVELS = 4  # of attributes that are compared one by one, so that their opaque siblings don't matter
 MAX_MEMBERS = 1_000  # of a dictionary that is compared item by item
-MAX_CHANGED = 1_000
-
-_changed: OrderedDict[str, object] = OrderedDict()
-"""The latest objects that tools have changed in this process. One that outlives an attempt has its change already."""
 
 _ABSENT = object()
 
@@ -36,13 +43,34 @@ class _Snapshot:
     members: dict[str, _Snapshot] | None
     packed: Packed | None
     """For a value whose members are not compared one by one."""
+    attributes: Packed | None = None
+    """The public ones of the opaque objects in ``packed``."""
 
     @classmethod
-    def of(cls, value: Any, level: int = 0) -> _Snapshot:
+    def of(cls, value: Any, level: int = 0, earlier: _Snapshot | None = None, *, extended: bool = True) -> _Snapshot:
+        if earlier is not None and earlier.value is value and earlier.is_too_large:  # finding that out is slow
+            return earlier
         members = _members_of(value, level)
-        if members is None:
-            return cls(value, None, Packed(value))
-        return cls(value, {name: cls.of(member, level + 1) for name, member in members.items()}, None)
+        if members is not None:
+            known = (earlier and earlier.members) or {}
+            snapshots = {
+                name: cls.of(one, level + 1, known.get(name), extended=extended) for name, one in members.items()
+            }
+            return cls(value, snapshots, None)
+        packed = Packed(value, extended=extended)
+        attributes = Packed([_public_attributes(one) for one in packed.opaque if _is_plain_object(one)], extended=True)
+        return cls(value, None, packed, None if attributes.is_too_large else attributes)
+
+    @property
+    def is_too_large(self) -> bool:
+        return self.packed is not None and self.packed.is_too_large
+
+    def is_known_to_equal(self, other: _Snapshot) -> bool:
+        if self.packed is None or other.packed is None or self.is_too_large:
+            return False
+        if self.attributes and other.attributes and self.attributes.differs_from(other.attributes):
+            return False
+        return not self.packed.differs_from(other.packed)
 
     def digest(self) -> str:
         if self.packed is not None:
@@ -50,11 +78,22 @@ class _Snapshot:
         return digest_of({name: member.digest() for name, member in (self.members or {}).items()})
 
 
+class _Difference(NamedTuple):
+    """A member of ``owner`` that was added, removed, replaced or changed."""
+
+    path: list[str]
+    owner: Any
+    old: _Snapshot | None
+    new: _Snapshot | None
+    is_same_object: bool
+
+
 class DepsWatcher:
     """Watches the objects in ``roots``, which have the names under which a tool finds them."""
 
     def __init__(self, roots: dict[str, Any]) -> None:
         self._roots = roots
+        self._survivors = current_survivors()
         self._running = 0
         self._last = _Snapshot(None, {}, None)
         self.uncertain: list[str] = []
@@ -68,7 +107,7 @@ class DepsWatcher:
                 f"a tool that runs again may change {paths} twice: make tools that change it sequential=True"
             )
         if not self._running:
-            self._last = _Snapshot.of(self._roots)
+            self._last = _Snapshot.of(self._roots, earlier=self._last)
         self._running += 1
 
     def end(self) -> None:
@@ -76,9 +115,10 @@ class DepsWatcher:
         self._running -= 1
 
     def take_changes(self) -> list[dict[str, Any]]:
-        """Those since the last call, as JSON data. Raises TypeError if one can't be stored."""
-        before, self._last = self._last, _Snapshot.of(self._roots)
-        return [{**change, "is_uncertain": self._running > 1} for change in _changes(before, self._last, [])]
+        """Those since the last call, as JSON data."""
+        before, self._last = self._last, _Snapshot.of(self._roots, earlier=self._last)
+        changes = [_record_of(one, self._survivors) for one in _differences(before, self._last, [])]
+        return [{**change, "is_uncertain": self._running > 1 and "lost" not in change} for change in changes]
 
     def apply(self, changes: list[dict[str, Any]]) -> None:
         """Make the changes of a replayed tool."""
@@ -86,13 +126,13 @@ class DepsWatcher:
             if change["is_uncertain"]:
                 self.uncertain.append(".".join(change["path"]))
             try:
-                _apply(self._roots, change)
-            except LookupError as error:
+                _apply(self._roots, change, self._survivors)
+            except (LookupError, ValueError) as error:
                 warn_of_tool_change(
                     f"a replayed tool's change of {'.'.join(change['path'])} is not made again: {error}"
                 )
         if changes and self._running:
-            self._last = _Snapshot.of(self._roots)
+            self._last = _Snapshot.of(self._roots, earlier=self._last)
 
 
 def _members_of(value: Any, level: int) -> dict[str, Any] | None:
@@ -102,6 +142,14 @@ def _members_of(value: Any, level: int) -> dict[str, Any] | None:
     is_root_object = level == 1 and hasattr(value, "__dict__") and not callable(value)
     if not is_root_object and not (is_record(value) and level <= MAX_LEVELS):
         return None
+    return _public_attributes(value)
+
+
+def _is_plain_object(value: object) -> bool:
+    return not (callable(value) or is_service(value) or isinstance(value, ModuleType))
+
+
+def _public_attributes(value: object) -> dict[str, Any]:
     return {name: member for name, member in fields_of(value).items() if not _is_cache(type(value), name)}
 
 
@@ -110,7 +158,7 @@ def _is_cache(cls: type, name: str) -> bool:
     return name.startswith("_") or isinstance(getattr(cls, name, None), cached_property)
 
 
-def _changes(before: _Snapshot, after: _Snapshot, path: list[str]) -> Iterator[dict[str, Any]]:
+def _differences(before: _Snapshot, after: _Snapshot, path: list[str]) -> Iterator[_Difference]:
     """Both are snapshots of one object with members."""
     old_members, new_members = before.members or {}, after.members or {}
     for name in old_members | new_members:
@@ -118,52 +166,62 @@ def _changes(before: _Snapshot, after: _Snapshot, path: list[str]) -> Iterator[d
         is_same_object = old is not None and new is not None and old.value is new.value
         if old is not None and new is not None:
             if is_same_object and old.members is not None and new.members is not None:
-                yield from _changes(old, new, [*path, name])
+                yield from _differences(old, new, [*path, name])
                 continue
-            if old.packed is not None and new.packed is not None and not new.packed.differs_from(old.packed):
+            if new.is_known_to_equal(old):
                 continue
-        change: dict[str, Any] = {"path": [*path, name], "before": old and old.digest(), "after": new and new.digest()}
-        if new is not None:
-            try:
-                change["value"] = pack(new.value)
-            except TypeError as error:
-                raise TypeError(f"it changes {'.'.join(change['path'])}, and {error}") from None
-        change["is_in_place"] = is_same_object and isinstance(new and new.value, list | dict | set)
-        change["object"] = _remember(new.value if new is not None and change["is_in_place"] else after.value)
-        yield change
+        yield _Difference([*path, name], after.value, old, new, is_same_object)
 
 
-def _remember(changed: object) -> str:
-    token = environment.current.token_hex(16)
-    _changed[token] = changed
-    if len(_changed) > MAX_CHANGED:
-        _changed.popitem(last=False)
-    return token
+def _record_of(difference: _Difference, survivors: Survivors) -> dict[str, Any]:
+    path, owner, old, new, is_same_object = difference
+    change: dict[str, Any] = {"path": path, "before": old and old.digest(), "after": new and new.digest()}
+    value = new and new.value
+    if new is not None and new.is_too_large:
+        change["lost"] = f"it has a cycle or over {MAX_ITEMS:,} items, so changes in it can't be found"
+    elif new is not None:
+        try:
+            change["value"] = pack(value)
+        except TypeError as error:
+            change["lost"] = str(error)
+    if "lost" in change:  # release 0.4.0 takes a change without a value for a deletion, if a digest matches
+        change["before"] = change["after"] = ""
+    change["is_in_place"] = is_same_object and (isinstance(value, MUTABLE_CONTAINERS) or "lost" in change)
+    change["object"] = survivors.token_of(value if change["is_in_place"] else owner)
+    return change
 
 
-def _apply(roots: dict[str, Any], change: dict[str, Any]) -> None:
+def _apply(roots: dict[str, Any], change: dict[str, Any], survivors: Survivors) -> None:
+    """Raises LookupError or ValueError if it can't."""
     *outer, name = change["path"]
     owner: Any = roots
     for part in outer:
         owner = _member(owner, part)
     current = _member(owner, name)
-    if _changed.get(change["object"], _ABSENT) is (current if change["is_in_place"] else owner) is not _ABSENT:
+    if survivors.has_survived(change["object"], current if change["is_in_place"] else owner):
         return
-    digest = None if current is _ABSENT else _Snapshot.of(current, len(change["path"])).digest()
-    if digest == change["after"]:
+    if "lost" in change:
+        raise LookupError(f"{change['lost']}; keep data there, or make the attribute private if that doesn't matter")
+    digests = _digests_of(current, len(change["path"]))
+    if change["after"] in digests:
         return
-    if digest != change["before"] or owner is _ABSENT:
+    if change["before"] not in digests or owner is _ABSENT:
         raise LookupError("its value is not the one that the tool had found")
     if change["is_in_place"]:
-        value = unpack(change["value"])
-        current.clear()
-        (current.extend if isinstance(current, list) else current.update)(value)
+        refill(current, unpack(change["value"]))
     elif "value" not in change:
         (dict.pop if isinstance(owner, dict) else object.__delattr__)(owner, name)
     elif isinstance(owner, dict):
         owner[name] = unpack(change["value"])
     else:
         object.__setattr__(owner, name, unpack(change["value"]))
+
+
+def _digests_of(value: Any, level: int) -> list[str | None]:
+    """Also the one that release 0.4.0 would have stored."""
+    if value is _ABSENT:
+        return [None]
+    return [_Snapshot.of(value, level, extended=extended).digest() for extended in (True, False)]
 
 
 def _member(owner: Any, name: str) -> Any:

@@ -40,6 +40,8 @@ class Ledger:
         """For ``StepNames``."""
         self.entries: list[Any] = []
         """The adapter's log."""
+        self.unrecorded: dict[str, dict[str, Any]] = {}
+        """As in ``TurnNotes``."""
         self.is_legacy = False
         """Whether release 0.3.0, which has no notes, has begun the turn or may continue it."""
         self.fatal: set[Path] = set()
@@ -76,6 +78,8 @@ class Ledger:
                 self.keys.append(note["key"])
             elif "kind" in note:
                 self._kinds[tuple(note["step"])] = note["kind"]
+            elif "unrecorded" in note:
+                self.unrecorded |= note["unrecorded"]
             elif "fatal" in note:
                 self.fatal.add(tuple(note["fatal"]))
 
@@ -105,6 +109,10 @@ class Ledger:
     def add_key(self, entry: Any) -> None:
         """Store an entry of ``StepNames``."""
         self._note(key=entry)
+
+    def add_unrecorded(self, tools: dict[str, dict[str, Any]]) -> None:
+        """Store entries for ``unrecorded``."""
+        self._note(unrecorded=tools)
 
     def set_kind(self, path: Path, kind: Kind, *, is_evident: bool) -> None:
         """Store what a step has turned out to be, before its result, unless that ``is_evident`` in every replay."""

@@ -40,6 +40,8 @@ class TurnNotes(RecordedSteps):
     """Whether release 0.3.0 has begun the turn, or may continue it."""
     editable: list[str] = field(default_factory=list)
     """The approvals that may be answered with other arguments."""
+    unrecorded: dict[str, dict[str, Any]] = field(default_factory=dict)
+    """The tools that have finished without a record: ``why``, and whether the result ``is_lost``."""
 
     def __post_init__(self) -> None:
         self._due = dict.fromkeys(self.order)
@@ -61,6 +63,7 @@ class TurnNotes(RecordedSteps):
             stored.get("has_tools", bool(stored["steps"])),
             list(stored.get("log", ())),
             stored.get("is_legacy", True),
+            unrecorded=dict(stored.get("unrecorded", {})),
         )
         notes.newest_answers = frozenset(answers)
         return notes

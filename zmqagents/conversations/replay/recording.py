@@ -2,6 +2,10 @@
 
 A step is recorded twice. In a job, the runtime stores it, for the next attempt. In every turn, it is also noted in
 memory, for ``ask``. A replay looks at the notes first, since the turn that answers is another job.
+
+A tool may finish without a record. If its result can't be stored, it still counts as finished, and a replay gets a
+placeholder. If the adapter has declined it, since the run can't continue without it, it runs again. Both
+give a warning.
 """
 
 from __future__ import annotations
@@ -19,11 +23,15 @@ from zmqagents.conversations.replay.ledger import Kind, Ledger, Unsettled
 from zmqagents.conversations.replay.notes import TurnNotes
 from zmqagents.conversations.replay.recorded import Path, text_of
 from zmqagents.conversations.replay.step_names import StepNames
+from zmqagents.conversations.replay.survivors import Survivors, attempts_survivors
 from zmqagents.conversations.turn import TurnToken
-from zmqagents.errors import MessageTooLargeError, SerializationError
+from zmqagents.errors import JobError, MessageTooLargeError, SerializationError
+from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
 from zmqagents.runtime.events.storage import step_prefix
 
 T = TypeVar("T")
+
+LOST_RESULT = "The tool has finished, but its result is no longer available."
 
 
 @dataclass(eq=False)
@@ -37,6 +45,10 @@ class StepScope:
     contains: set[Kind] = field(default_factory=set)
     is_declined: bool = False
     why_declined: str | None = None
+    is_repeatable: bool = False
+    """Whether it is declined, but its effects belong into steps of its own."""
+    has_placeholder: bool = False
+    """Whether it is declined, but a replay gets a placeholder instead of running it."""
     sources: dict[str, str] = field(default_factory=dict)
     """The source under which it streams, by the source that the adapter gave."""
 
@@ -45,10 +57,17 @@ class StepScope:
         """Its key in the notes."""
         return text_of(self.names)
 
-    def decline(self, why: str | None) -> None:
+    def decline(self, why: str | None, *, is_repeatable: bool = False) -> None:
         """See ``TurnContext.decline``."""
         self.is_declined = True
         self.why_declined = why
+        self.is_repeatable = is_repeatable
+
+    def lose_result(self, call: StepArguments[Any], why: str) -> None:
+        """The call has returned, but its record can't be stored."""
+        self.decline(f"its result can't be stored: {why}")
+        has_failed = call.is_failure is not None and call.is_failure(call.results[0])
+        self.has_placeholder = call.placeholder is not None and not has_failed
 
     def add_content(self, kind: Kind) -> None:
         """A call has finished inside it."""
@@ -81,6 +100,7 @@ class StepArguments(Generic[T]):
     is_tool: bool
     is_failure: Callable[[T], bool] | None
     is_ordered: bool
+    placeholder: Callable[[str], T] | None = None
     results: list[T] = field(default_factory=list)
     """Empty unless the function has run and returned."""
 
@@ -109,11 +129,23 @@ class Recording:
         """Run the turn, with what earlier attempts have left."""
         await self._ledger.load()
         self._notes.keys += self._ledger.keys
+        self._notes.unrecorded |= self._ledger.unrecorded
         self._names.restore(self._notes.keys)
         for names in self._ledger.fatal:
             self._notes.forget_failure(names)
-        with self._token.sharing(_scope, self._root):
-            return await work()
+        survivors = Survivors()
+        try:
+            with self._token.sharing(_scope, self._root), self._token.sharing(attempts_survivors, survivors):
+                result = await work()
+        except BaseException as error:
+            is_failed_call = isinstance(error, Exception) and self._journal is None and not self._notes.answers
+            if is_failed_call:  # nothing replays it
+                survivors.release()
+            else:
+                survivors.hold_for_replay()
+            raise
+        survivors.release()
+        return result
 
     def _remember_key(self, entry: Any) -> None:
         self._notes.keys.append(entry)
@@ -165,19 +197,37 @@ class Recording:
 
     # -- steps ---------------------------------------------------------------------------------------------------
 
-    async def step(self, call: StepArguments[T]) -> tuple[T, str | None]:
-        """Return the call's result, and the reason if it could not be recorded."""
+    async def step(self, call: StepArguments[T]) -> tuple[T, StepScope]:
+        """Return the call's result, and the scope, which says whether it was recorded."""
         outer, outer_names = self.scope(), self._outer_names()
         async with self._names.using(text_of(outer_names), call.name, call.key) as numbered:
             scope = StepScope(self, outer, (*outer_names, numbered), call.kind)
             earlier = self._ledger.unsettled()
             is_noted = self._notes.has_outcome(scope.names)
+            if not is_noted and (placeholder := self._meet_unrecorded(scope, call)) is not None:
+                result = placeholder(LOST_RESULT)
+                self._account_for(scope, call, result, earlier, is_noted=False)
+                return result, scope
             record = await self._record_of(scope, call, is_noted=is_noted)
         result = call.results[0] if call.results else call.load(record)
         is_unfinished = scope.is_declined and scope.why_declined is None
         if not is_unfinished:
             self._account_for(scope, call, result, earlier, is_noted=is_noted)
-        return result, scope.why_declined
+        if scope.kind == "tool" and scope.why_declined is not None and not scope.is_repeatable:
+            entry = {scope.path: {"why": scope.why_declined, "is_lost": scope.has_placeholder}}
+            self._notes.unrecorded |= entry
+            self._ledger.add_unrecorded(entry)
+        return result, scope
+
+    def _meet_unrecorded(self, scope: StepScope, call: StepArguments[T]) -> Callable[[str], T] | None:
+        """Warn if this tool has finished before, without a record. Returns its placeholder, unless it runs again."""
+        entry = self._notes.unrecorded.get(scope.path)
+        if entry is None:
+            return None
+        placeholder = call.placeholder if entry["is_lost"] else None
+        sequel = "runs again" if placeholder is None else "is replayed without its result and its changes"
+        warn_of_tool_change(f"the finished {scope.names[-1]} {sequel}: {entry['why']}")
+        return placeholder
 
     async def _record_of(self, scope: StepScope, call: StepArguments[Any], *, is_noted: bool) -> Any:
         """From the notes, the journal or the function."""
@@ -237,10 +287,10 @@ class Recording:
                 is_tool=scope.kind == "tool",
                 is_ordered=call.is_ordered,
             )
-        except (SerializationError, MessageTooLargeError) as error:
+        except (SerializationError, MessageTooLargeError, JobError) as error:  # the last if the journal is full
             if not call.results:  # the function has raised it
                 raise
-            scope.decline(f"its result can't be stored: {error}")
+            scope.lose_result(call, str(error))
             return None
 
     async def _perform(self, scope: StepScope, call: StepArguments[Any]) -> Any:
@@ -266,7 +316,7 @@ class Recording:
         try:
             record = call.dump(result)
         except Exception as error:  # noqa: BLE001 - the call has succeeded, so the turn continues
-            scope.decline(f"its result can't be stored: {error!r:.200}")
+            scope.lose_result(call, f"{error!r:.200}")
             return None
         # The adapter declares a model call again in a replay, unless a finished step around it hides it.
         is_evident = scope.kind == "model" and scope.outer is self._root

@@ -1,26 +1,36 @@
 """Converts values to JSON data and back without losing their classes, so that a replay gets equal objects.
 
-It covers containers, common scalars, enums, dataclasses and Pydantic models. Objects are rebuilt field by field, since
+It covers dataclasses, Pydantic models, and the containers that may hold them. Objects are rebuilt field by field, since
 validators need not be idempotent. A stored class name never causes an import.
+
+Other values go through the codec of states, except for the *basic* ones. Those keep the form that release 0.4.0 reads,
+and of which it has stored digests.
 """
 
 from __future__ import annotations
 
+import copy
 import dataclasses
 import datetime as dt
 import enum
 import math
-from collections.abc import Callable
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Mapping
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
 
 from pydantic import BaseModel
 
+from zmqagents.errors import SerializationError
 from zmqagents.runtime.serialization.names import is_class, loaded_by_key
+from zmqagents.runtime.serialization.state import decode_state, encode_state
 
-MAX_ITEMS = 10_000  # a larger value counts as opaque, so that packing never stalls the event loop
+MAX_ITEMS = 100_000  # a larger value counts as opaque, so that packing never stalls the event loop
+MAX_BASIC_ITEMS = 10_000
 MAX_DEPTH = 32  # this also ends cycles
+
+MUTABLE_CONTAINERS = (list, dict, set, deque, bytearray)
 
 _services: list[type] = []
 _SEQUENCES: dict[str, Any] = {cls.__name__: cls for cls in (tuple, set, frozenset)}
@@ -41,15 +51,18 @@ class _TooLargeError(Exception):
 
 
 class Packed:
-    """A value as JSON data. Two are equal if the values have equal data and the same opaque objects."""
+    """A value as JSON data. Unless it is ``extended``, only basic types are packed: no bytes or secrets."""
 
-    def __init__(self, value: Any) -> None:
+    def __init__(self, value: Any, *, extended: bool = False) -> None:
         self.opaque: list[object] = []
         """What the data only names."""
-        self._items = 0
+        self.is_too_large = False
+        self._is_extended = extended
+        self._items_left = MAX_ITEMS if extended else MAX_BASIC_ITEMS
         try:
             self.data = self._pack(value, 0)
         except _TooLargeError:
+            self.is_too_large = True
             self.opaque = []
             self.data = self._name(value)
 
@@ -58,8 +71,8 @@ class Packed:
         return self.data != other.data or list(map(id, self.opaque)) != list(map(id, other.opaque))
 
     def _pack(self, value: Any, depth: int) -> Any:
-        self._items += 1
-        if self._items > MAX_ITEMS or depth > MAX_DEPTH:
+        self._items_left -= 1
+        if self._items_left < 0 or depth > MAX_DEPTH:
             raise _TooLargeError
         cls = type(value)
         if _is_json_scalar(value):
@@ -72,12 +85,31 @@ class Packed:
             return items if cls is list else {"sequence": cls.__name__, "items": items}
         if cls is dict:
             return {"pairs": [[self._pack(part, depth + 1) for part in pair] for pair in list(value.items())]}
-        return self._pack_object(value, depth)
+        if is_record(value) or isinstance(value, enum.Enum):
+            return self._pack_object(value, depth)
+        return self._pack_extended(value, depth) if self._is_extended else self._name(value)
+
+    def _pack_extended(self, value: Any, depth: int) -> Any:
+        if type(value) in (Counter, OrderedDict, defaultdict, deque):
+            empty = copy.copy(value)
+            empty.clear()
+            items = dict(value) if isinstance(value, dict) else list(value)
+            return {"empty": self._pack_as_state(empty), "items": self._pack(items, depth)}
+        for base in (dict, list, set):
+            if isinstance(value, base):  # as in a state, a subclass becomes its base
+                return self._pack(base(value), depth)
+        if isinstance(value, Mapping):  # reading it may query a service
+            return self._name(value)
+        return self._pack_as_state(value)
+
+    def _pack_as_state(self, value: Any) -> Any:
+        try:
+            return {"standard": encode_state({"value": value}).decode()}
+        except SerializationError:
+            return self._name(value)
 
     def _pack_object(self, value: Any, depth: int) -> Any:
         cls = type(value)
-        if not is_record(value) and not isinstance(value, enum.Enum):
-            return self._name(value)
         key = f"{cls.__module__}:{cls.__qualname__}"
         if loaded_by_key(key) is not cls:  # as for a class that is defined in a function
             self.opaque.append(cls)
@@ -93,7 +125,7 @@ class Packed:
 
 def pack(value: Any) -> Any:
     """Raises TypeError if ``unpack`` could not rebuild the value."""
-    packed = Packed(value)
+    packed = Packed(value, extended=True)
     if packed.opaque:
         first = packed.opaque[0]
         raise TypeError(f"this {(first if is_class(first) else type(first)).__qualname__} can't be rebuilt from JSON")
@@ -101,7 +133,7 @@ def pack(value: Any) -> Any:
 
 
 def unpack(data: Any) -> Any:
-    """The inverse of ``pack``. Raises LookupError if a class is gone, or has other fields now."""
+    """The inverse of ``pack``. Raises LookupError or ValueError if a class is gone, or has changed."""
     if isinstance(data, list):
         return list(map(unpack, data))
     if not isinstance(data, dict):
@@ -112,7 +144,18 @@ def unpack(data: Any) -> Any:
         return _SEQUENCES[data["sequence"]](map(unpack, data["items"]))
     if "pairs" in data:
         return {unpack(key): unpack(value) for key, value in data["pairs"]}
+    if "standard" in data:
+        return decode_state(data["standard"].encode())["value"]
+    if "empty" in data:
+        return refill(unpack(data["empty"]), unpack(data["items"]))
     return _unpack_object(data)
+
+
+def refill(container: Any, items: Any) -> Any:
+    """Replace the items of one of the ``MUTABLE_CONTAINERS`` in place, and return it."""
+    container.clear()
+    (container.update if isinstance(container, dict | set) else container.extend)(items)
+    return container
 
 
 def _unpack_object(data: dict[str, Any]) -> Any:
@@ -135,9 +178,14 @@ def add_services(*classes: type) -> None:
     _services.extend(classes)
 
 
+def is_service(value: object) -> bool:
+    """See ``add_services``."""
+    return isinstance(value, tuple(_services))
+
+
 def is_record(value: object) -> bool:
     """Whether it is an instance of a dataclass or a Pydantic model that holds data."""
-    if isinstance(value, tuple(_services)):
+    if is_service(value):
         return False
     return isinstance(value, BaseModel) or (dataclasses.is_dataclass(value) and not isinstance(value, type))
 

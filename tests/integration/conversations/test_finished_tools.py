@@ -1,0 +1,214 @@
+"""A tool has finished, although its result or its changes can't be stored, and the turn is replayed."""
+
+import copy
+import gc
+import threading
+import weakref
+from contextlib import nullcontext
+from dataclasses import dataclass
+
+import pytest
+from agent_framework import Agent as FrameworkAgent
+from agent_framework import (
+    BaseChatClient,
+    ChatResponse,
+    Content,
+    FunctionInvocationContext,
+    FunctionInvocationLayer,
+    Message,
+)
+from autogen_agentchat.agents import AssistantAgent
+from autogen_core import FunctionCall
+from autogen_core.models import CreateResult, RequestUsage
+from autogen_ext.models.replay import ReplayChatCompletionClient
+from pydantic_ai import Agent, ModelResponse, RunContext, TextPart, ToolCallPart
+from pydantic_ai.models.function import FunctionModel
+
+from tests.integration.clusters import eventually
+from zmqagents import Retry
+from zmqagents.conversations import Conversation, ask, host
+from zmqagents.conversations.replay.recording import LOST_RESULT
+
+pytestmark = pytest.mark.integration
+
+RETRY = Retry(attempts=3, backoff_s=0.01)
+
+
+def pydantic_agent(*tools, failures=1):
+    """Calls the tools in order. Its next request fails so often, and then it repeats the first result."""
+    errors = [ConnectionError("the provider is down") for _ in range(failures)]
+
+    async def respond(messages, _info):
+        if (count := len(messages) // 2) < len(tools):
+            return ModelResponse([ToolCallPart(tools[count].__name__, {})])
+        if errors:
+            raise errors.pop()
+        return ModelResponse([TextPart(messages[2].parts[0].content)])
+
+    return Agent(FunctionModel(respond), tools=tools)
+
+
+def framework_agent(tool):
+    errors = [ConnectionError("the provider is down")]
+
+    class Client(FunctionInvocationLayer, BaseChatClient):
+        async def _inner_get_response(self, *, messages, **_):
+            if len(messages) == 1:
+                call = Content.from_function_call("1", tool.__name__, arguments={})
+                return ChatResponse(messages=[Message("assistant", [call])])
+            if errors:
+                raise errors.pop()
+            return ChatResponse(messages=[Message("assistant", [messages[-1].contents[0].result])])
+
+    return FrameworkAgent(Client(), tools=[tool])
+
+
+def agentchat_agent(tool):
+    errors = [ConnectionError("the provider is down")]
+
+    class Client(ReplayChatCompletionClient):
+        async def create(self, messages, **_):
+            if len(messages) > 1 and errors:
+                raise errors.pop()
+            content = (
+                [FunctionCall("1", "{}", tool.__name__)] if len(messages) == 1 else messages[-1].content[0].content
+            )
+            return CreateResult(finish_reason="stop", content=content, usage=RequestUsage(1, 1), cached=False)
+
+    info = {"vision": False, "function_calling": True, "json_output": False, "structured_output": False, "family": ""}
+    client = Client([], model_info=info)
+    return AssistantAgent("shop", client, tools=[tool], system_message=None, max_tool_iterations=2)
+
+
+async def retried(runtime, agent, **options):
+    """Returns the response's text, and the job's warnings as one text."""
+    await host(runtime, agent, name="shop", stream=False, **options)
+    turn = await Conversation(runtime, "shop", "ann").submit("Refund", retry=RETRY)
+    text = (await turn.result()).text
+    return text, "\n".join((await (await turn.job()).status()).warnings)
+
+
+@pytest.fixture
+def refunds():
+    return []
+
+
+async def test_live_object_in_deps_is_a_lost_change(there, refunds):
+    async def refund(ctx: RunContext) -> str:
+        refunds.append(7)
+        ctx.deps["lock"] = threading.Lock()
+        return "paid"
+
+    text, warnings = await retried(there, pydantic_agent(refund), options=lambda _: {"deps": {}})
+    assert (text, refunds) == ("paid", [7])
+    assert "change of deps.lock is not made again" in warnings
+
+
+@pytest.mark.filterwarnings("ignore:AgentSession state value")
+async def test_live_object_in_a_session_is_a_lost_change(there, refunds):
+    async def refund(context: FunctionInvocationContext) -> str:
+        refunds.append(7)
+        context.session.state["lock"] = threading.Lock()
+        return "paid"
+
+    text, warnings = await retried(there, framework_agent(refund))
+    assert (text, refunds) == ("paid", [7])
+    assert "change of session.state['lock'] is not made again" in warnings
+
+
+@pytest.mark.parametrize("build", [pydantic_agent, framework_agent, agentchat_agent])
+async def test_result_that_is_too_large_is_replaced_in_a_retry(cluster, store, refunds, build):
+    async def refund() -> str:
+        refunds.append(7)
+        return "x" * 2**20
+
+    text, warnings = await retried(await cluster.host(state=store, max_message_bytes=2**20), build(refund))
+    assert (text, refunds) == (LOST_RESULT, [7])
+    assert "is replayed without its result" in warnings
+
+
+async def test_result_that_is_no_json_is_replaced_after_a_question(there, refunds, caplog):
+    async def refund() -> object:
+        refunds.append(7)
+        return threading.Lock()
+
+    async def confirm() -> str:
+        return await ask("Anything else?")
+
+    async def respond(messages, _info):
+        calls = [ToolCallPart("refund", {}), ToolCallPart("confirm", {})]
+        return ModelResponse(calls if len(messages) == 1 else [TextPart(messages[-1].parts[0].content)])
+
+    await host(there, Agent(FunctionModel(respond), tools=[refund, confirm]), name="shop")
+    chat = Conversation(there, "shop", "ann")
+    (request,) = (await chat.send("Refund")).requests
+    assert ((await chat.send(answers={request.id: "No"})).text, refunds) == (LOST_RESULT, [7])
+    assert "is replayed without its result" in caplog.text
+
+
+async def test_tool_that_must_run_again_gives_the_job_a_warning(there, refunds):
+    async def refund(ctx: RunContext) -> str:
+        refunds.append(7)
+        ctx.messages[0] = copy.copy(ctx.messages[0])
+        return "paid"
+
+    text, warnings = await retried(there, pydantic_agent(refund))
+    assert (text, refunds) == ("paid", [7, 7])
+    assert "runs again: it changes ctx.messages" in warnings
+
+
+async def test_shared_list_gets_no_second_item_although_it_is_empty_again(there, refunds):
+    outbox = []
+
+    async def refund(ctx: RunContext) -> str:
+        ctx.deps["outbox"].append(7)
+        return "paid"
+
+    def options(_turn):
+        refunds.extend(outbox)
+        outbox.clear()
+        return {"deps": {"outbox": outbox}}
+
+    assert await retried(there, pydantic_agent(refund), options=options) == ("paid", "")
+    assert (refunds, outbox) == ([7], [])
+
+
+class Document:
+    pass
+
+
+@dataclass
+class Deps:
+    document: Document
+
+
+def as_dict(document):
+    return {"document": document}
+
+
+@pytest.mark.parametrize(("make_deps", "end"), [(Deps, "success"), (as_dict, "failure"), (as_dict, "retry")])
+async def test_turn_that_has_ended_retains_no_deps(there, make_deps, end, caplog):
+    caplog.set_level("CRITICAL", "zmqagents")  # a captured record would retain the traceback
+    documents = weakref.WeakSet()
+
+    async def verify(ctx: RunContext) -> str:
+        getattr(ctx.deps, "__dict__", ctx.deps)["is_verified"] = True
+        return "verified"
+
+    def options(_turn):
+        documents.add(document := Document())
+        return {"deps": make_deps(document)}
+
+    await host(there, pydantic_agent(verify, failures=end != "success"), name="shop", options=options)
+    chat = Conversation(there, "shop", "ann")
+    if end == "retry":
+        await (await chat.submit("Verify", retry=RETRY)).result()
+    else:
+        with pytest.raises(ConnectionError) if end == "failure" else nullcontext():
+            await chat.send("Verify")
+
+    def are_freed():
+        gc.collect()
+        return not documents
+
+    await eventually(are_freed)

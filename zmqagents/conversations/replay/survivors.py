@@ -1,0 +1,69 @@
+"""Recognises the objects that a tool has changed in this process. One that survives an attempt has its change already.
+
+Its value can't tell: a shared list may be empty again because someone has processed the item that the tool added.
+
+References are weak. Python has none to lists, dictionaries or objects with slots, so the turn holds those.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextvars import Context, ContextVar
+from dataclasses import dataclass
+from weakref import WeakValueDictionary
+
+from zmqagents._platform import environment
+
+HOLD_S = 600.0  # for a retry or an answer, which may never come to this process; a later one compares values
+
+_by_token: WeakValueDictionary[str, object] = WeakValueDictionary()
+
+
+@dataclass
+class _Box:
+    """A weak reference can point to this."""
+
+    contents: list[object]
+
+
+class Survivors:
+    """Those of one attempt."""
+
+    def __init__(self) -> None:
+        self._boxes: list[_Box] = []
+
+    def token_of(self, changed: object) -> str:
+        """What to store with the change."""
+        token = environment.current.token_hex(16)
+        try:
+            _by_token[token] = changed
+        except TypeError:
+            self._boxes.append(box := _Box([changed]))
+            _by_token[token] = box
+        return token
+
+    def has_survived(self, token: str, candidate: object) -> bool:
+        """Whether this is the object that got the token."""
+        known = _by_token.get(token)
+        if not isinstance(known, _Box):
+            return known is not None and known is candidate
+        self._boxes.append(known)  # so that it is released with this attempt's own
+        return any(one is candidate for one in known.contents)
+
+    def release(self) -> None:
+        """The turn has ended."""
+        for box in self._boxes:
+            box.contents.clear()
+
+    def hold_for_replay(self) -> None:
+        """The attempt has ended, and another one may follow."""
+        if self._boxes:  # a copy of the current context would retain the whole turn
+            asyncio.get_running_loop().call_later(HOLD_S, self._boxes.clear, context=Context())
+
+
+attempts_survivors: ContextVar[Survivors] = ContextVar("zmqagents_survivors")
+
+
+def current_survivors() -> Survivors:
+    """Those of the running attempt. Outside one, the caller owns the result."""
+    return attempts_survivors.get(None) or Survivors()
