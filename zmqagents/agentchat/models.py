@@ -20,9 +20,13 @@ from autogen_core.models import ChatCompletionClient, CreateResult
 from zmqagents.agentchat.compat import is_shipped, lease, speaker, team_of
 from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.messages import Usage
+from zmqagents.conversations.model_streams import warn_of_missing_usage
 from zmqagents.conversations.objects import iterate_with, setting
 from zmqagents.conversations.turn import digest_of
 from zmqagents.runtime.autogen_compat import patch
+
+_ASK_FOR_USAGE = "give an OpenAI client stream_options={'include_usage': True}, or the agent model_client_stream=False"
+"""The agent has chosen to stream, not the host, which leaves the request as it is: some servers reject that option."""
 
 _is_in_call = ContextVar("zmqagents_in_model_call", default=False)
 """A cache or a fallback calls another client, and a subclass its base. Only the outermost call is a step."""
@@ -132,6 +136,8 @@ async def _streamed_step(
                         texts.append(str(chunk))
                         yield chunk
             step.result = "".join(texts), result
+            if result is not None and not result.cached and _usage_of(client, result) == Usage():
+                warn_of_missing_usage(turn, _ASK_FOR_USAGE)
     if result is not None:
         yield result
 

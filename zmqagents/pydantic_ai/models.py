@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
 from typing import Any
 
@@ -20,6 +20,7 @@ from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.wrapper import WrapperModel
 
 from zmqagents.conversations import TextDelta, TurnContext, Usage
+from zmqagents.conversations.model_streams import may_require_stream, warn_of_missing_usage
 from zmqagents.pydantic_ai.compat import judges_responses
 from zmqagents.pydantic_ai.records import dump_message, load_message
 
@@ -144,8 +145,11 @@ class _StreamingModel(WrapperModel):
     async def request(self, messages: Any, model_settings: Any, model_request_parameters: Any) -> ModelResponse:
         request, calls = (messages, model_settings, model_request_parameters), self._text.calls
         if not self._wants_stream and _can_request(self.wrapped):
-            with suppress(NotImplementedError):  # a model that only streams
+            try:
                 return await self.wrapped.request(*request)
+            except Exception as error:
+                if not self._may_only_stream(error):
+                    raise
         async with AsyncExitStack() as stack:
             try:
                 stream = await stack.enter_async_context(self.wrapped.request_stream(*request, calls.ctx))
@@ -155,7 +159,16 @@ class _StreamingModel(WrapperModel):
                 async for event in stream:
                     await self._text.show_event(event)
         self._text.is_complete = True
-        return stream.get()
+        response = stream.get()
+        if self._wants_stream and _usage_of(response) == Usage():
+            warn_of_missing_usage(calls.turn)
+        return response
+
+    def _may_only_stream(self, error: Exception) -> bool:
+        if isinstance(error, NotImplementedError):
+            return True
+        # If the turn streams and this request doesn't, its text may be rejected, and must not be shown.
+        return not self._text.calls.turn.is_streaming and _can_stream(self.wrapped) and may_require_stream(error)
 
 
 class _Member(WrapperModel):
