@@ -218,6 +218,7 @@ class TurnContext:
         is_tool: bool = True,
         is_failure: Callable[[T], bool] | None = None,
         is_ordered: bool = True,
+        placeholder: Callable[[str], T] | None = None,
     ) -> T:
         """Run a model call or a tool call, unless an earlier attempt at this turn has finished it.
 
@@ -237,21 +238,26 @@ class TurnContext:
             is_failure: Whether a result is an error that the model gets to see. If the turn fails before another step
                 has finished, the retry runs this one again.
             is_ordered: False for a step that a replay may skip, so that no other waits for it.
+            placeholder: Makes a tool's result from a text for the model. If the real one can't be stored, a replay
+                gets this one and a warning, instead of running the tool again.
 
         Returns:
             The function's result, or the recorded one.
         """
         if self._is_outlived():
             return await function()
-        call = StepArguments(name, function, dump, load, usage, key, is_tool, is_failure, is_ordered)
+        call = StepArguments(name, function, dump, load, usage, key, is_tool, is_failure, is_ordered, placeholder)
         if self._is_on_loop():
-            result, why_unrecorded = await self._recording.step(call)
+            result, scope = await self._recording.step(call)
         else:
             caller = asyncio.get_running_loop()
             call.function = lambda: _run_on(caller, function)
-            result, why_unrecorded = await _run_on(self._loop, lambda: self._recording.step(call))
-        if why_unrecorded is not None:
-            await self.unrecorded(_subject_of(name), why_unrecorded)
+            result, scope = await _run_on(self._loop, lambda: self._recording.step(call))
+        if scope.has_placeholder:  # this also stores the note that it has finished
+            event = f"not recorded: {_subject_of(name)}"
+            await _run_on(self._loop, lambda: self.add_to_timeline(event, scope.why_declined))
+        elif scope.why_declined is not None:
+            await self.unrecorded(_subject_of(name), scope.why_declined)
         return result
 
     @asynccontextmanager
@@ -306,17 +312,19 @@ class TurnContext:
         finally:
             task.cancel()
 
-    def decline(self, why: str | None = None) -> None:
+    def decline(self, why: str | None = None, *, is_repeatable: bool = False) -> None:
         """Leave the running step unrecorded, so that it runs again. The steps inside it stay recorded.
 
         Args:
             why: The reason, for ``unrecorded``. Leave it out if the step has not finished, as when it interrupts.
+            is_repeatable: Whether its effects belong into steps of its own. If not, repeating a tool gives a warning.
         """
-        self._recording.scope().decline(why)
+        self._recording.scope().decline(why, is_repeatable=is_repeatable)
 
     def allow_waits(self) -> None:
         """Let the application's code in the running step wait for a signal. If it does, the step is not recorded."""
-        allow_waits(partial(self._recording.scope().decline, "it waits durably, which a step can't do"))
+        why = "it waits durably, which a step can't do"
+        allow_waits(partial(self._recording.scope().decline, why, is_repeatable=True))
 
     async def unrecorded(self, what: str, why: str) -> None:
         """Report a call that can't be replayed faithfully, and so runs again in a retry.

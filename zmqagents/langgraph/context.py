@@ -94,10 +94,7 @@ class ContextLog:
     def _take_changes(self, task: Task) -> dict[str, Any]:
         others = sorted(one.name for one in self._suspects - {task})
         self._suspects = self._running - {task}
-        try:
-            changes = self._watcher.take_changes()
-        except TypeError as error:
-            return {"context": {"lost": str(error)}}
+        changes = self._watcher.take_changes()
         return {"context": {"changes": changes, "or_by": others}} if changes else {}
 
     def replay(self, entries: Iterable[Entry]) -> None:
@@ -106,7 +103,7 @@ class ContextLog:
         names = {entry["task"] for entry in finished}
         for entry in (one for one in finished if "context" in one):
             logged = entry["context"]
-            if "lost" in logged:
+            if "lost" in logged:  # as release 0.4.0 logged it
                 warn_of_tool_change(
                     f"a graph resumes without what {entry['task']!r} did to its context: {logged['lost']}"
                 )

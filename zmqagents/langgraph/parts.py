@@ -19,6 +19,7 @@ from langgraph.types import Command
 
 from zmqagents.conversations import CustomEvent, TextDelta, ToolCall, ToolResult, TurnContext, Usage
 from zmqagents.conversations.messages import TurnPart, to_json
+from zmqagents.conversations.model_streams import hint_at_stream
 from zmqagents.langgraph.tasks import current_task
 
 
@@ -122,6 +123,7 @@ class UsageCounter(BaseCallbackHandler):
 
     def on_llm_error(self, error: BaseException, *, response: LLMResult | None = None, **kwargs: Any) -> None:
         """A broken stream may have reported tokens."""
+        hint_at_stream(error, "create the model with streaming=True")
         if response is not None:
             self.on_llm_end(response)
 

@@ -41,7 +41,7 @@ from zmqagents.pydantic_ai.approvers import why_unguarded
 from zmqagents.pydantic_ai.compat import has_output_validators
 from zmqagents.pydantic_ai.delegates import lost_calls
 from zmqagents.pydantic_ai.frontend import FrontendTools
-from zmqagents.pydantic_ai.steps import StepRecorder, recording_delegates
+from zmqagents.pydantic_ai.steps import StepRecorder, progress, recording_delegates
 from zmqagents.runtime.serialization.state import JsonList, is_json
 
 _URLS: dict[str, Any] = {"audio": AudioUrl, "image": ImageUrl, "video": VideoUrl}
@@ -55,8 +55,6 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
     can_edit_arguments = True
     takes_frontend_tools = True
 
-    _recorder: StepRecorder | None = None
-    """Of the turn that runs, or was cancelled."""
     _replayed: TurnContext | None = None
     _state: Any = None
     _blocks: Sequence[Block[list[Any]]] = ()
@@ -79,7 +77,7 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         output_type = options.get("output_type") or self.agent.output_type
         if _takes_output_type(self.agent):
             output_type = options["output_type"] = [output_type, DeferredToolRequests]
-        recorder = self._recorder = StepRecorder(turn, output_type, may_run=turn is not self._replayed)
+        recorder = StepRecorder(turn, output_type, may_run=turn is not self._replayed)
         options["capabilities"] = [*(options.get("capabilities") or ()), *recorder.capabilities()]
         if turn.frontend_tools:
             options["capabilities"].append(FrontendTools(turn.frontend_tools))
@@ -90,7 +88,7 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
             options["deferred_tool_results"] = results_of(turn.input.answers, turn.input.decisions, metadata)
         with recording_delegates(turn):
             result = await self.agent.run(message_history=self._history(turn.state), infer_name=False, **options)
-        self._recorder = None
+        progress.pop(turn, None)
         response = _response_of(result)
         if recorder.holds_text and response.text and response.output is None and not response.requests:
             await turn.emit(TextDelta(response.text))
@@ -109,10 +107,9 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
 
     async def stopped(self, turn: TurnContext) -> Any:
         """Return the history so far, in which each tool call without a result is marked as interrupted."""
-        recorder, self._recorder = self._recorder, None
-        ctx = recorder.ctx if recorder is not None and recorder.turn is turn else None
-        messages = list(ctx.messages if ctx is not None and ctx.messages else self._history(turn.state))
-        has_message = ctx is not None and any(message.run_id == ctx.run_id for message in messages)
+        so_far, run_id = progress.pop(turn, ([], None))
+        messages = list(so_far or self._history(turn.state))
+        has_message = any(message.run_id == run_id for message in so_far)
         if turn.input.answers is None and not has_message:
             prompt = _prompt_of(turn.input)
             given = {name: value for name, value in self.run_options(turn).items() if name in ("deps", "model")}

@@ -515,5 +515,5 @@ async def test_retry_replays_a_subgraphs_change_to_the_context_and_reports_one_t
     chat = await hosted(graph, options=lambda turn: {"context": {"spent": []}})
 
     assert (await retried(chat)).output == {"notes": ["flaky", 80]}
-    assert "resumes without what 'connect 2' did to its context: it changes context.client" in caplog.text
+    assert "change of context.client is not made again: this lock can't be rebuilt" in caplog.text
     assert "twice" not in caplog.text
