@@ -141,5 +141,9 @@ class Adapter(ABC, Generic[AgentT]):
         return await convert(state)
 
     async def recover(self) -> bool:
-        """Return whether this adapter can take another turn after one that was aborted. If not, it is replaced."""
+        """Return whether this adapter can take another turn, after one that was aborted or rolled back.
+
+        That turn's tasks have ended. Return True if nothing of it stays in the agent's history, since ``run`` continues
+        from ``turn.state``. Otherwise the adapter is replaced, and so is an agent from a factory, with all that it has.
+        """
         return False

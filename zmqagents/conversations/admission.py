@@ -17,7 +17,7 @@ from typing import Any, TypeAlias
 from zmqagents.conversations.adapter import TurnResult
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.history import stored_turns
-from zmqagents.conversations.history.phases import ConversationPhase, Idle, Paused
+from zmqagents.conversations.history.phases import AnsweringJob, ConversationPhase, Idle, Paused
 from zmqagents.conversations.history.transcript import Transcript
 from zmqagents.conversations.messages import (
     ConversationTurn,
@@ -34,6 +34,7 @@ from zmqagents.conversations.replay.notes import TurnNotes
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.turn import digest_of
 from zmqagents.errors import (
+    AlreadyDecidedError,
     InputRequiredError,
     InvalidAnswerError,
     JobCancelledError,
@@ -150,6 +151,8 @@ class EarlierWork:
     failed: Sequence[FailedAnswer] = ()
     overtaken_id: str = ""
     """The id of its own job, if that has finished tools at another revision, whose steps it can't replay."""
+    expired: AnsweringJob | None = None
+    """A job that may have finished tools with answers to the open requests, and whose steps are gone."""
 
 
 @dataclass(frozen=True)
@@ -246,7 +249,7 @@ class RunTurn:
 
     start: TurnStart
     overruled: tuple[str, ...] = ()
-    """The ids of failed turns that had rejected what this one approves. Their tools run again."""
+    """The ids of failed turns that had only rejected, and that this one doesn't continue. Their tools run again."""
 
 
 TurnAdmission: TypeAlias = RepeatResponse | RefuseTurn | CollectAnswers | RunTurn
@@ -313,17 +316,27 @@ def _after_failures(start: TurnStart, earlier: EarlierWork) -> RunTurn | RefuseT
             " attempt would repeat them: send a new turn, or call cancel(keep=True) so that the model remembers them"
         )
         return RefuseTurn(JobError(text))
+    # A tool that calls `ask` finishes after a rejection too, and an approval contradicts nothing that it has done.
+    may_overrule = isinstance(start.phase, Paused)
+    expired = earlier.expired
+    if expired is not None and not (expired["has_only_rejected"] and may_overrule):
+        text = (
+            f"turn {expired['id']!r} has answered these requests, and tools may have finished before it failed or"
+            " was cancelled. Its steps are no longer stored, so an answer might repeat them: check their effects, and"
+            " dismiss the requests. A longer retention_s lets later answers continue such a turn"
+        )
+        return RefuseTurn(AlreadyDecidedError(text) if start.decided else InvalidAnswerError(text))
     others = [one for one in earlier.failed if not one.has_answers_of(start.given)]
     for other in others:
-        # A tool that calls `ask` finishes after a rejection too, and an approval contradicts nothing that it has done.
-        if not (other.has_only_rejected and isinstance(start.phase, Paused)):
+        if not (other.has_only_rejected and may_overrule):
             text = (
                 f"turn {other.turn_id!r} has answered {other.given.answers!r:.200}, and tools had finished when it"
                 " ended: give the same answers and arguments to continue it, or call dismiss(), which keeps those tools"
                 " if the framework can"
             )
             return RefuseTurn(InvalidAnswerError(text))
-    return RunTurn(start.continuing(earlier.failed), tuple(one.turn_id for one in others))
+    overruled = [one.turn_id for one in others] + ([] if expired is None else [expired["id"]])
+    return RunTurn(start.continuing(earlier.failed), tuple(overruled))
 
 
 def _admitted_input(request: TurnRequest, transcript: Transcript, *, can_edit_arguments: bool) -> TurnInput:

@@ -104,6 +104,11 @@ class TurnToken(CancellationToken):
         self.user: User | None = None
         """The turn's, while it runs: a task that it leaves behind may go on to serve others."""
 
+    @property
+    def is_running(self) -> bool:
+        """Whether a task still works on the turn."""
+        return bool(self._tasks)
+
     def cancel(self) -> None:
         """Abort the turn."""
         if not self.is_cancelled():

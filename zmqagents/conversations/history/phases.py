@@ -25,6 +25,15 @@ class FailedCall(TypedDict):
     notes: dict[str, Any]
 
 
+class AnsweringJob(TypedDict):
+    """The latest job that may have finished tools with answers to the open requests. Only its journal says which."""
+
+    id: str
+    created_us: int
+    """Tells it from a later job with its id."""
+    has_only_rejected: bool
+
+
 @dataclass(frozen=True)
 class Idle:
     """No request is open, so the next turn begins an exchange, and inherits nothing."""
@@ -33,6 +42,7 @@ class Idle:
     context: ClassVar[None] = None
     requester: ClassVar[None] = None
     before: ClassVar[None] = None
+    job: ClassVar[None] = None
 
     def stored(self) -> None:
         """See ``load_phase``."""
@@ -59,6 +69,7 @@ class AwaitingAnswers:
     collected: Mapping[str, Any] | None = None
     """The owner's answers so far, as they were given."""
     failed: FailedCall | None = None
+    job: AnsweringJob | None = None
     last_stored: Mapping[str, Any] = field(default_factory=dict, repr=False, compare=False)
     """Preserves the order of the stored members, and those that a later release has added."""
 
@@ -69,7 +80,8 @@ class AwaitingAnswers:
 
     def amended(self, **changes: Any) -> Self:
         """With these fields changed. Those that were None are stored after the others."""
-        return replace(self, last_stored=self._members(), **changes)
+        retained = {name: value for name, value in self._members().items() if changes.get(name, value) is not None}
+        return replace(self, last_stored=retained, **changes)
 
     def stored(self) -> dict[str, Any] | list[dict[str, Any]]:
         """See ``load_phase``."""
@@ -96,7 +108,19 @@ class Paused(AwaitingAnswers):
 
 ConversationPhase: TypeAlias = Idle | Asking | Paused
 
-_STORED_FIELDS: Final = ("turns", "ids", "context", "user", "before", "paused", "key", "asked", "collected", "failed")
+_STORED_FIELDS: Final = (
+    "turns",
+    "ids",
+    "context",
+    "user",
+    "before",
+    "paused",
+    "key",
+    "asked",
+    "collected",
+    "failed",
+    "job",
+)
 
 
 def load_phase(stored: dict[str, Any] | list[dict[str, Any]] | None) -> ConversationPhase:

@@ -15,7 +15,15 @@ import msgspec
 
 from zmqagents.conversations.history import stored_turns
 from zmqagents.conversations.history.differences import restore
-from zmqagents.conversations.history.phases import ConversationPhase, FailedCall, Idle, Move, load_phase, next_phase
+from zmqagents.conversations.history.phases import (
+    AnsweringJob,
+    ConversationPhase,
+    FailedCall,
+    Idle,
+    Move,
+    load_phase,
+    next_phase,
+)
 from zmqagents.conversations.history.stored_turns import StateFiles, StoredTurn
 from zmqagents.errors import ReplaceRefusedError, SerializationError
 from zmqagents.runtime.serialization.state import FrozenState, JsonList, encode_state
@@ -128,6 +136,10 @@ class Transcript:
         """After a call has answered, finished tools, and failed. See ``answering``."""
         turns = [*self.turns[:-1], {**self.turns[-1], "tools": True}]
         return replace(self, turns=turns).moved(Move.FAIL, failed=failed)
+
+    def with_answering_job(self, job: AnsweringJob | None) -> Transcript:
+        """Before a job acts on its answers; or without one, after it has failed before any tool had finished."""
+        return self if isinstance(self.phase, Idle) else replace(self, phase=self.phase.amended(job=job))
 
     def without_requests(self, undo: dict[str, Any], *, has_tools: bool = False) -> Transcript:
         """After the open requests were dismissed with ``keep=True``. A failed answer may have finished tools."""

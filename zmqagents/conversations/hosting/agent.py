@@ -10,14 +10,13 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
-import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any, ClassVar, cast
 
-from autogen_core import AgentInstantiationContext, MessageContext, rpc
+from autogen_core import MessageContext, rpc
 
 from zmqagents._platform import environment
 from zmqagents.conversations import admission
@@ -37,13 +36,12 @@ from zmqagents.conversations.admission import (
 from zmqagents.conversations.context import PausedError, TurnContext
 from zmqagents.conversations.history import stored_turns
 from zmqagents.conversations.history.differences import difference
-from zmqagents.conversations.history.phases import Idle, Move, Paused
+from zmqagents.conversations.history.phases import AnsweringJob, Idle, Move, Paused
 from zmqagents.conversations.history.stored_turns import StateFiles
-from zmqagents.conversations.history.transcript import TRANSCRIPT_KEY, RecentTurns, Transcript, fitted, summary_of
+from zmqagents.conversations.history.transcript import Transcript
 from zmqagents.conversations.hosting import answering
 from zmqagents.conversations.hosting.approvers import Approvers
 from zmqagents.conversations.hosting.base import (
-    HostedAgent,
     Hosting,
     TurnOutcome,
     has_reader,
@@ -51,6 +49,8 @@ from zmqagents.conversations.hosting.base import (
     send_text,
     send_turn_part,
 )
+from zmqagents.conversations.hosting.loaded import LoadedConversation
+from zmqagents.conversations.hosting.repeats import WatchedTurn
 from zmqagents.conversations.hosting.replacing import check_replaceable
 from zmqagents.conversations.hosting.source import AgentSource
 from zmqagents.conversations.hosting.stopping import StoppedReplay, StoppedTurn
@@ -86,15 +86,13 @@ from zmqagents.errors import (
     RuntimeNotStartedError,
     StateError,
 )
-from zmqagents.runtime.activations.catalog import Evictable
-from zmqagents.runtime.activations.persistence import persistent, state_version_of
+from zmqagents.runtime.activations.persistence import persistent
 from zmqagents.runtime.durable.core.message import JobState
 from zmqagents.runtime.durable.jobs.handle import time_of
 from zmqagents.runtime.durable.jobs.steps import begin_turn, hide_message, is_recording
 from zmqagents.runtime.durable.store.approvals import Approval
 from zmqagents.runtime.limits.concurrency import concurrency, interleave
 from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
-from zmqagents.runtime.serialization.state import FrozenState
 
 logger = logging.getLogger("zmqagents")
 
@@ -106,34 +104,21 @@ _LOST_STEPS = "that answer's steps are no longer stored"
 
 @concurrency(per_agent=1)
 @persistent(roll_back=False)  # a turn that is cut off changes only its notes, from which its retry continues
-class ConversationAgent(HostedAgent, Evictable):
+class ConversationAgent(LoadedConversation):
     """One conversation with a hosted agent. Subclasses add the messages and stored forms of a ``RemoteAgent``."""
 
-    state_key: ClassVar[str] = "agent"
-    """The member of the stored state that the application's ``migrate`` converts."""
     token_class: ClassVar[type[TurnToken]] = TurnToken
     hosting: ClassVar[Hosting] = Hosting()
     """``host`` registers a subclass with its own."""
-    _summarize = staticmethod(summary_of)
-    """For ``StateSummaries``."""
 
     def __init__(self, source: AgentSource, name: str, max_history: int = DEFAULT_MAX_HISTORY) -> None:
-        super().__init__(source.first.description or f"The agent {name}")
-        self._source = source
-        self._name = name
+        super().__init__(source, name)
         self._max_history = max_history
-        self._adapter: Adapter[Any] | None = None
-        self._was_aborted = False
         self._is_in_turn = False
         self._stopping_id = ""
         """The turn that a caller is about to cancel with ``keep=True``."""
-        self._order = TurnOrder()
         self._untried_ids: object = None
         """The ``ids`` of the requests that this instance has made, until a turn begins to answer them."""
-        self._state: Any = None
-        self._transcript = Transcript()
-        self._recent = RecentTurns({})
-        self._saved: tuple[Any, Transcript, FrozenState] | None = None
 
     @property
     def _cluster(self) -> ZmqAgentRuntime:
@@ -142,11 +127,6 @@ class ConversationAgent(HostedAgent, Evictable):
     @property
     def _approvers(self) -> Approvers:
         return Approvers(self.runtime, self.id, self.hosting.approvers, self._source.first.can_edit_arguments)
-
-    @property
-    def _max_state_bytes(self) -> int:
-        """AutoGen's own runtime, which can host an agent for ``RemoteAgent``, has no limit."""
-        return self.runtime.config.max_message_bytes if isinstance(self.runtime, ZmqAgentRuntime) else sys.maxsize
 
     # -- messages ------------------------------------------------------------------------------------------------------
 
@@ -201,12 +181,13 @@ class ConversationAgent(HostedAgent, Evictable):
             return False
         # The answer may be waiting for a retry.
         failed, has_lost_steps = await self._tools_under_answers((*answering.FAILED, *UNFINISHED))
-        if failed and self._source.first.can_keep:
-            await self._keep_failed_answer(failed, ctx)
-            return True
-        if failed or has_lost_steps:
+        can_keep = self._source.first.can_keep
+        if has_lost_steps or (failed and not can_keep):
             reason = _LOST_STEPS if has_lost_steps else "its adapter can't keep a turn"
             logger.warning(_FORGETS_TOOLS, self.id, self._transcript.turns[-1]["id"], reason)
+        if failed and can_keep:
+            await self._keep_failed_answer(failed, ctx)
+            return True
         self._replace_snapshot(self._state_before(), self._transcript.rolled_back())
         return True
 
@@ -310,9 +291,12 @@ class ConversationAgent(HostedAgent, Evictable):
         else:
             is_complete = not tally.missing
         phase = transcript.phase
-        if isinstance(phase, Idle) or phase.ids is self._untried_ids or not is_complete:
+        if isinstance(phase, Idle) or phase.ids is self._untried_ids:
             return EarlierWork(tally=tally)
-        return EarlierWork(tally=tally, failed=await answering.failed_answers(self.runtime, self.id, phase))
+        failed = await answering.failed_answers(self.runtime, self.id, phase) if is_complete else []
+        # After that search, since the job may expire during it.
+        expired = await answering.expired_job(self.runtime, self.id, phase)
+        return EarlierWork(tally=tally, failed=failed, expired=expired)
 
     def _collect(self, request: TurnRequest, tally: AnswerTally, ctx: MessageContext) -> TurnOutcome:
         """End a turn that brings only some answers. Its response has the requests that are still open."""
@@ -342,14 +326,21 @@ class ConversationAgent(HostedAgent, Evictable):
         journal = await answering.journal_for(start, revision)
         adapter = await self._ready_adapter(start.state)
         turn = self._context(request, request.id or ctx.message_id, start, journal)
+        if self._has_begun_turn:
+            self._source.watch_for_repeats(adapter, turn)
+            self._has_begun_turn = False
         self.hosting.stopped.take(turn.identity, revision)  # that of an earlier attempt is outdated now
+        job = answering.answering_job(start) if is_job(ctx) else None
+        if job is not None:
+            await self._note_answering_job(job)
         revocations = await self._approvers.set_precedents(start)
         is_paused = False
         self._is_in_turn = True
         try:
             result, native = await turn.run(lambda: self._work(adapter, turn, request, start), ctx.cancellation_token)
         except PausedError:
-            self._was_aborted = is_paused = True
+            is_paused = True
+            await self._after_abort(adapter, turn.token)
             result = TurnResult(start.state, TurnResponse(requests=tuple(turn.requests.values())))
             native = None
         except BaseException as error:
@@ -359,12 +350,25 @@ class ConversationAgent(HostedAgent, Evictable):
             self._transcript = answering.after_failure(self._transcript, start, turn, is_job=is_job(ctx))
             if revocations and not start.has_earlier_steps and turn.notes_after_failure() is None:
                 await self._approvers.revoke_precedents(revocations)
+            if job is not None and not answering.has_finished_tools(turn):
+                with suppress(StateError):  # it must not replace the turn's error; a late answer is then refused
+                    await self._note_answering_job(None)
+            await self._after_abort(adapter, turn.token)
             cause = turn.token.cause_of(error) if isinstance(error, Exception) and is_job(ctx) else error
             if cause is error:
                 raise
             raise cause from None  # so that Retry(on=...) matches
         finally:
             self._is_in_turn = False
+        written = self._finish_run(request, start, turn, result, is_paused=is_paused)
+        if request.id and request.native is not None and request.native.is_cached and native is not None:
+            self._recent.add(request.id, request.native.digest, native)
+        return TurnOutcome(written, native)
+
+    def _finish_run(
+        self, request: TurnRequest, start: TurnStart, turn: TurnContext, result: TurnResult, *, is_paused: bool
+    ) -> dict[str, Any]:
+        """As ``_finish``, for a turn that has responded or asked."""
         output = result.response.output
         output_type = result.response.output_type or ("" if output is None else type(output).__name__)
         requests = tuple(map(self._approvers.assigned, result.response.requests))
@@ -377,7 +381,7 @@ class ConversationAgent(HostedAgent, Evictable):
             move = Move.PAUSE if is_paused else Move.REQUEST
             members = admission.fields_after(start, turn, response, self._pack(start.state), is_paused=is_paused)
             self._untried_ids = members["ids"]
-        written = self._finish(
+        return self._finish(
             request,
             start,
             turn.identity.id,
@@ -387,19 +391,20 @@ class ConversationAgent(HostedAgent, Evictable):
             tool_errors=turn.tool_errors,
             **members,
         )
-        if request.id and request.native is not None and request.native.is_cached and native is not None:
-            self._recent.add(request.id, request.native.digest, native)
-        return TurnOutcome(written, native)
+
+    async def _note_answering_job(self, job: AnsweringJob | None) -> None:
+        if self._transcript.phase.job != job:
+            await self._commit_transcript(self._transcript.with_answering_job(job))
 
     def _context(
         self, request: TurnRequest, turn_id: str, start: TurnStart, journal: TurnJournal | None
-    ) -> TurnContext:
+    ) -> WatchedTurn:
         origin = "" if start.given.answers is None or isinstance(start.phase, Idle) else start.phase.key
         resumed, notes = start.resumed()
         if notes is None and journal is None and not self._all_hosts_are_current():  # one may answer a call's `ask`
             notes = TurnNotes(is_legacy=True)
         tool_errors = ToolErrors()
-        return TurnContext(
+        return WatchedTurn(
             Turn(self._name, self.id.key, turn_id, origin, copied(start.context), start.user),
             resumed,
             start.state,
@@ -515,10 +520,11 @@ class ConversationAgent(HostedAgent, Evictable):
         return TurnStart(TurnInput(answers={}), transcript, self._state, context, transcript.phase.requester)
 
     async def _tools_under_answers(self, states: tuple[JobState, ...]) -> tuple[list[FailedAnswer], bool]:
-        """The answers to the open requests that have finished tools, and whether one has left only a ``Precedent``."""
+        """The answers to the open requests that have finished tools, and whether one has lost its steps."""
         transcript = self._transcript
         failed = await answering.failed_answers(self.runtime, self.id, transcript.phase, states)
-        return failed, not failed and bool(await self._approvers.precedents(transcript))
+        has_expired = bool(await answering.expired_job(self.runtime, self.id, transcript.phase))
+        return failed, has_expired or (not failed and bool(await self._approvers.precedents(transcript)))
 
     async def _keep_failed_answer(self, failed: Sequence[FailedAnswer], ctx: MessageContext) -> None:
         """It enters the history as a stopped turn, which shows who has decided."""
@@ -556,6 +562,8 @@ class ConversationAgent(HostedAgent, Evictable):
         if not isinstance(verdict, RunTurn):
             return False
         start = verdict.start
+        if await answering.expired_job(self.runtime, self.id, start.phase):
+            logger.warning(_FORGETS_TOOLS, self.id, self._transcript.turns[-1]["id"], _LOST_STEPS)
         stopped = self.hosting.stopped.take(Turn(self._name, self.id.key, turn_id), self._transcript.revision)
         if stopped is None or stopped.may_lag:
             # This turn may have been refused, or not have got as far as an earlier answer.
@@ -577,72 +585,11 @@ class ConversationAgent(HostedAgent, Evictable):
     ) -> StoppedTurn:
         adapter = await self._ready_adapter(start.state)
         turn = self._context(request, turn_id, start, steps)
-        self._was_aborted = True
         await self._set_options(turn)
-        return await steps.run(adapter, turn, ctx.cancellation_token)
-
-    # -- the adapter and the stored state ------------------------------------------------------------------------------
-
-    async def _ready_adapter(self, state: Any) -> Any:  # noqa: ARG002 - subclasses restore it
-        """The adapter for a turn that starts from this state."""
-        if self._adapter is not None and self._was_aborted and not await self._adapter.recover():
-            await self.close()
-        self._was_aborted = False
-        return self._current_adapter()
-
-    def _current_adapter(self) -> Any:
-        if self._adapter is None:
-            # As in the factory of any Core agent, the application can read which conversation it creates one for.
-            with AgentInstantiationContext.populate_context((self.runtime, self.id)):
-                self._adapter = self._source.create()
-        return self._adapter
-
-    def _pack(self, state: Any) -> dict[str, Any]:
-        """The members of the stored state that hold the adapter's."""
-        return {self.state_key: state}
-
-    def _unpack(self, stored: Mapping[str, Any]) -> Any:
-        """The inverse of ``_pack``."""
-        return stored[self.state_key]
-
-    async def _stored_members(self) -> dict[str, Any]:
-        """The members of the stored state that hold the adapter's, also before the first turn."""
-        return self._pack(self._state)
-
-    async def save_state(self) -> Mapping[str, Any]:
-        """The conversation as of its last successful turn. Queries leave it unchanged, and cost no encoding."""
-        state = self._state
-        transcript = self._transcript
-        if self._saved is not None and self._saved[0] is state and self._saved[1] is transcript:
-            return self._saved[2]
-        members = await self._stored_members()
-        version = state_version_of(type(self))
-        fitting, stored = fitted(members, self._recent.state(), transcript, version, self._max_state_bytes)
-        if self._transcript is transcript:  # else a turn has ended during the await
-            self._transcript = fitting
-        self._saved = state, fitting, stored
-        return stored
-
-    async def load_state(self, state: Mapping[str, Any]) -> None:
-        """Continue from a saved state."""
-        self._state = self._unpack(state)
-        self._transcript = Transcript.of(state.get(TRANSCRIPT_KEY, {}))
-        self._recent = RecentTurns(state)
-
-    def is_restorable(self) -> bool:
-        """See Evictable."""
-        return self._is_all_saved() and (self._adapter is None or self._source.can_replace(self._adapter, self._name))
-
-    def _is_all_saved(self) -> bool:
-        """Whether the stored state has all of the adapter's."""
-        return True
-
-    async def close(self) -> None:
-        """The conversation leaves memory, and what was created for it is closed."""
-        adapter = self._adapter
-        self._adapter = None
-        if adapter is not None:
-            await self._source.close(adapter)
+        try:
+            return await steps.run(adapter, turn, ctx.cancellation_token)
+        finally:
+            await self._after_abort(adapter, turn.token)
 
 
 def _stored_turn(

@@ -5,7 +5,9 @@ Such a turn leaves its requests open. The same answers continue it as a retry wo
 - A failed job has its journal. The next job starts with a copy of that, and a call reads it.
 - A failed call has no journal, so it stores its notes beside the open requests, as a ``FailedCall``.
 
-A journal expires with its job. A request with approvers then still has its ``Precedent``, and refuses every answer.
+A journal expires with its job, and a job may end where no host sees it, as by a crash and a cancellation. So a job
+commits an ``AnsweringJob`` beside the open requests before it acts, and removes that only if it fails without a
+finished tool. Once that job is gone, the requests refuse every answer.
 """
 
 from __future__ import annotations
@@ -14,12 +16,13 @@ import logging
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from datetime import timedelta
 
 from autogen_core import AgentId, AgentRuntime
 
 from zmqagents.conversations.admission import FailedAnswer, TurnStart
 from zmqagents.conversations.context import TurnContext
-from zmqagents.conversations.history.phases import ConversationPhase, Idle
+from zmqagents.conversations.history.phases import AnsweringJob, ConversationPhase, Idle
 from zmqagents.conversations.history.transcript import Transcript
 from zmqagents.conversations.hosting.stopping import WatchedJournal
 from zmqagents.conversations.messages import ConversationTurn, ExtendedConversationTurn, TurnInput, dump, load
@@ -28,6 +31,8 @@ from zmqagents.conversations.replay.stored_steps import StoredSteps
 from zmqagents.errors import InvalidAnswerError, JobNotFoundError, StateError, StateStoreError
 from zmqagents.runtime.durable.core.message import JobState
 from zmqagents.runtime.durable.jobs import steps
+from zmqagents.runtime.durable.jobs.handle import time_of
+from zmqagents.runtime.durable.store.schema import split_key
 from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
 
 logger = logging.getLogger("zmqagents")
@@ -73,6 +78,37 @@ async def failed_answers(
     if (call := phase.failed) is not None:
         failed.append(FailedAnswer(call["id"], load(TurnInput, call["given"]), notes=call["notes"]))
     return failed
+
+
+async def expired_job(runtime: AgentRuntime, agent: AgentId, phase: ConversationPhase) -> AnsweringJob | None:
+    """The phase's ``AnsweringJob``, if its steps are no longer stored."""
+    job = phase.job
+    if job is None or not isinstance(runtime, ZmqAgentRuntime):
+        return None
+    try:
+        status = await runtime.job(agent, job["id"]).status()
+    except JobNotFoundError:
+        return job
+    is_same_job = status.submitted == time_of(0) + timedelta(microseconds=job["created_us"])
+    return None if is_same_job else job
+
+
+def answering_job(start: TurnStart) -> AnsweringJob | None:
+    """The running job, if it answers; None in a call, and for a message."""
+    run = steps.current_run()
+    answers = start.given.answers
+    if run is None or answers is None:
+        return None
+    has_only_rejected = all(answer is False for answer in answers.values())
+    return {"id": split_key(run.key)[2], "created_us": run.created_us, "has_only_rejected": has_only_rejected}
+
+
+def has_finished_tools(turn: TurnContext) -> bool:
+    """Whether a tool has finished in the running job: in this attempt, an earlier one, or a job that it continues."""
+    if turn.notes.is_legacy and steps.has_stored_steps():  # any step of release 0.3.0 may be a tool
+        return True
+    is_noted = any(isinstance(note, dict) and "has_tools" in note for note in steps.notes())
+    return is_noted or turn.notes_after_failure() is not None
 
 
 async def journal_for(start: TurnStart, revision: int) -> TurnJournal | None:

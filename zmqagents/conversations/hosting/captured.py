@@ -5,6 +5,9 @@ what a factory creates from what it reuses, so whatever its first result has too
 
 A framework's own objects are configuration, or part of the snapshot, except for those in ``_STATEFUL``. They reach the
 application's objects through functions and subclasses. Whatever those capture counts as state, unless it is immutable.
+An immutable value that differs from the first result's may name state elsewhere, as a folder's path does, or be just a
+time. It keeps no agent in memory, but the log names it when one is lost.
+
 An object is inspected when it is new, so the cost doesn't depend on the length of the conversation.
 """
 
@@ -14,7 +17,7 @@ import dis
 import gc
 import logging
 from collections import deque
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from datetime import date, time, timedelta, tzinfo
 from enum import Enum
@@ -23,7 +26,7 @@ from inspect import unwrap
 from numbers import Number
 from pathlib import PurePath
 from re import Pattern
-from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType, NoneType
+from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType, ModuleType, NoneType
 from typing import Any
 from uuid import UUID
 
@@ -67,6 +70,12 @@ class Captures:
         """By id. It retains them, so that no id comes to stand for another object."""
         self.state = ""
         """Describes something that the agent would lose; empty if there is nothing."""
+        self.readers: dict[str, list[Callable[[], object]]] = {}
+        """Functions that return the application's own state, by its description."""
+        self.varying = ""
+        """Describes a captured immutable value that the first result lacks; empty if there is none."""
+        self._constants: set[object] = set()
+        self._first_constants = None if first is None else first._constants  # noqa: SLF001
         self._pending: list[tuple[object, str]] = [(agent, "the factory")]
         """Each object with the application's code that has captured it; empty if a framework's object has it."""
         self._agent = agent
@@ -77,6 +86,8 @@ class Captures:
         while self._pending:
             value, captor = self._pending.pop()
             visit = id(value), bool(captor)
+            if captor and isinstance(value, _IMMUTABLE):
+                self._note_constant(value, f"a {type(value).__name__} that {captor} uses")
             if isinstance(value, _IMMUTABLE + _GLOBAL) or id(value) in self._shared or visit in seen:
                 continue
             if len(seen) >= MAX_OBJECTS:
@@ -86,8 +97,16 @@ class Captures:
             self._objects[id(value)] = value
             self._visit(value, captor)
 
-    def _found(self, state: str) -> None:
+    def _found(self, state: str, read: Callable[[], object] | None = None) -> None:
         self.state = self.state or state
+        if read is not None:
+            self.readers.setdefault(state, []).append(read)
+
+    def _note_constant(self, value: object, description: str) -> None:
+        with suppress(TypeError):  # a subclass may be unhashable
+            self._constants.add(value)
+            if self._first_constants is not None and value not in self._first_constants:
+                self.varying = self.varying or description
 
     def _add(self, values: Any, captor: str = "") -> None:
         self._pending += ((value, captor) for value in values)
@@ -121,8 +140,10 @@ class Captures:
         code = function.__code__
         for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
             if captor and name in _assigned(code, "STORE_DEREF"):
-                self._found(f"the variable {name!r} of {captor}")
+                self._found(f"the variable {name!r} of {captor}", partial(_contents_of, cell))
             with suppress(ValueError):  # it is not assigned yet
+                if captor and isinstance(cell.cell_contents, _IMMUTABLE):
+                    self._note_constant(cell.cell_contents, f"the variable {name!r} of {captor}")
                 self._add([cell.cell_contents], captor)
 
     def _visit_instance(self, value: object, captor: str) -> None:
@@ -131,7 +152,7 @@ class Captures:
         if not bases:
             # What else a framework's object has is its own, such as a lock or an HTTP client.
             if captor or (callable(value) and _application_methods(cls)):
-                self._found(f"a {cls.__name__}" + (f" that {captor} uses" if captor else ""))
+                self._found(f"a {cls.__name__}" + (f" that {captor} uses" if captor else ""), lambda: value)
             return
         if not bases.isdisjoint(_STATEFUL):
             self._found(f"a {cls.__name__}")
@@ -152,10 +173,17 @@ class Captures:
             if name == "close":
                 self._found(f"whatever {owner}.close() releases")
             assigned = _assigned(method.__code__, "STORE_ATTR")
-            if assigned and name not in _CONSTRUCTORS:
-                self._found(f"the attribute {min(assigned)!r} of {owner}")
+            if name not in _CONSTRUCTORS:
+                for attribute in sorted(assigned):
+                    self._found(f"the attribute {attribute!r} of {owner}", partial(attributes.get, attribute))
             # A method can also change what a constructor or a field has stored.
             self._add((attributes[one] for one in method.__code__.co_names if one in attributes), owner)
+
+
+def _contents_of(cell: CellType) -> object:
+    with suppress(ValueError):  # it is not assigned
+        return cell.cell_contents
+    return None
 
 
 def _is_frameworks(function: FunctionType) -> bool:

@@ -8,6 +8,7 @@ import math
 import re
 import sys
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass, field, fields, replace
 from importlib import import_module
 from typing import Any, TypeVar, cast
@@ -22,8 +23,7 @@ from zmqagents.conversations.history.stored_turns import StateFiles
 from zmqagents.conversations.history.transcript import TRANSCRIPT_KEY, Transcript
 from zmqagents.conversations.hosting.agent import DEFAULT_MAX_HISTORY, ConversationAgent
 from zmqagents.conversations.hosting.base import Hosting, OptionsOf
-from zmqagents.conversations.hosting.source import AgentSource
-from zmqagents.conversations.objects import call_factory
+from zmqagents.conversations.hosting.source import AgentSource, result_of
 from zmqagents.conversations.turn import agent_type
 from zmqagents.errors import ConfigError
 from zmqagents.runtime.activations.persistence import Migrate, persistent
@@ -131,7 +131,7 @@ async def host(
 
     Args:
         runtime: The runtime that hosts the conversations.
-        agent: An agent, or a factory that creates one for each conversation.
+        agent: An agent, or a sync or async factory without arguments that creates one for each conversation.
         name: The name by which callers find it; by default the agent's own.
         adapter: The adapter of its framework; by default the built-in one for the agent's class.
         per_process: The maximum number of concurrent turns in this process, as in ``@concurrency``.
@@ -176,7 +176,7 @@ async def host(
         approvers={} if approvers is None else approvers,
         input_keys=input_keys,
     )
-    source = source_of(agent, adapter)
+    source = await source_of(agent, adapter)
     name = source.first.name if name is None else name
     if not name or not isinstance(name, str):
         raise ValueError(
@@ -215,7 +215,7 @@ def lenient(adapter: type[Adapter[Any]]) -> type[Adapter[Any]]:
     return type(adapter.__name__, (adapter,), {"unsupported": unsupported})
 
 
-def source_of(agent: Any, adapter: Any) -> AgentSource:
+async def source_of(agent: Any, adapter: Any) -> AgentSource:
     """Raises TypeError unless it is an agent or a factory of them."""
     if adapter is not None and not (isinstance(adapter, type) and issubclass(adapter, Adapter)):
         raise TypeError(f"adapter={adapter!r:.80}: write a subclass of zmqagents.conversations.Adapter")
@@ -223,14 +223,32 @@ def source_of(agent: Any, adapter: Any) -> AgentSource:
     factory = None
     found = _adapter_for(first, adapter)
     if found is None and callable(agent):
-        first = call_factory(agent)
+        _check_takes_no_arguments(agent)
+        first = await result_of(agent)
         factory = agent
         found = _adapter_for(first, adapter)
+    if found is None and isinstance(first, AbstractAsyncContextManager | AbstractContextManager):
+        raise TypeError(
+            f"host() takes no context manager, such as {first!r:.80}: write `async with make_agent() as agent:` around"
+            " `await host(runtime, agent)` and the rest of the program"
+        )
     if found is None:
         frameworks = "AgentChat, Agent Framework, LangGraph or Pydantic AI (for others, pass adapter=)"
         expected = frameworks if adapter is None else adapter.__name__
         raise TypeError(f"host() takes an agent for {expected}, or a function that returns one, not {first!r:.80}")
     return AgentSource(found, first, factory)
+
+
+def _check_takes_no_arguments(factory: Callable[..., object]) -> None:
+    try:
+        inspect.signature(factory, follow_wrapped=False).bind()
+    except ValueError:  # it has no signature
+        return
+    except TypeError as error:
+        raise TypeError(
+            f"host() calls its factory once for a conversation, without arguments, but {factory!r:.80} is {error}:"
+            " write `lambda: make_agent({})`, and pass what varies between turns with options="
+        ) from None
 
 
 def _adapter_for(agent: object, given: type[Adapter[Any]] | None) -> type[Adapter[Any]] | None:

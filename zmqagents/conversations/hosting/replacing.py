@@ -21,7 +21,9 @@ async def check_replaceable(
     if any(turn["id"] == turn_id for turn in turns):
         rolls_back = _check_finished_turn(transcript, turn_id, force=force)
         if not force and (
-            await answering.failed_job(runtime, agent, transcript.request_ids) or await approvers.precedents(transcript)
+            await answering.failed_job(runtime, agent, transcript.request_ids)
+            or await answering.expired_job(runtime, agent, transcript.phase)
+            or await approvers.precedents(transcript)
         ):
             raise _needs_force(turn_id)
         return rolls_back

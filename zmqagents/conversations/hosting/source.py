@@ -6,19 +6,45 @@ shared, and is never closed.
 
 from __future__ import annotations
 
+import inspect
 import logging
 from collections.abc import Callable
+from enum import Enum
 from typing import Any
 from weakref import finalize
 
 from zmqagents.conversations.adapter import Adapter
 from zmqagents.conversations.hosting.captured import Captures
-from zmqagents.conversations.objects import call_factory
+from zmqagents.conversations.hosting.repeats import WatchedTurn
+from zmqagents.conversations.objects import in_factory
+from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
 
 logger = logging.getLogger("zmqagents")
 
 _uses: dict[int, int] = {}
 """How many results of factories have had a resource, by its ``id``. Several hosted agents may share one."""
+
+
+class Loss(Enum):
+    """Why a conversation gets another agent from its factory, and how to avoid that."""
+
+    UNLOADED = "it is unloaded to bound memory", "pass idle_s=math.inf to host() to unload none"
+    IDLE = "it is unloaded after idle_s", "pass idle_s=math.inf to host() to unload none"
+    RELOADED = "it was loaded from the store, as after a restart", "have the tools store what must last"
+    STILL_RUNNING = "an aborted turn is still running", "don't suppress CancelledError"
+    NOT_RECOVERED = "its agent can't be rolled back", "see Adapter.recover, or a workflow's on_checkpoint_restore"
+
+    @property
+    def is_expected(self) -> bool:
+        """Whether the application has chosen it, or no host could avoid it."""
+        return self in (Loss.IDLE, Loss.RELOADED)
+
+
+async def result_of(factory: Callable[[], object]) -> object:
+    """Call a synchronous or asynchronous factory."""
+    with in_factory():
+        result = factory()
+        return await result if inspect.iscoroutine(result) else result
 
 
 class AgentSource:
@@ -30,9 +56,13 @@ class AgentSource:
         self._agent = first
         self._created = 0
         self._first_captures: Captures | None = None
-        self._unsaved: dict[int, str] = {}
+        self._unsaved: dict[int, Captures] = {}
         """What an agent from the factory has outside its conversation's state, by the ``id`` of its open adapter."""
+        self._varying = ""
+        """Names an immutable value that differs between the factory's results."""
         self._has_warned = False
+        self._has_doubted = False
+        self._reported: set[Loss] = set()
         self.first = self._adapt(first)
         self._unused = [self.first]
 
@@ -41,11 +71,11 @@ class AgentSource:
         """Whether all conversations have the same agent."""
         return self._factory is None
 
-    def create(self) -> Adapter[Any]:
+    async def create(self) -> Adapter[Any]:
         """The adapter for a conversation. Raises what the factory raises."""
         if self._factory is None:
             return self._adapter_class._create(self._agent, is_shared=True)  # noqa: SLF001
-        return self._unused.pop() if self._unused else self._adapt(call_factory(self._factory))
+        return self._unused.pop() if self._unused else self._adapt(await result_of(self._factory))
 
     def _adapt(self, agent: object) -> Adapter[Any]:
         if not self._adapter_class.accepts(agent):
@@ -54,7 +84,9 @@ class AgentSource:
         adapter = self._adapter_class._create(agent, is_shared=self.is_shared)  # noqa: SLF001
         self._first_captures = self._first_captures or captures
         if captures is not None and captures.state:
-            self._unsaved[id(adapter)] = captures.state
+            self._unsaved[id(adapter)] = captures
+        if captures is not None and captures.varying:
+            self._varying = captures.varying
         self._created += 1
         for key, owner in {id(resource.owner): resource.owner for resource in adapter.resources()}.items():
             if key not in _uses:
@@ -65,11 +97,29 @@ class AgentSource:
             _uses[key] = _uses.get(key, 0) + (2 if self.is_shared else 1)
         return adapter
 
+    def _unsaved_in(self, adapter: Adapter[Any]) -> str:
+        captures = self._unsaved.get(id(adapter))
+        return "" if captures is None else captures.state
+
+    def watch_for_repeats(self, adapter: Adapter[Any], turn: WatchedTurn) -> None:
+        """The turn may replay one that this adapter's agent has begun."""
+
+        def warn(state: str) -> None:
+            text = f"a replay has changed {state} again, outside a step: change it in a tool, or make that idempotent"
+            if adapter is not self.first:
+                warn_of_tool_change(text)
+            elif not self._has_doubted:  # nothing counts as shared in the first result, so others may have changed it
+                self._has_doubted = True
+                logger.warning("unless the factory of %r shares it, %s", turn.identity.agent, text)
+
+        if (captures := self._unsaved.get(id(adapter))) is not None:
+            turn.watch(captures.readers, warn)
+
     def can_replace(self, adapter: Adapter[Any], name: str) -> bool:
         """Whether a new adapter would lack nothing that this one's agent has. Logs once why not."""
         if self.is_shared:
             return True
-        unsaved = self._unsaved.get(id(adapter))
+        unsaved = self._unsaved_in(adapter)
         # Nothing counts as shared in the first result, so it may be the only one that has to stay.
         if unsaved and adapter is not self.first and not self._has_warned:
             self._has_warned = True
@@ -81,6 +131,25 @@ class AgentSource:
             )
         return not unsaved
 
+    def report(self, loss: Loss, adapter: Adapter[Any], name: str) -> None:
+        """Log once for each cause that a conversation loses what the factory had created for it.
+
+        Inspection may miss state, so only an expected loss depends on what it has found.
+        """
+        found = self._unsaved_in(adapter) or self._varying
+        if self.is_shared or loss in self._reported or (loss.is_expected and not found):
+            return
+        self._reported |= {loss, Loss.RELOADED}  # that may follow from any other
+        cause, remedy = loss.value
+        logger.warning(
+            "a conversation of %r gets a new agent from its factory, because %s. Its history is retained, but not what"
+            " the factory had created for it%s: %s. This is logged once",
+            name,
+            cause,
+            f", which may include {found}" if found else "",
+            remedy,
+        )
+
     async def close(self, adapter: Adapter[Any]) -> None:
         """Close the resources that only this adapter has. What they raise is logged."""
         self._unsaved.pop(id(adapter), None)
@@ -89,7 +158,7 @@ class AgentSource:
             return
         if self._created == 1:  # only a second result shows what the factory reuses; the next conversation gets it
             try:
-                self._unused.append(self._adapt(call_factory(self._factory)))
+                self._unused.append(self._adapt(await result_of(self._factory)))
             except Exception:
                 logger.debug("the factory has raised, so its only agent counts as unshared", exc_info=True)
         for key, resource in resources.items():
