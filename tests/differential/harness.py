@@ -56,7 +56,7 @@ class Answer:
 @dataclass(frozen=True)
 class Pattern:
     build: Callable[[Probe], Any]
-    """Creates a fresh agent. The host may call it for each attempt, so only the probe outlives a failure."""
+    """Creates a fresh agent. Only the probe outlives a kill."""
     turns: tuple[Say | Answer, ...]
     adapter: type
     unhosted: Callable[[Any], Callable]

@@ -420,7 +420,7 @@ class Progress(CustomEvent):
 
 @patterns.add("Pay", check_parts=streams("Paid in full."), is_shareable=False)
 def event_handler_sees_a_tools_events(probe):
-    seen = []
+    seen = set()  # the handler also gets the events of a replay
 
     async def pay(ctx: RunContext) -> str:
         await probe.tool("pay")
@@ -428,7 +428,7 @@ def event_handler_sees_a_tools_events(probe):
         return "paid"
 
     async def watch(ctx, events):
-        seen.extend([event.percent async for event in events if isinstance(event, Progress)])
+        seen.update([event.percent async for event in events if isinstance(event, Progress)])
 
     model = scripted(probe, call("pay"), "Paid in full.")
     return Agent(model, tools=[pay], capabilities=[ProcessEventStream(watch)], instructions=lambda: f"Seen: {seen}")

@@ -19,6 +19,7 @@ from agent_framework import (
     Message,
     SupportsAgentRun,
     WorkflowAgent,
+    WorkflowRunState,
 )
 from agent_framework._mcp import MCPTool
 from pydantic import BaseModel
@@ -61,6 +62,10 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
         self._workflows = {"" if one is agent else f"{one.name} {number}": one for number, one in enumerate(found)}
         self._saved: Mapping[str, Any] | None = None
         """The checkpoints that the workflows are at."""
+        self._initial: Mapping[str, Any] = {}
+        """Those from before their first run."""
+        self._is_stale = False
+        """Whether a turn that doesn't count has moved the workflows."""
         self._is_checked = False
         self._cached: tuple[Any, AgentSession] | None = None
         """A session, and its stored form."""
@@ -112,6 +117,7 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
                     raise TypeError(SHARED_WORKFLOW)
                 attributes[_IN_USE] = True
             self._is_checked = True
+            self._initial = await self.save()
         for name, workflow in self._workflows.items() if saved and saved is not self._saved else ():
             try:
                 if (checkpoint := (saved or {}).get(name)) is not None:
@@ -120,6 +126,34 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
                 logger.warning("workflow %r can't be restored, and restarts from its session: %r", workflow.name, error)
                 return False
         self._saved = saved
+        return True
+
+    async def recover(self) -> bool:
+        """An agent's history is in the session. That of a workflow needs ``rewind`` too."""
+        self._cached = None
+        self._is_stale = True
+        workflows = [one for one in self._agents if isinstance(one, WorkflowAgent)]
+        unsaved = [one for one in workflows if one not in self._workflows.values()]
+        is_halfway = any(one.workflow.status is not WorkflowRunState.IDLE for one in unsaved)
+        return not is_halfway and not any(map(checkpoints.is_running, workflows))
+
+    async def rewind(self, saved: Mapping[str, Any] | None) -> bool:
+        """After ``recover``, take the workflows back to these checkpoints. Returns False if they aren't there then."""
+        if not self._is_stale:
+            return True
+        for name, workflow in self._workflows.items():
+            checkpoint = (saved or {}).get(name, self._initial.get(name))
+            if checkpoint is None:
+                return False
+            try:
+                await checkpoints.restore(workflow, checkpoint)
+            except Exception:  # noqa: BLE001 - a new workflow may take it, and otherwise ``restore`` logs why not
+                return False
+            # An executor that expects to be new may retain messages that the checkpoint doesn't overwrite.
+            if await checkpoints.save(workflow) != checkpoint:
+                return False
+        self._saved = saved
+        self._is_stale = False
         return True
 
     async def save(self) -> Mapping[str, Any]:

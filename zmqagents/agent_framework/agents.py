@@ -37,7 +37,7 @@ from zmqagents.conversations.hosting import registration
 from zmqagents.conversations.hosting.agent import DEFAULT_MAX_HISTORY, ConversationAgent
 from zmqagents.conversations.hosting.base import HostedAgent, has_reader, is_job
 from zmqagents.conversations.hosting.registration import HostOptions, check_per_agent, lenient, limited, register
-from zmqagents.conversations.hosting.source import AgentSource
+from zmqagents.conversations.hosting.source import AgentSource, Loss
 from zmqagents.conversations.messages import (
     ConversationDismissal,
     ConversationQuery,
@@ -148,13 +148,17 @@ async def _send_update(update: AgentResponseUpdate) -> None:
     await send_part(FrameworkUpdate(to_dict(update)))
 
 
-async def _restored(source: AgentSource, adapter: Any, saved: Mapping[str, Any] | None) -> FrameworkAdapter:
+async def _restored(source: AgentSource, name: str, adapter: Any, saved: Mapping[str, Any] | None) -> FrameworkAdapter:
     """``adapter``, or a new one, at these checkpoints; or else without any."""
-    ready = cast("FrameworkAdapter", adapter or source.create())
+    if adapter is not None and not await adapter.rewind(saved):
+        source.report(Loss.NOT_RECOVERED, adapter, name)
+        await source.close(adapter)
+        adapter = None
+    ready = cast("FrameworkAdapter", adapter or await source.create())
     if await ready.restore(saved):
         return ready
     await source.close(ready)
-    return await _restored(source, None, None)
+    return await _restored(source, name, None, None)
 
 
 @dataclass
@@ -221,17 +225,18 @@ class FrameworkAgent(HostedAgent):
     async def _run(
         self, request: FrameworkTurn, held: _CachedSession | None, conversation: str, ctx: MessageContext
     ) -> AgentResponse[Any]:
-        """An agent whose turn has failed is never used again, since it may still be running."""
+        """An agent whose turn has failed is used again only if that has stopped, and can be rolled back."""
         adapter = session = saved = None
         if held is not None:
             session = held.session
             adapter = held.adapter
-            held.adapter = None  # it is put back only if the turn succeeds
+            held.adapter = None  # it is put back only if it can take another turn
             saved = held.workflows or _waiting_workflows(session)
-        ready = await _restored(self._source, adapter, saved)
+        ready = await _restored(self._source, self._name, adapter, saved)
         messages = [Message.from_dict(one) for one in request.messages]
+        token = TurnToken()
         try:
-            response = await TurnToken().run(
+            response = await token.run(
                 Turn(self._name, conversation, ctx.message_id),
                 lambda: ready.respond(messages, session, request.arguments, _send_update if request.streamed else None),
                 ctx.cancellation_token,
@@ -240,6 +245,12 @@ class FrameworkAgent(HostedAgent):
                 held.workflows = await ready.save()
                 held.adapter = ready
                 _note_waiting_workflows(held.session, held.workflows if is_waiting(ready.agent) else None)
+        except BaseException:
+            if held is not None and not token.is_running and await ready.recover():
+                held.adapter = ready
+            elif held is not None:
+                self._source.report(Loss.STILL_RUNNING if token.is_running else Loss.NOT_RECOVERED, ready, self._name)
+            raise
         finally:
             if held is None or held.adapter is None:
                 await self._source.close(ready)
@@ -256,7 +267,8 @@ class FrameworkAgent(HostedAgent):
         else:
             session = AgentSession(session_id=given.session_id)
             session.state = read_state(given.state)
-            if held is None or (held.session.state and not session.state):  # a new session may reuse an id
+            has_history = held is not None and held.workflows is not None and held.session.state
+            if held is None or (has_history and not session.state):  # a new session may reuse an id
                 await self._drop(held)
                 held = _CachedSession(session)
             held.session = session
@@ -371,7 +383,7 @@ class FrameworkConversation(ConversationAgent):
     async def _ready_adapter(self, state: Any) -> Any:
         adapter = await super()._ready_adapter(state)
         self._adapter = None  # `_restored` may close it, and then fail
-        self._adapter = await _restored(self._source, adapter, state["workflows"])
+        self._adapter = await _restored(self._source, self._name, adapter, state["workflows"])
         return self._adapter
 
     def _is_all_saved(self) -> bool:

@@ -31,7 +31,7 @@ require_names(
     {
         AgentResponse: "_response_format",
         RunnerImpl: "build_checkpoint restore_checkpoint",
-        Workflow: "_runner _runner_context _status",
+        Workflow: "_is_run_active _runner _runner_context _status",
     },
 )
 
@@ -53,6 +53,11 @@ class VolatileCheckpoint:
 def is_waiting(agent: object) -> bool:
     """Whether it is a workflow with an open request."""
     return isinstance(agent, WorkflowAgent) and agent.workflow.status == WorkflowRunState.IDLE_WITH_PENDING_REQUESTS
+
+
+def is_running(agent: WorkflowAgent) -> bool:
+    """Whether the framework would refuse another run."""
+    return agent.workflow._is_run_active()
 
 
 async def save(agent: WorkflowAgent) -> dict[str, Any] | VolatileCheckpoint | None:
@@ -125,7 +130,9 @@ def _data_of(value: Any) -> Any:
     if isinstance(value, BaseModel):
         return dump(dict(value))
     if dataclasses.is_dataclass(value):
-        return {field.name: dump(getattr(value, field.name)) for field in dataclasses.fields(value)}
+        skipped = _PER_CHECKPOINT if isinstance(value, WorkflowCheckpoint) else ()  # that of an inner workflow
+        names = (field.name for field in dataclasses.fields(value) if field.name not in skipped)
+        return {name: dump(getattr(value, name)) for name in names}
     return dump(value.to_dict() if isinstance(value, WorkflowEvent) else to_dict(value))
 
 

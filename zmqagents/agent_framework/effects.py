@@ -162,6 +162,10 @@ class StepEffects:
             else:
                 holder.drop(name)
 
+    def changed_members(self) -> list[Any]:
+        """The names of the holders' members that have changed since ``begin``."""
+        return [name for label in self._holders for name in self._changes(label)[0]]
+
     def _holder(self, label: str | None) -> Holder:
         return self._session if label is None else self._holders[label]
 

@@ -19,6 +19,7 @@ from agent_framework import Executor, FunctionExecutor, Workflow, WorkflowAgent,
 
 from zmqagents.agent_framework import checkpoints
 from zmqagents.agent_framework.effects import UNSTORABLE, Holder, StepEffects, dump_record, load_record
+from zmqagents.agent_framework.unfinished import warning_of_repeats
 from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.objects import setting
 from zmqagents.conversations.private_names import require_names
@@ -82,7 +83,8 @@ async def _handler_step(
         log.watch(context)
         effects.begin()
         try:
-            await handle()
+            with warning_of_repeats(turn, effects, executor.id):
+                await handle()
         except Exception as error:  # noqa: BLE001 - raised below
             # Outside the step, so that a retry asks again for an earlier agent's answer that the handler has refused.
             errors.append(error)

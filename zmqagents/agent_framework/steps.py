@@ -31,6 +31,7 @@ from agent_framework.exceptions import UserInputRequiredException
 from zmqagents.agent_framework import checkpoints, executors, guardrails
 from zmqagents.agent_framework.contents import agents_in_tool, workflows_with_history
 from zmqagents.agent_framework.effects import Holder, StepEffects, dump_record, is_data, load_record
+from zmqagents.agent_framework.unfinished import counted_once
 from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.messages import ToolCall, ToolResult, Usage
@@ -323,7 +324,8 @@ class _ToolCall:
         call, invocations = self._call, self._count_invocations()
         try:
             with setting(executors.source, call.name or ""), setting(guardrails.current_text, None):
-                result: Content = await self._invoke(**options)
+                counters = [holder for _, holder in self._holders() if holder.includes is _is_counter]
+                result: Content = await counted_once(self._turn, counters, self._invoke(**options))
         except MiddlewareTermination as termination:
             self._is_last = True
             if self._count_invocations() == invocations:  # no tool has run, and a handoff notes its target in memory

@@ -159,14 +159,14 @@ class Chat(ConversationAgent):
     @rpc(match=lambda message, _: message.action != "reset")  # type: ignore[attr-defined]
     async def on_control(self, message: ChatControl, ctx: MessageContext) -> None:
         """Pause or resume the agent, also during a turn."""
-        adapter: AgentChatAdapter = self._current_adapter()
+        adapter: AgentChatAdapter = await self._current_adapter()
         if adapter.seat.has(history := adapter.history):
             await adapter.seat.control(history, message.action, ctx.cancellation_token)
         else:
             await self._control(self._state, message.action, ctx)
 
     async def _control(self, state: Mapping[str, Any] | None, action: str, ctx: MessageContext) -> None:
-        adapter: AgentChatAdapter = self._current_adapter()
+        adapter: AgentChatAdapter = await self._current_adapter()
         _, after = await adapter.using(
             state, None, lambda _: adapter.seat.control(adapter.history, action, ctx.cancellation_token)
         )
@@ -191,7 +191,7 @@ class Chat(ConversationAgent):
     async def _stored_members(self) -> dict[str, Any]:
         state = self._pack(self._state)
         if self._state is None:  # RemoteAgent and earlier releases expect a state that the agent can load
-            adapter: AgentChatAdapter = self._current_adapter()
+            adapter: AgentChatAdapter = await self._current_adapter()
             state["agent"] = await adapter.initial_state()
         return state
 

@@ -52,9 +52,16 @@ def _reset(variable: ContextVar[Any], previous: Token[Any]) -> None:
         pass
 
 
-def call_factory(factory: Callable[[], Any]) -> Any:
-    """Call the factory of a hosted agent, so that an adapter can tell what it constructs from what it reuses."""
+@contextmanager
+def in_factory() -> Iterator[None]:
+    """The block runs the factory of a hosted agent, so an adapter can tell what it constructs from what it reuses."""
     with setting(is_in_factory, value=True), acting_as(None):  # its agent may go on to serve other users
+        yield
+
+
+def call_factory(factory: Callable[[], Any]) -> Any:
+    """Call the synchronous factory of a hosted agent."""
+    with in_factory():
         return factory()
 
 

@@ -4,8 +4,8 @@ The runtime starts an agent's jobs in order, but a job that waits for a retry do
 first looks for an earlier one that has started and is unfinished. If there is one, a job stands back until that one
 signals, and a call returns its id to the caller, which waits for it.
 
-An attempt that doesn't succeed ends its agent's activation. So once an activation has seen no such turn, there is none
-for as long as it lasts, and most turns list nothing.
+An attempt that doesn't succeed ends its agent's ``TurnOrder``. So once that has seen no such turn, there is none for as
+long as it lasts, and most turns list nothing.
 """
 
 from __future__ import annotations

@@ -196,6 +196,12 @@ class LangGraphAdapter(Adapter[Graph]):
         await end_run(graph, saver, run.config, run.finished_tools(), unread_input)
         return run.state(is_waiting=False)
 
+    async def recover(self) -> bool:
+        """The graph holds no history: each turn has its own checkpointer."""
+        self._run = None
+        self._long_lists = None
+        return True
+
     async def migrated(self, state: Any, convert: Callable[[Any], Awaitable[Any]]) -> Any:
         """Show ``migrate`` the keys of the graph's state with their values, except those of a ``DeltaChannel``."""
         if not state:

@@ -118,6 +118,12 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         delegated = lost_calls(turn.notes.log, self._history(turn.state), messages)
         return self._state_of([*repair_messages(messages), *delegated])
 
+    async def recover(self) -> bool:
+        """The agent holds no history. The aborted run may have changed the cached messages in place."""
+        self._state = None
+        self._blocks = ()
+        return True
+
     def _history(self, state: Any) -> list[ModelMessage]:
         if state is None:
             return []

@@ -172,6 +172,13 @@ class Evictable:
         """Whether a new instance with the saved state would behave as this one does."""
         raise NotImplementedError
 
+    def before_eviction(self) -> None:
+        """It is about to be closed, because it is unused."""
+
+    def outlives_attempt(self) -> bool:
+        """A job's attempt is rolled back. Returns True if the instance stays, since it has no uncommitted change."""
+        return False
+
 
 class Catalog:
     """The instances, by ``type/key``. Without a ``store``, their states exist only in memory."""

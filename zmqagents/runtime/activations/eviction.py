@@ -112,5 +112,7 @@ class Evictor:
             # A handler may have run during the flush, whose changes are not written yet.
             has_changes = any(one is not None for one in (activation.timer, activation.request, activation.saving))
             if is_flushed and not activation.ended and not has_changes and self._agents.retire(activation.key):
+                if isinstance(activation.agent, Evictable):
+                    activation.agent.before_eviction()
                 self._drop(activation.key)
         await asyncio.sleep(PAUSE_S)

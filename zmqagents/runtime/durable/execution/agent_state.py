@@ -283,6 +283,12 @@ class AgentState:
             self._states.discard(activation, "the changes of a step that failed could not be undone")
             raise
 
+    async def commit_change(self, function: Callable[[], None]) -> None:
+        """As a step that commits, but without an entry in the journal. Raises StateError."""
+        await self._until_no_snapshot()
+        _, _, state = await self.change(function, lambda _: None)
+        await self.commit(state, ())
+
     def commit(self, state: bytes, writes: Sequence[Write]) -> asyncio.Future[None]:
         """The future raises StateError, and the activation has then ended."""
         return self._states.commit_state(self._activation, state, writes)

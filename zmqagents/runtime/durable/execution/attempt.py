@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from zmqagents._platform import environment
 from zmqagents._tasks import timer_owner
 from zmqagents.errors import RemoteCallError, StateError, StateVersionError, StoreError
+from zmqagents.runtime.activations.catalog import Evictable
 from zmqagents.runtime.activations.state_manager import Activation
 from zmqagents.runtime.context import RunningHandler, user_in
 from zmqagents.runtime.dispatch.delivery import Delivery, Invocation, Outcome, Status, cause_of
@@ -399,7 +400,8 @@ class Attempt:
         """
         states, record = self._services.states, self.record
         if activation is not None and self._is_exclusive:
-            await steps.journal.retrying(lambda: states.discard_holder(activation, _ROLLED_BACK))
+            if not _outlives_attempt(activation):
+                await steps.journal.retrying(lambda: states.discard_holder(activation, _ROLLED_BACK))
         elif activation is not None:
             await self._commit_shared(steps, activation)
         if (halted := self._halted()) is not None:
@@ -426,7 +428,8 @@ class Attempt:
         """Drop what the handler has changed, unless other handlers' changes may be mixed in. Returns what is left."""
         if activation is None or not self.handler.running.is_exclusive:
             return activation
-        self._services.states.discard(activation, _ROLLED_BACK)
+        if not _outlives_attempt(activation):
+            self._services.states.discard(activation, _ROLLED_BACK)
         return None
 
     async def _commit(self, transition: t.Transition, activation: Activation | None) -> DurableMessage | None:
@@ -454,6 +457,10 @@ class Attempt:
                 steps.audit.warn_of_loss(step)  # its record won't show that this commit was lost
             return self._outage(Cause.OUTAGE, error)
         return self._apply(self.record.message, t.Failed(Cause.LOST_COMMIT, str(error)))
+
+
+def _outlives_attempt(activation: Activation) -> bool:
+    return isinstance(activation.agent, Evictable) and activation.agent.outlives_attempt()
 
 
 def _jitter() -> float:

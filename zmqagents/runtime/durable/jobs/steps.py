@@ -254,6 +254,16 @@ def begin_turn() -> None:
             raise asyncio.CancelledError
 
 
+async def commit_change(function: Callable[[], None]) -> None:
+    """Commit the function's change to the job's persisted agent now, so that no rollback undoes it. Raises StateError.
+
+    The handler must have its agent to itself, and have changed nothing else.
+    """
+    attempt = current_attempt.get()
+    if attempt is not None and attempt.runs_this_code() and attempt.state is not None:
+        await attempt.state.commit_change(function)
+
+
 def warn_of_tool_change(text: str) -> None:
     """A replay has lost what a tool has changed, or may repeat it. Outside a job, that is only logged."""
     attempt = current_attempt.get()
