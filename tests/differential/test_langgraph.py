@@ -3,12 +3,13 @@
 import asyncio
 import operator
 import sys
+import time
 from dataclasses import dataclass
 from typing import Annotated
 
 import pytest
 from langchain_core.callbacks import adispatch_custom_event
-from langchain_core.messages import RemoveMessage
+from langchain_core.messages import RemoveMessage, ToolMessage
 from langgraph.cache.memory import InMemoryCache
 from langgraph.channels import DeltaChannel, UntrackedValue
 from langgraph.config import get_stream_writer
@@ -16,7 +17,7 @@ from langgraph.errors import GraphRecursionError
 from langgraph.func import entrypoint, task
 from langgraph.graph import END, START, MessagesState, StateGraph
 from langgraph.managed import RemainingSteps
-from langgraph.prebuilt import ToolNode, tools_condition
+from langgraph.prebuilt import ToolNode, ToolRuntime, tools_condition
 from langgraph.store.memory import InMemoryStore
 from langgraph.types import CachePolicy, Command, RetryPolicy, Send, interrupt
 from pydantic import BaseModel
@@ -315,7 +316,7 @@ def loop_that_exceeds_its_recursion_limit(probe):
     return chain(bounded=bounded, last=writer(probe, "last"))
 
 
-@patterns.add("Refund 7 and 8", repeats=("refund",), warning=AS_A_WHOLE)
+@patterns.add("Refund 7 and 8")
 def own_tool_node(probe):
     builder = StateGraph(MessagesState).add_node("tools", ToolNode([logged_tool(probe, "refund")]))
     builder.add_node("model", responder(probe, [call("refund", order=7), call("refund", order=8)]))
@@ -526,6 +527,52 @@ def chat_loop(probe):
 
     builder = StateGraph(MessagesState).add_sequence([("respond", responder(probe)), human])
     return builder.add_node("farewell", responder(probe, label="farewell")).add_edge(START, "respond").compile()
+
+
+def with_tools(probe, tools, *calls, node=None):
+    builder = StateGraph(MessagesState).add_node("tools", node or ToolNode(tools))
+    builder.add_node("model", responder(probe, list(calls))).add_conditional_edges("model", tools_condition)
+    return builder.add_edge(START, "model").add_edge("tools", "model").compile()
+
+
+@patterns.add("Pay", Answer("yes"))
+def tool_whose_question_contains_the_time(probe):
+    async def pay(order: int):
+        """Pays."""
+        await probe.tool("pay", order=order, answer=interrupt(f"Pay order {order}? It is {time.time()}."))
+
+    return with_tools(probe, [pay], call("pay", order=7))
+
+
+@patterns.add("Refund 7 and 8", is_killed=True)
+def tool_node_with_a_command_and_subgraphs(probe):
+    clerk = chain(a=writer(probe, "a"))
+
+    async def note(runtime: ToolRuntime):
+        """Notes."""
+        await probe.tool("note")
+        return Command(update={"messages": [ToolMessage("noted", tool_call_id=runtime.tool_call_id)]})
+
+    async def consult(order: int):
+        """Consults."""
+        return (await clerk.ainvoke({"notes": [order]}))["notes"][-1]
+
+    return with_tools(probe, [note, consult], call("note"), call("consult", order=7), call("consult", order=8))
+
+
+@patterns.add("Refund 7 and 8")
+def tasks_in_the_calls_of_a_sync_tool_node(probe):
+    @task
+    def book(order):
+        probe.tool_sync("book", order=order)
+        return f"booked {order}"
+
+    def refund(order: int):
+        """Refunds."""
+        return book(order).result()
+
+    tools = ToolNode([refund])
+    return with_tools(probe, [], call("refund", order=7), call("refund", order=8), node=lambda state: tools.invoke(state))  # noqa: PLW0108
 
 
 # -- the functional API ------------------------------------------------------------------------------------------

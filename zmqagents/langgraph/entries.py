@@ -5,6 +5,8 @@
 | a checkpoint | ``last_step`` | ``place``, ``record``, and the ids of the ``enclosing`` graphs' checkpoints |
 | a finished task | ``task_id`` | the same; ``memories``, ``untracked``; if it had callbacks, ``task``, ``parts``, ... |
 | a finished tool in a running task | ``tool`` | ``task`` |
+| a memo of a running task | ``memo`` | for a finished call of a ``ToolNode``, ``task``, ``parts``, ... |
+| the start of a turn whose ``ToolNode`` calls are tasks | ``has_call_tasks`` | |
 | tasks that must run again | ``void`` | |
 """
 

@@ -65,6 +65,7 @@ class LoggingSaver(TurnSaver):
 
     def __init__(self, recorder: Recorder, *, serde: SerializerProtocol | None = None) -> None:
         super().__init__(serde=serde)
+        self.memos = recorder.memos
         self._recorder = recorder
         self._resumptions: dict[Place, _Resumption] = {}
         self._replayed: set[str] = set()

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import threading
+from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, replace
@@ -25,7 +26,9 @@ from zmqagents.conversations import TextDelta, ToolCall, ToolResult, TurnContext
 from zmqagents.conversations.messages import ConversationPart, TurnPart
 from zmqagents.errors import MessageTooLargeError
 from zmqagents.langgraph.context import ContextLog
+from zmqagents.langgraph.memos import Kind, Memo, Memos
 from zmqagents.langgraph.tasks import Task, current_prefix, current_task
+from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
 from zmqagents.runtime.events.storage import step_prefix
 
 MAX_THREAD_WAIT_S = 1.0  # for the event loop, which may itself be waiting for this thread
@@ -60,6 +63,9 @@ class Recorder:
         self._reported: set[str] = set()
         self._is_log_full = False
         self._is_loop_blocked = False
+        self._earlier_tools: Counter[tuple[str, str]] = Counter()
+        """Those that had finished within unfinished tasks before this attempt, by scope and digest."""
+        self.memos = Memos()
         self.context: ContextLog | None = None
         """None if the run has no context."""
         self.finished_tools: dict[str, dict[str, tuple[ToolCall, ToolResult]]] = {}
@@ -204,8 +210,17 @@ class Recorder:
         if task is not None:
             if entry is not None:
                 self.finished_tools.pop(task.name, None)
+                self.memos.forget(task.name)
+            if task.is_one_call:
+                self._submit(partial(self._persist_unlogged_tools, task, is_logged=entry is not None))
             self._submit(partial(self._end_step, task, is_logged=entry is not None))
             task.is_committed.set()
+
+    def commit_call(self, call: Task, memo: Memo | None) -> None:
+        """A call of a ``ToolNode`` has ended. The memo has its output, unless it must run again."""
+        if memo is not None:
+            self.memos.of(call.owner.name, "calls").append(memo)
+        self.commit(call.id, None if memo is None else {"memo": [call.owner.name, "calls", memo]})
 
     def run_ended(self, run_id: UUID) -> None:
         """A graph ends without the writes of a task that hands over to its parent, or that is cancelled."""
@@ -254,7 +269,7 @@ class Recorder:
         self._submit(partial(self._log, entry))
 
     def _log(self, entry: dict[str, Any]) -> None:
-        if self._is_log_full:  # later entries refer to the missing one
+        if self._is_log_full and "memo" not in entry:  # other entries refer to the missing one
             return
         try:
             self._turn.log(entry)
@@ -265,15 +280,58 @@ class Recorder:
     def restore(self, entries: Iterable[Mapping[str, Any]]) -> None:
         """Take the entries of earlier attempts that are in force."""
         for entry in entries:
+            if "memo" in entry:
+                owner, kind, memo = entry["memo"]
+                self.memos.of(owner, kind).append(memo)
             if "tool" in entry:
                 call, result = map(_part_of, entry["tool"])
                 assert isinstance(call, ToolCall) and isinstance(result, ToolResult)  # noqa: PT018, S101
                 self.finished_tools.setdefault(entry["task"], {})[call.id] = call, result
             elif "task" in entry:
                 self.finished_tools.pop(entry["task"], None)
+                self.memos.forget(entry["task"])
                 if entry["turn"] == self._turn.log_id:  # else a turn that has called ask() has streamed them
                     parts = self._earlier_parts.setdefault((entry["outer"], entry["graph"]), [])
                     parts += map(_part_of, entry["parts"])
+        tools = (memo for memos in self.memos.lists("tools") for memo in memos)
+        self._earlier_tools = Counter((memo["scope"], memo["digest"]) for memo in tools)
+
+    def add_memo(self, task: Task, kind: Kind, memo: Memo) -> None:
+        """Remember something for the task's next run, in a retry or after an answer."""
+        self.memos.of(task.owner.name, kind).append(memo)
+        self.log({"memo": [task.owner.name, kind, memo]})
+
+    def warn(self, text: str) -> None:
+        """Give the turn a warning."""
+        self._submit(partial(warn_of_tool_change, text))
+
+    def tool_started(self, task: Task, tool: str, digest: str) -> None:
+        """See ``TaskListener``."""
+        if self._earlier_tools[task.name, digest] > 0:
+            self._earlier_tools[task.name, digest] -= 1
+            self.warn(
+                f"the tool {tool!r} runs again in {task.name!r}, although it had finished: call it through a ToolNode"
+                " or in a @task, in a graph with a checkpointer, and return a small, serializable result"
+            )
+
+    def tool_finished(self, task: Task, tool: str, digest: str) -> None:
+        """See ``TaskListener``."""
+        task.last_tool = f"{tool} {digest[:8]}"
+        self.add_memo(task, "tools", {"scope": task.name, "digest": digest})
+        is_about_to_commit = task.is_one_call and task.id in self._tasks
+        if self._turn.may_be_continued and not is_about_to_commit:
+            self._submit(partial(self._persist, task, task.last_tool))
+
+    def _persist_unlogged_tools(self, task: Task, *, is_logged: bool) -> Awaitable[None] | None:
+        """The step of a task that is not logged persists nothing."""
+        is_persisted = is_logged and not self._is_log_full
+        if is_persisted or task.last_tool is None or not self._turn.may_be_continued:
+            return None
+        return self._persist(task, task.last_tool)
+
+    async def _persist(self, task: Task, name: str) -> None:
+        """Take a step that only persists the log."""
+        await _within(f"{task.name}/", self._step, name, partial(asyncio.sleep, 0))
 
     def report(self, what: str, why: str) -> None:
         """Say that something will be repeated if this attempt fails."""
@@ -292,8 +350,7 @@ class Recorder:
             if isinstance(result, ToolResult) and result.id in calls and result.id not in known:
                 known[result.id] = calls[result.id], result
                 self.log({"task": task.name, "tool": [_stored_part(calls[result.id]), _stored_part(result)]})
-                name = f"{result.name} {result.id}"  # of a step that only persists the entry
-                self._submit(partial(_within, f"{task.name}/", self._step, name, partial(asyncio.sleep, 0)))
+                self._submit(partial(self._persist, task, f"{result.name} {result.id}"))
 
     # -- parts -------------------------------------------------------------------------------------------------
 

@@ -28,11 +28,15 @@ from zmqagents.conversations import ToolCall, ToolResult, TurnContext
 from zmqagents.langgraph import internals, legacy
 from zmqagents.langgraph.context import ContextLog
 from zmqagents.langgraph.entries import Entry, in_force, invalid_answers
+from zmqagents.langgraph.hooks import Hooks, current_hooks, is_in_turn
 from zmqagents.langgraph.logging_saver import LoggingSaver
 from zmqagents.langgraph.parts import PartCollector, UsageCounter
+from zmqagents.langgraph.questions import Questions
 from zmqagents.langgraph.recorder import Recorder, TaskGate
 from zmqagents.langgraph.saver import Place, TurnSaver
+from zmqagents.langgraph.subgraphs import Subgraphs
 from zmqagents.langgraph.tasks import Graph, TaskTracker, current_prefix, leave_tasks
+from zmqagents.langgraph.tool_calls import ToolCalls, finished_calls
 from zmqagents.runtime.events.storage import step_prefix
 
 T = TypeVar("T")
@@ -121,7 +125,13 @@ class GraphRun:
             internals.RUNTIME: Runtime(context=context, store=graph.store, stream_writer=collector.write),
             internals.STREAM: StreamProtocol(lambda _: None, set()),
         }
-        with _setting(_tracker, tracker), _setting(_counter, counter):
+        hooks = None if tracker is None else self._hooks(tracker)
+        with (
+            _setting(_tracker, tracker),
+            _setting(_counter, counter),
+            _setting(current_hooks, hooks),
+            _setting(is_in_turn, True),
+        ):
             if tracker is None:
                 why = "release 0.3.0 has begun the turn, or hosts the graph too"
                 await self.turn.unrecorded("the calls in any subagent, @task or sync subgraph", why)
@@ -130,7 +140,9 @@ class GraphRun:
                 return
             if context is not None:
                 self._recorder.context = ContextLog(context)
-                self._recorder.context.replay(in_force(self._log, self.turn.state or {}))
+                entries = in_force(self._log, self.turn.state or {})
+                # A finished call counts as a task here. Its entry has no id, since release 0.4.0 would repeat it.
+                self._recorder.context.replay([{"task_id": "", **one} if "memo" in one else one for one in entries])
             try:
                 with _setting(step_prefix, current_prefix):
                     async with self._recorder.running():
@@ -141,6 +153,17 @@ class GraphRun:
                 if self.turn.may_be_continued and origin is not None and not origin.running_calls:
                     await self._void_invalid_answers(error)
                 raise
+
+    def _hooks(self, tracker: TaskTracker) -> Hooks:
+        if not self._log:
+            self.turn.log({"has_call_tasks": True})
+        has_call_tasks = not self._log or "has_call_tasks" in self._log[0]
+        return Hooks(
+            tracker,
+            Questions(self.saver, self._recorder),
+            Subgraphs(self.saver, self._recorder, is_answer=self.turn.input.answers is not None),
+            ToolCalls(self.saver, self._recorder) if has_call_tasks else None,
+        )
 
     async def _void_invalid_answers(self, error: Exception) -> None:
         """Otherwise every retry would fail on the same answer."""
@@ -165,12 +188,16 @@ class GraphRun:
 
     def finished_tools(self) -> list[tuple[ToolCall, ToolResult]]:
         """Those that have finished within unfinished tasks."""
-        return [one for by_id in self._recorder.finished_tools.values() for one in by_id.values()]
+        others = [one for by_id in self._recorder.finished_tools.values() for one in by_id.values()]
+        return [*others, *finished_calls(self.saver)]
 
     def state(self, *, is_waiting: bool) -> dict[str, Any]:
         """The conversation's next state. A graph that waits for answers also needs its running subgraphs."""
         places = self.saver.places(self.root.thread_id)
-        return self.saver.state_of(place for place in places if is_waiting or place.has_memory)
+        state = self.saver.state_of(place for place in places if is_waiting or place.has_memory)
+        if not is_waiting or self.is_legacy:  # a run without hooks has outdated them
+            state.pop("memos", None)
+        return state
 
 
 def _graph_at(root: Graph, namespace: str) -> Graph | None:

@@ -20,9 +20,12 @@ from langgraph.checkpoint.base import (
     get_checkpoint_metadata,
 )
 from langgraph.checkpoint.serde.base import SerializerProtocol
+from langgraph.types import Interrupt
 
+from zmqagents.langgraph import internals
 from zmqagents.langgraph.blobs import Blob, Stored, keys_in
 from zmqagents.langgraph.lists import Blocks
+from zmqagents.langgraph.memos import Memos
 
 DELTA_CHANNELS = "counters_since_delta_snapshot"  # in a checkpoint's metadata
 
@@ -125,6 +128,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
         super().__init__(serde=serde)
         self.files: dict[str, Blob] = {}
         """The conversation's files, by key. The state holds each once, beside the checkpoints."""
+        self.memos = Memos()
         self._places: dict[Place, dict[str, CheckpointRecord]] = {}
         self._lock = threading.RLock()
 
@@ -145,6 +149,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
 
     def restore(self, thread_id: str, state: Mapping[str, Any]) -> None:
         """Replace the namespaces that are in a state."""
+        self.memos.restore(state.get("memos", {}))
         for key, encoded in state.get("files", {}).items():
             self.files[key] = Blob("file", encoded.encode(), key)
         for namespace, stored in state.get("checkpoints", {}).items():
@@ -180,7 +185,16 @@ class TurnSaver(BaseCheckpointSaver[int]):
 
         snapshot = {place.namespace: [record.stored(store) for record in self.needed(place)] for place in places}
         files = {key: self.files[key].content.decode() for key in used}
-        return {"checkpoints": snapshot, "files": files} if files else {"checkpoints": snapshot}
+        optional = {"files": files, "memos": self.memos.stored()}
+        return {"checkpoints": snapshot, **{name: value for name, value in optional.items() if value}}
+
+    def interrupts(self) -> Iterator[Interrupt]:
+        """Those in the latest checkpoints."""
+        for latest in filter(None, map(self.latest, list(self._places))):
+            for write in latest.writes:
+                if write.channel == internals.INTERRUPT:
+                    found = self.loaded(write.value)
+                    yield from found if isinstance(found, list | tuple) else [found]
 
     def latest(self, place: Place) -> CheckpointRecord | None:
         """By position. Ids are timestamps, and the previous turn may have run on a host whose clock is ahead."""

@@ -1,15 +1,19 @@
 """Follows the tasks of a graph and of the graphs within it through LangChain's callbacks.
 
-A task is one run of a node or of a ``@task``. Its name comes from its position, since LangGraph's ids are random.
+A task is one run of a node or of a ``@task``, or one call of a ``ToolNode``. Its name comes from its position, since
+LangGraph's ids are random.
 """
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections import Counter
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from types import FrameType
 from typing import Any, Protocol, TypeAlias
 from uuid import UUID
 
@@ -17,8 +21,13 @@ from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.pregel import Pregel
 
 from zmqagents.conversations.messages import TurnPart
+from zmqagents.conversations.turn import digest_of
+from zmqagents.langgraph.memos import Memo, text_of
 
 Graph: TypeAlias = Pregel[Any, Any, Any, Any]
+
+_SCHEDULERS = ("asyncio.", "concurrent.", "threading.")  # their frames lie below those of an asyncio task or a thread
+_FRAMEWORKS = ("langchain_core.", "langgraph.", "langsmith.", "zmqagents.")
 
 
 def graphs_in(graph: Graph) -> Iterator[Graph]:
@@ -38,7 +47,7 @@ class Task:
     node: str
     outer: Task | None
     namespace: str | None
-    """That of its graph; None for a ``@task``, which belongs to the graph of its caller."""
+    """That of its graph; None for a ``@task`` or a call, which belongs to the graph of its caller."""
     superstep: int
     caller_run_id: UUID | None
     name: str = ""
@@ -49,6 +58,13 @@ class Task:
     """What the sources of the tasks within it start with."""
     is_foreign: bool = False
     """Whether it belongs to a graph that is no subgraph, because it was called with a thread of its own."""
+    is_call: bool = False
+    """Whether it is a call of a ``ToolNode``, which LangGraph regards as a part of the task around it."""
+    has_call_as_input: bool = False
+    """Whether its input is a single tool call, as ``create_agent`` sends it."""
+    input: Any = None
+    input_items: dict[Any, Any] | None = None
+    """A shallow copy, if the input is a dictionary."""
     run_id: UUID | None = None
     """None unless a try is running."""
     output: Any = None
@@ -59,6 +75,35 @@ class Task:
     """By ``"model"`` or ``"tool"``. It has a key for each kind of call that the task itself has made."""
     has_ended_call: bool = False
     is_committed: threading.Event = field(default_factory=threading.Event)
+    is_spawned: bool = False
+    """Whether it is a call whose ``ToolNode`` runs in an asyncio task or a thread of the application."""
+    last_tool: str | None = None
+    """Names the latest tool that has finished in it."""
+    call_count: int = 0
+    """The calls of its ``ToolNode``s in this try."""
+    task_count: int = 0
+    """The ``@task``s that it has started since the first of those calls."""
+    tasks_before_calls: int = 0
+    used_answers: list[tuple[str, Memo]] = field(default_factory=list)
+    """In this try, each with the name of the task or call that has got it."""
+    used_subgraphs: list[Memo] = field(default_factory=list)
+
+    @property
+    def owner(self) -> Task:
+        """The task that LangGraph knows, and that has the memos: this one, unless it is a call."""
+        return next(task for task in self.and_outer() if not task.is_call)
+
+    @property
+    def is_one_call(self) -> bool:
+        """Whether it ends with its tool."""
+        return self.is_call or self.has_call_as_input
+
+    def has_input(self, given: Any) -> bool:
+        """Whether this is its own, unchanged input, which its checkpoint determines."""
+        items = self.input_items
+        if given is not self.input or items is None or given.keys() != items.keys():
+            return False
+        return all(given[key] is value for key, value in items.items())
 
     def and_outer(self) -> Iterator[Task]:
         """This task, and those around it."""
@@ -87,6 +132,31 @@ def current_prefix() -> str:
     return "" if task is None else f"{task.name}/"
 
 
+def call_within(outer: Task, tool: str) -> Task:
+    """The task for the next call of a ``ToolNode``. Its parts have the source of the node."""
+    position = outer.owner.call_count
+    outer.owner.call_count += 1
+    outer.running_calls.setdefault("tool", 0)
+    task = Task(f"{outer.run_id} {position}", outer.node, outer, None, outer.superstep, None, is_call=True)
+    task.name = f"{outer.name}/{tool} call {position}"
+    task.is_spawned = _is_spawned_by_application()
+    task.source = outer.source
+    task.inner_source = outer.inner_source
+    task.busy_sources = outer.busy_sources
+    task.run_id = outer.run_id
+    return task
+
+
+@contextmanager
+def running(call: Task) -> Iterator[None]:
+    """Surrounds a call of a ``ToolNode``, which has no callbacks of its own."""
+    previous = _task.set(call)
+    try:
+        yield
+    finally:
+        _task.reset(previous)
+
+
 def leave_tasks() -> None:
     """A turn begins, whose context may stem from a task of another."""
     _task.set(None)
@@ -104,6 +174,22 @@ class TaskListener(Protocol):
     def calls_overlap(self, task: Task) -> None:
         """The task goes on, though one of its model or tool calls has ended or may end first."""
 
+    def tool_started(self, task: Task, tool: str, digest: str) -> None:
+        """The digest covers its name and arguments."""
+
+    def tool_finished(self, task: Task, tool: str, digest: str) -> None:
+        """It has returned."""
+
+
+@dataclass(eq=False)
+class _Run:
+    """A chain or a tool."""
+
+    task: Task | None
+    parent_id: UUID | None
+    is_branch: bool
+    """Whether others may run beside it within its parent."""
+
 
 class TaskTracker(BaseCallbackHandler):
     """Maintains ``current_task``."""
@@ -119,6 +205,36 @@ class TaskTracker(BaseCallbackHandler):
         self._tries: dict[UUID, Task] = {}
         self._calls: dict[UUID, tuple[Task, str]] = {}
         self._failures: list[tuple[BaseException, Task]] = []
+        self._tools: dict[UUID, tuple[Task, str, str]] = {}
+        self._runs: dict[UUID, _Run] = {}
+        """The running chains and tools."""
+        self._siblings: dict[tuple[Task | None, UUID | None], set[_Run]] = {}
+
+    def is_alone(self, task: Task, run_id: UUID | None) -> bool:
+        """Whether the caller, in this run, is on the main path of its task, rather than in a concurrent branch."""
+        if task.is_spawned or _is_spawned_by_application():
+            return False
+        # The position of a concurrent @task depends on timing, so its branch counts too.
+        root = next((one for one in task.and_outer() if one.is_call or one.namespace is not None), task)
+        while run_id != root.run_id:
+            run = None if run_id is None else self._runs.get(run_id)
+            if run is None or run.is_branch:
+                return False
+            run_id = run.parent_id
+        return True
+
+    def _start_run(self, run_id: UUID, parent_id: UUID | None) -> None:
+        run = self._runs[run_id] = _Run(current_task(), parent_id, _is_spawned_by_application())
+        siblings = self._siblings.setdefault((run.task, parent_id), set())
+        siblings.add(run)
+        if len(siblings) == 2:
+            for sibling in list(siblings):
+                sibling.is_branch = True
+        run.is_branch |= len(siblings) > 1
+
+    def _end_run(self, run_id: UUID) -> None:
+        if (run := self._runs.pop(run_id, None)) is not None:
+            self._siblings[run.task, run.parent_id].discard(run)
 
     def on_chain_start(
         self,
@@ -130,6 +246,7 @@ class TaskTracker(BaseCallbackHandler):
         metadata: Mapping[str, Any] | None = None,
         **kwargs: Any,
     ) -> None:
+        self._start_run(run_id, parent_run_id)
         if (
             not metadata
             or "langgraph_checkpoint_ns" not in metadata
@@ -142,15 +259,21 @@ class TaskTracker(BaseCallbackHandler):
         is_retry = known is not None and known.caller_run_id == parent_run_id
         task = known if known is not None and is_retry else _new_task(metadata, inputs, parent_run_id)
         task.run_id = run_id
+        task.input = inputs
+        task.input_items = dict(inputs) if isinstance(inputs, dict) else None
+        task.call_count = 0
+        task.used_answers = []
         self._tasks[metadata["langgraph_checkpoint_ns"]] = self._tries[run_id] = task
         _task.set(task)
         if not is_retry:
             self._listener.task_started(task)
 
     def on_chain_end(self, outputs: Any, *, run_id: UUID, **kwargs: Any) -> None:
+        self._end_run(run_id)
         task = self._tries.pop(run_id, None)
         if task is not None and task.run_id == run_id:  # a try that has timed out may end after the next has begun
             task.output = outputs
+            task.input = task.input_items = None
             task.run_id = None
         self._listener.run_ended(run_id)
 
@@ -169,8 +292,23 @@ class TaskTracker(BaseCallbackHandler):
     def on_llm_start(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
         self._start_call(run_id, "model")
 
-    def on_tool_start(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
+    def on_tool_start(self, serialized: dict[str, Any], input_str: str, *, run_id: UUID, **kwargs: Any) -> None:
+        self._start_run(run_id, kwargs.get("parent_run_id"))
         self._start_call(run_id, "tool")
+        if (task := current_task()) is not None:
+            name = serialized["name"]
+            self._tools[run_id] = task, name, digest_of([name, text_of(kwargs.get("inputs") or input_str)])
+            self._listener.tool_started(*self._tools[run_id])
+
+    def on_tool_end(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
+        if run_id in self._tools:
+            self._listener.tool_finished(*self._tools[run_id])
+        self.on_tool_error(run_id=run_id)
+
+    def on_tool_error(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
+        self._tools.pop(run_id, None)
+        self._end_run(run_id)
+        self._end_call(run_id=run_id)
 
     def _start_call(self, run_id: UUID, kind: str) -> None:
         if (task := current_task()) is None:
@@ -190,7 +328,17 @@ class TaskTracker(BaseCallbackHandler):
         if task.running_calls[kind]:
             self._listener.calls_overlap(task)
 
-    on_llm_end = on_llm_error = on_tool_end = on_tool_error = _end_call
+    on_llm_end = on_llm_error = _end_call
+
+
+def _is_spawned_by_application() -> bool:
+    """Whether the caller's asyncio task or thread began in the application's code, as with ``asyncio.gather``."""
+    frame: FrameType | None = sys._getframe()  # noqa: SLF001
+    entry = ""
+    while frame is not None and not (module := f"{frame.f_globals.get('__name__')}.").startswith(_SCHEDULERS):
+        entry = module
+        frame = frame.f_back
+    return not entry.startswith(_FRAMEWORKS)
 
 
 def _running_tasks() -> Iterator[Task]:
@@ -202,16 +350,22 @@ def _new_task(metadata: Mapping[str, Any], given: Any, caller_run_id: UUID | Non
     """Its namespace is like ``outer:<id>|1|node:<id>``, where 1 stands for the outer task's second subgraph."""
     namespace, _, own = metadata["langgraph_checkpoint_ns"].rpartition("|")
     node, path, outer = metadata["langgraph_node"], metadata["langgraph_path"], current_task()
-    is_call = path[-1] is True
+    is_function = path[-1] is True
     task = Task(
-        own.rpartition(":")[2], node, outer, None if is_call else namespace, metadata["langgraph_step"], caller_run_id
+        own.rpartition(":")[2],
+        node,
+        outer,
+        None if is_function else namespace,
+        metadata["langgraph_step"],
+        caller_run_id,
     )
     last = namespace.rpartition("|")[2]
-    subgraph = int(last) if last.isdigit() and not is_call else 0
+    subgraph = int(last) if last.isdigit() and not is_function else 0
     index = next((one for one in path if type(one) is int), None)  # among the Sends, or among the caller's tasks
     tools = tools_in(given)
 
     task.name = position_of(node, tools, task.superstep, index, subgraph)
+    task.has_call_as_input = bool(tools)
     task.source = _indexed(node, index)
     task.inner_source = _indexed(tools[0] if tools else node, index)
     if outer is not None:

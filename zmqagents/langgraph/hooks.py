@@ -1,0 +1,164 @@
+"""Wraps the functions of LangGraph that match a task's answers, subgraphs and tool calls to its earlier run.
+
+No callback can change what these do, and nothing finds the graphs that nodes and tools call, so they are wrapped for
+the whole process. Outside a turn each wrapper only delegates.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sys
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass, replace
+from functools import partial, wraps
+from typing import Any
+
+import langgraph.config
+from langchain_core.runnables.config import var_child_runnable_config
+from langgraph.prebuilt import ToolNode
+from langgraph.types import Command, interrupt
+
+from zmqagents.langgraph import internals
+from zmqagents.langgraph.questions import Questions
+from zmqagents.langgraph.saver import Place
+from zmqagents.langgraph.subgraphs import Subgraphs
+from zmqagents.langgraph.tasks import Task, TaskTracker, current_task
+from zmqagents.langgraph.tool_calls import ToolCalls
+
+
+@dataclass(frozen=True)
+class Hooks:
+    """What the wrappers consult during one attempt at a turn."""
+
+    tracker: TaskTracker
+    questions: Questions
+    subgraphs: Subgraphs
+    tool_calls: ToolCalls | None
+    """None in a turn that release 0.4.0 has begun: the steps and questions in its tools are named after the node."""
+
+
+current_hooks: ContextVar[Hooks | None] = ContextVar("zmqagents_langgraph_hooks", default=None)
+is_in_turn: ContextVar[bool] = ContextVar("zmqagents_langgraph_turn", default=False)
+"""Also in one that is recorded as release 0.3.0 does, which has no hooks."""
+
+
+def _wrapping(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
+    """Replace a function with the decorated one, whose first argument is the original."""
+
+    def install(wrapper: Callable[..., Any]) -> None:
+        original = getattr(owner, name)
+
+        def call(*args: Any, **kwargs: Any) -> Any:
+            return wrapper(original, *args, **kwargs)
+
+        async def call_async(*args: Any, **kwargs: Any) -> Any:
+            return await wrapper(original, *args, **kwargs)
+
+        setattr(owner, name, wraps(original)(call_async if inspect.iscoroutinefunction(original) else call))
+
+    return install
+
+
+def _hosted_task() -> tuple[Hooks, Task] | None:
+    """A graph with a thread of its own is resumed by the application."""
+    hooks, task = current_hooks.get(), current_task()
+    return None if hooks is None or task is None or task.is_foreign else (hooks, task)
+
+
+@_wrapping(langgraph.config, "get_config")
+def _get_config(original: Callable[[], Any]) -> Any:
+    """``interrupt`` passes its value to nothing before it returns an answer, but it looks this up in each call."""
+    config = original()
+    if (hosted := _hosted_task()) is None:
+        return config
+    caller = sys._getframe(2)  # noqa: SLF001
+    if caller.f_code is not interrupt.__code__:
+        return config
+    hooks, task = hosted
+    is_alone = hooks.tracker.is_alone(task, getattr(config.get("callbacks"), "parent_run_id", None))
+    value, given = caller.f_locals["value"], config["configurable"]
+    return {**config, "configurable": hooks.questions.configurable_for(task, value, given, is_alone=is_alone)}
+
+
+@_wrapping(internals.PregelLoop, "__init__")
+def _start_graph(original: Callable[..., None], loop: Any, given: Any, *, config: Any, **options: Any) -> None:
+    configurable, hooks = config["configurable"], current_hooks.get()
+    if hooks is not None and not hooks.questions.has_answers:  # the first graph is the hosted one
+        hooks.questions.take_answers(given.resume if isinstance(given, Command) and given.resume else {})
+    elif (hosted := _hosted_task()) is not None and internals.SCRATCHPAD in configurable:
+        hooks, task = hosted
+        call = [sorted(options["nodes"]), None if task.has_input(given) else [given]]
+        place = Place(configurable.get("thread_id", ""), configurable[internals.NAMESPACE])
+        is_alone = hooks.tracker.is_alone(task, options["manager"].run_id)
+        start = hooks.subgraphs.start(task, call, place, is_alone=is_alone)
+        scratchpad = replace(configurable[internals.SCRATCHPAD], subgraph_counter=lambda: start.number)
+        resuming = {} if start.may_resume else {internals.RESUMING: False}
+        config = {**config, "configurable": {**configurable, **resuming, internals.SCRATCHPAD: scratchpad}}
+    original(loop, given, config=config, **options)
+
+
+@_wrapping(internals.PregelLoop, "accept_push")
+def _start_task(original: Callable[..., Any], loop: Any, caller: Any, index: int, call: Any = None) -> Any:
+    if (hosted := _hosted_task()) is not None:
+        hooks, task = hosted
+        index = hooks.subgraphs.index_of_task(task, index)
+    return original(loop, caller, index, call)
+
+
+def _tool_calls() -> tuple[ToolCalls, Task] | None:
+    hosted = _hosted_task()
+    return None if hosted is None or hosted[0].tool_calls is None else (hosted[0].tool_calls, hosted[1])
+
+
+@_wrapping(ToolNode, "_parse_input")
+def _announce_calls(original: Callable[..., Any], node: ToolNode, given: Any) -> Any:
+    requests, input_type = original(node, given)
+    if (hosted := _tool_calls()) is not None:
+        calls, task = hosted
+        calls.announce(task, requests)
+    return requests, input_type
+
+
+@_wrapping(ToolNode, "_run_one")
+def _run_call(original: Callable[..., Any], node: ToolNode, request: Any, input_type: str, runtime: Any) -> Any:
+    execute, hosted = partial(original, node, request, input_type, runtime), _tool_calls()
+    if hosted is None or (call := hosted[0].take(hosted[1], request)) is None:
+        return execute()
+    return hosted[0].run(call, execute, _serde_of(runtime))
+
+
+@_wrapping(ToolNode, "_arun_one")
+async def _run_call_async(
+    original: Callable[..., Any], node: ToolNode, request: Any, input_type: str, runtime: Any
+) -> Any:
+    execute, hosted = partial(original, node, request, input_type, runtime), _tool_calls()
+    if hosted is None or (call := hosted[0].take(hosted[1], request)) is None:
+        return await execute()
+    return await hosted[0].run_async(call, execute, _serde_of(runtime))
+
+
+def _serde_of(runtime: Any) -> Any:
+    """If it is strict, only the serializer of the tool's own graph loads the types of that graph's state."""
+    return runtime.config["configurable"][internals.CHECKPOINTER].serde
+
+
+async def _pass_config(
+    original: Callable[..., Any],
+    runnable: Any,
+    input: Any,  # noqa: A002
+    config: Any = None,
+    **options: Any,
+) -> Any:
+    """In an asynchronous run on Python 3.10, LangGraph gives no node the config that ``interrupt`` looks up."""
+    if config is None or not is_in_turn.get():
+        return await original(runnable, input, config, **options)
+    previous = var_child_runnable_config.set(config)
+    try:
+        return await original(runnable, input, config, **options)
+    finally:
+        var_child_runnable_config.reset(previous)
+
+
+if sys.version_info < (3, 11):
+    _wrapping(internals.RunnableCallable, "ainvoke")(_pass_config)

@@ -1,0 +1,99 @@
+"""Gives each call of ``interrupt`` the answer to the value that it passes, and to no other.
+
+LangGraph keeps a list of answers for each task, and hands them out in the order of the calls. That list is still
+maintained, for hosts of earlier releases, but it is read only for a question that one of them has asked.
+"""
+
+from __future__ import annotations
+
+import copy
+import logging
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from zmqagents.langgraph import internals
+from zmqagents.langgraph.memos import Memo, counterpart_of, occurrence_of, predecessor_of, without
+from zmqagents.langgraph.recorder import Recorder
+from zmqagents.langgraph.saver import TurnSaver
+from zmqagents.langgraph.tasks import Task
+
+logger = logging.getLogger("zmqagents")
+
+_REMEDY = "compute what varies in an earlier node or in a @task"
+
+
+class Questions:
+    """For one attempt at a turn."""
+
+    def __init__(self, saver: TurnSaver, recorder: Recorder) -> None:
+        self._saver = saver
+        self._memos = saver.memos
+        self._recorder = recorder
+        self.has_answers = False
+        self._shown: dict[str, Any] = {}
+        """The values of the interrupts that this turn answers, by id."""
+
+    def take_answers(self, answers: Mapping[str, Any]) -> None:
+        """The turn begins. Of concurrent questions in one task, LangGraph has shown only one: the others ask again."""
+        self.has_answers = True
+        self._shown = {interrupt.id: interrupt.value for interrupt in self._saver.interrupts()} if answers else {}
+        for questions in self._memos.lists("questions"):
+            for question in questions:
+                if "answer" not in question and question["id"] in answers:
+                    question["answer"] = answers[question["id"]]
+            questions[:] = [question for question in questions if "answer" in question]
+
+    def configurable_for(self, task: Task, value: Any, given: Mapping[str, Any], *, is_alone: bool) -> dict[str, Any]:
+        """The "configurable" with which this call of ``interrupt`` returns its answer, or else asks."""
+        with self._memos.lock:
+            questions, used = self._memos.of(task.owner.name, "questions"), task.owner.used_answers
+            position = sum(scope == task.name for scope, _ in used)
+            new = occurrence_of(value, scope=task.name, position=position, is_alone=is_alone)
+            if not questions:
+                questions += self._inherited(task, given, is_alone=is_alone)
+            unused = without((one for one in questions if "answer" in one), (one for _, one in used))
+            count, namespace = len(used), given[internals.NAMESPACE]
+            if (answered := self._answered(task, new, unused)) is not None:
+                used.append((task.name, answered))
+            else:
+                # LangGraph derives the id from the namespace and the count, which concurrent questions would share.
+                if not is_alone or task.owner.call_count > 1 or any("answer" not in one for one in questions):
+                    namespace += f" {len(questions)}"
+                questions.append({**new, "id": internals.interrupt_id(namespace, count)})
+            answers = copy.deepcopy([one["answer"] for _, one in used])
+        scratchpad = replace(given[internals.SCRATCHPAD], resume=answers, interrupt_counter=lambda: count)
+        return {**given, internals.SCRATCHPAD: scratchpad, internals.NAMESPACE: namespace}
+
+    def _answered(self, task: Task, new: Memo, unused: list[Memo]) -> Memo | None:
+        found = counterpart_of(new, unused)
+        if found is not None and found["digest"] not in (new["digest"], None):
+            self._recorder.warn(
+                f"{task.name!r} has passed another value to interrupt() than was shown, and has got that answer all"
+                f" the same: {_REMEDY}"
+            )
+        elif found is None and any(one["scope"] == task.name for one in unused):
+            new["follows_change"] = predecessor_of(new, unused) is not None
+            logger.warning(
+                "%r asks again, since its value for interrupt() is not the one that was answered: %s",
+                task.name,
+                _REMEDY,
+            )
+        return found
+
+    def _inherited(self, task: Task, given: Mapping[str, Any], *, is_alone: bool) -> list[Memo]:
+        """The questions that an earlier release has asked. Only the value of the last one is known."""
+        answers, namespace = given[internals.SCRATCHPAD].resume, given[internals.NAMESPACE]
+        is_sequential = is_alone and task.owner.call_count <= 1
+        inherited = []
+        for position, answer in enumerate(answers):
+            ids = [internals.interrupt_id(namespace, count) for count in (position, 0)]  # older LangGraph: always 0
+            shown = [self._shown[one] for one in ids if one in self._shown] if position == len(answers) - 1 else []
+            question = occurrence_of(shown[0] if shown else None, scope=task.name, position=position, is_alone=True)
+            if is_sequential and shown:
+                inherited.append(question | {"answer": answer})
+            elif is_sequential:  # its position has to do
+                inherited.append(question | {"answer": answer, "digest": None, "follows_change": True})
+            elif shown:  # any branch may have asked it
+                inherited.append(question | {"answer": answer, "scope": None})
+        return inherited
