@@ -10,6 +10,7 @@ from typing import Annotated
 import pytest
 from langchain_core.callbacks import adispatch_custom_event
 from langchain_core.messages import RemoveMessage, ToolMessage
+from langchain_core.runnables import RunnableLambda
 from langgraph.cache.memory import InMemoryCache
 from langgraph.channels import DeltaChannel, UntrackedValue
 from langgraph.config import get_stream_writer
@@ -571,8 +572,8 @@ def tasks_in_the_calls_of_a_sync_tool_node(probe):
         """Refunds."""
         return book(order).result()
 
-    tools = ToolNode([refund])
-    return with_tools(probe, [], call("refund", order=7), call("refund", order=8), node=lambda state: tools.invoke(state))  # noqa: PLW0108
+    node = RunnableLambda(ToolNode([refund]).invoke)
+    return with_tools(probe, [], call("refund", order=7), call("refund", order=8), node=node)
 
 
 # -- the functional API ------------------------------------------------------------------------------------------

@@ -88,10 +88,9 @@ def _start_graph(original: Callable[..., None], loop: Any, given: Any, *, config
         hooks.questions.take_answers(given.resume if isinstance(given, Command) and given.resume else {})
     elif (hosted := _hosted_task()) is not None and internals.SCRATCHPAD in configurable:
         hooks, task = hosted
-        call = [sorted(options["nodes"]), None if task.has_input(given) else [given]]
         place = Place(configurable.get("thread_id", ""), configurable[internals.NAMESPACE])
         is_alone = hooks.tracker.is_alone(task, options["manager"].run_id)
-        start = hooks.subgraphs.start(task, call, place, is_alone=is_alone)
+        start = hooks.subgraphs.start(task, options["nodes"], given, place, is_alone=is_alone)
         scratchpad = replace(configurable[internals.SCRATCHPAD], subgraph_counter=lambda: start.number)
         resuming = {} if start.may_resume else {internals.RESUMING: False}
         config = {**config, "configurable": {**configurable, **resuming, internals.SCRATCHPAD: scratchpad}}
@@ -100,10 +99,11 @@ def _start_graph(original: Callable[..., None], loop: Any, given: Any, *, config
 
 @_wrapping(internals.PregelLoop, "accept_push")
 def _start_task(original: Callable[..., Any], loop: Any, caller: Any, index: int, call: Any = None) -> Any:
-    if (hosted := _hosted_task()) is not None:
-        hooks, task = hosted
-        index = hooks.subgraphs.index_of_task(task, index)
-    return original(loop, caller, index, call)
+    if call is None or (hosted := _hosted_task()) is None:
+        return original(loop, caller, index, call)
+    hooks, task = hosted
+    function = getattr(call.func, "__name__", "")
+    return hooks.subgraphs.start_task(task, function, call.input, lambda own: original(loop, caller, own, call))
 
 
 def _tool_calls() -> tuple[ToolCalls, Task] | None:

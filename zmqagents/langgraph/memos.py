@@ -7,7 +7,7 @@ say what each of them was for. They are logged for a retry, and are part of the 
 |---|---|
 | ``questions`` | call of ``interrupt``: an ``Occurrence`` with its ``id``, and later its ``answer`` |
 | ``subgraphs`` | call of a graph: an ``Occurrence`` with its ``number`` |
-| ``tasks`` | ``@task`` in a task that has a ``ToolNode`` |
+| ``tasks`` | call of a ``@task``, with its ``index`` |
 | ``calls`` | finished call of a ``ToolNode``, with its output |
 | ``tools`` | finished tool, to notice if it is repeated |
 """
@@ -30,6 +30,8 @@ Kind: TypeAlias = Literal["questions", "subgraphs", "tasks", "calls", "tools"]
 Memo: TypeAlias = dict[str, Any]
 Occurrence: TypeAlias = Memo
 """A value that a task has passed on. See ``occurrence_of``."""
+
+REMEDY = "compute what varies in an earlier node or in a @task"
 
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 _TIMESTAMP = re.compile(r"(\d{4}-\d\d-\d\d[T ])?\d\d?:\d\d:\d\d(\.\d+)?|\b\d{10}\.\d+|\b\d{19}\b")

@@ -13,14 +13,12 @@ from dataclasses import replace
 from typing import Any
 
 from zmqagents.langgraph import internals
-from zmqagents.langgraph.memos import Memo, counterpart_of, occurrence_of, predecessor_of, without
+from zmqagents.langgraph.memos import REMEDY, Memo, counterpart_of, occurrence_of, predecessor_of, without
 from zmqagents.langgraph.recorder import Recorder
 from zmqagents.langgraph.saver import TurnSaver
 from zmqagents.langgraph.tasks import Task
 
 logger = logging.getLogger("zmqagents")
-
-_REMEDY = "compute what varies in an earlier node or in a @task"
 
 
 class Questions:
@@ -37,7 +35,7 @@ class Questions:
     def take_answers(self, answers: Mapping[str, Any]) -> None:
         """The turn begins. Of concurrent questions in one task, LangGraph has shown only one: the others ask again."""
         self.has_answers = True
-        self._shown = {interrupt.id: interrupt.value for interrupt in self._saver.interrupts()} if answers else {}
+        self._shown = {interrupt.id: interrupt.value for _, interrupt in self._saver.interrupts()} if answers else {}
         for questions in self._memos.lists("questions"):
             for question in questions:
                 if "answer" not in question and question["id"] in answers:
@@ -50,41 +48,46 @@ class Questions:
             questions, used = self._memos.of(task.owner.name, "questions"), task.owner.used_answers
             position = sum(scope == task.name for scope, _ in used)
             new = occurrence_of(value, scope=task.name, position=position, is_alone=is_alone)
+            is_sequential = is_alone and task.owner.call_count <= 1
             if not questions:
-                questions += self._inherited(task, given, is_alone=is_alone)
+                questions += self._inherited(task, given, is_sequential=is_sequential)
             unused = without((one for one in questions if "answer" in one), (one for _, one in used))
             count, namespace = len(used), given[internals.NAMESPACE]
             if (answered := self._answered(task, new, unused)) is not None:
                 used.append((task.name, answered))
             else:
                 # LangGraph derives the id from the namespace and the count, which concurrent questions would share.
-                if not is_alone or task.owner.call_count > 1 or any("answer" not in one for one in questions):
+                if not is_sequential or any("answer" not in one for one in questions):
                     namespace += f" {len(questions)}"
                 questions.append({**new, "id": internals.interrupt_id(namespace, count)})
             answers = copy.deepcopy([one["answer"] for _, one in used])
         scratchpad = replace(given[internals.SCRATCHPAD], resume=answers, interrupt_counter=lambda: count)
-        return {**given, internals.SCRATCHPAD: scratchpad, internals.NAMESPACE: namespace}
+        # An earlier release would hand out the persisted answers of concurrent questions in any order.
+        send = given[internals.SEND] if is_sequential else lambda _: None
+        return {**given, internals.SCRATCHPAD: scratchpad, internals.NAMESPACE: namespace, internals.SEND: send}
 
     def _answered(self, task: Task, new: Memo, unused: list[Memo]) -> Memo | None:
+        predecessor = predecessor_of(new, unused)
+        if predecessor is not None and predecessor["digest"] is None:  # an earlier release has not kept its value
+            return predecessor
         found = counterpart_of(new, unused)
-        if found is not None and found["digest"] not in (new["digest"], None):
+        if found is not None and found["digest"] != new["digest"]:
             self._recorder.warn(
                 f"{task.name!r} has passed another value to interrupt() than was shown, and has got that answer all"
-                f" the same: {_REMEDY}"
+                f" the same: {REMEDY}"
             )
         elif found is None and any(one["scope"] == task.name for one in unused):
-            new["follows_change"] = predecessor_of(new, unused) is not None
+            new["follows_change"] = predecessor is not None
             logger.warning(
                 "%r asks again, since its value for interrupt() is not the one that was answered: %s",
                 task.name,
-                _REMEDY,
+                REMEDY,
             )
         return found
 
-    def _inherited(self, task: Task, given: Mapping[str, Any], *, is_alone: bool) -> list[Memo]:
+    def _inherited(self, task: Task, given: Mapping[str, Any], *, is_sequential: bool) -> list[Memo]:
         """The questions that an earlier release has asked. Only the value of the last one is known."""
         answers, namespace = given[internals.SCRATCHPAD].resume, given[internals.NAMESPACE]
-        is_sequential = is_alone and task.owner.call_count <= 1
         inherited = []
         for position, answer in enumerate(answers):
             ids = [internals.interrupt_id(namespace, count) for count in (position, 0)]  # older LangGraph: always 0
@@ -93,7 +96,7 @@ class Questions:
             if is_sequential and shown:
                 inherited.append(question | {"answer": answer})
             elif is_sequential:  # its position has to do
-                inherited.append(question | {"answer": answer, "digest": None, "follows_change": True})
+                inherited.append(question | {"answer": answer, "digest": None})
             elif shown:  # any branch may have asked it
                 inherited.append(question | {"answer": answer, "scope": None})
         return inherited

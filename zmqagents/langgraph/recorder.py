@@ -27,7 +27,7 @@ from zmqagents.conversations.messages import ConversationPart, TurnPart
 from zmqagents.errors import MessageTooLargeError
 from zmqagents.langgraph.context import ContextLog
 from zmqagents.langgraph.memos import Kind, Memo, Memos
-from zmqagents.langgraph.tasks import Task, current_prefix, current_task
+from zmqagents.langgraph.tasks import Task, current_prefix, current_task, digest_of_tool
 from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
 from zmqagents.runtime.events.storage import step_prefix
 
@@ -295,6 +295,11 @@ class Recorder:
                     parts += map(_part_of, entry["parts"])
         tools = (memo for memos in self.memos.lists("tools") for memo in memos)
         self._earlier_tools = Counter((memo["scope"], memo["digest"]) for memo in tools)
+        self._earlier_tools |= Counter(  # release 0.4.0 has logged only these
+            (task, digest_of_tool(call.name, call.arguments))
+            for task, by_id in self.finished_tools.items()
+            for call, _ in by_id.values()
+        )
 
     def add_memo(self, task: Task, kind: Kind, memo: Memo) -> None:
         """Remember something for the task's next run, in a retry or after an answer."""

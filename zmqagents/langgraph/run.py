@@ -158,11 +158,12 @@ class GraphRun:
         if not self._log:
             self.turn.log({"has_call_tasks": True})
         has_call_tasks = not self._log or "has_call_tasks" in self._log[0]
+        has_memos = "memos" in (self.turn.state or {})
         return Hooks(
             tracker,
             Questions(self.saver, self._recorder),
             Subgraphs(self.saver, self._recorder, is_answer=self.turn.input.answers is not None),
-            ToolCalls(self.saver, self._recorder) if has_call_tasks else None,
+            ToolCalls(self.saver, self._recorder, has_memos=has_memos) if has_call_tasks else None,
         )
 
     async def _void_invalid_answers(self, error: Exception) -> None:

@@ -188,13 +188,13 @@ class TurnSaver(BaseCheckpointSaver[int]):
         optional = {"files": files, "memos": self.memos.stored()}
         return {"checkpoints": snapshot, **{name: value for name, value in optional.items() if value}}
 
-    def interrupts(self) -> Iterator[Interrupt]:
-        """Those in the latest checkpoints."""
+    def interrupts(self) -> Iterator[tuple[str, Interrupt]]:
+        """Those in the latest checkpoints, each after the id of its task."""
         for latest in filter(None, map(self.latest, list(self._places))):
             for write in latest.writes:
                 if write.channel == internals.INTERRUPT:
                     found = self.loaded(write.value)
-                    yield from found if isinstance(found, list | tuple) else [found]
+                    yield from ((write.task, one) for one in (found if isinstance(found, list | tuple) else [found]))
 
     def latest(self, place: Place) -> CheckpointRecord | None:
         """By position. Ids are timestamps, and the previous turn may have run on a host whose clock is ahead."""

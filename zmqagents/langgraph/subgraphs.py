@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
-from zmqagents.langgraph.memos import counterpart_of, occurrence_of, predecessor_of, without
+from zmqagents.conversations.turn import digest_of
+from zmqagents.langgraph import internals
+from zmqagents.langgraph.memos import REMEDY, Memo, counterpart_of, occurrence_of, predecessor_of, text_of, without
 from zmqagents.langgraph.recorder import Recorder
 from zmqagents.langgraph.saver import Place, TurnSaver
 from zmqagents.langgraph.tasks import Task
-
-_REMEDY = "compute what varies in an earlier node or in a @task"
 
 
 class Start(NamedTuple):
@@ -29,8 +30,9 @@ class Subgraphs:
         self._recorder = recorder
         self._is_answer = is_answer
 
-    def start(self, task: Task, call: Any, place: Place, *, is_alone: bool) -> Start:
-        """``call`` describes the graph and its input, and ``place`` is that of the task's first subgraph."""
+    def start(self, task: Task, nodes: Iterable[str], given: Any, place: Place, *, is_alone: bool) -> Start:
+        """A graph with these nodes starts with this input. ``place`` is that of the task's first subgraph."""
+        call = [sorted(nodes), None if task.has_input(given) else [_without_step_counts(given)]]
         with self._memos.lock:
             known, used = self._memos.of(task.owner.name, "subgraphs"), task.owner.used_subgraphs
             position = sum(one["scope"] == task.name for one in used)
@@ -39,7 +41,7 @@ class Subgraphs:
             if (found := counterpart_of(new, unused)) is not None:
                 used.append(found)
                 if found["digest"] != new["digest"]:
-                    self._warn(task, f"resumes with its earlier input, although that has changed: {_REMEDY}")
+                    self._warn(task, f"resumes with its earlier input, although that has changed: {REMEDY}")
                 return Start(found["number"])
 
             start = Start(max((one["number"] + 1 for one in known), default=0))
@@ -49,7 +51,7 @@ class Subgraphs:
                 if place.has_memory:  # another number would be another memory
                     start = Start(predecessor["number"], may_resume=False)
             if unused:
-                self._warn(task, f"starts anew, since its input has changed, and may repeat finished tools: {_REMEDY}")
+                self._warn(task, f"starts anew, since its input has changed, and may repeat finished tools: {REMEDY}")
             elif (not is_alone or task.owner.call_count > 1) and self._is_inherited(place, start.number):
                 self._warn(task, "resumes from what an earlier release has stored, perhaps for a concurrent call")
             new["number"] = start.number
@@ -64,15 +66,40 @@ class Subgraphs:
     def _warn(self, task: Task, text: str) -> None:
         self._recorder.warn(f"a graph that {task.name!r} calls {text}")
 
-    def index_of_task(self, caller: Task, index: int) -> int:
-        """LangGraph's ``index`` counts the node's ``@task``s, and would shift if a finished call is skipped."""
-        owner = caller.owner
+    def start_task(self, caller: Task, function: str, arguments: Any, push: Callable[[int], Any]) -> Any:
+        """Call ``push`` with the index of a ``@task``: the one that its arguments had, or else the next in order."""
+        new = {"scope": caller.name, "function": function, "digest": digest_of(text_of(arguments))}
         with self._memos.lock:
-            if not owner.call_count:
-                owner.tasks_before_calls = index + 1
-                return index
-            known, memo = self._memos.of(owner.name, "tasks"), {"scope": caller.name, "position": caller.task_count}
-            caller.task_count += 1
-            if memo not in known:
-                self._recorder.add_memo(caller, "tasks", memo)
-            return owner.tasks_before_calls + known.index(memo)
+            if caller.owner.unused_tasks is None:
+                caller.owner.unused_tasks = {one["index"]: one for one in self._memos.of(caller.owner.name, "tasks")}
+                caller.owner.task_count = max(caller.owner.unused_tasks, default=-1) + 1
+            unused = caller.owner.unused_tasks
+            earlier = _first_with(unused.values(), new)
+            is_equal = earlier is not None
+            earlier = earlier or _first_with(unused.values(), {"scope": caller.name, "function": function})
+            if earlier is None:
+                index = caller.owner.task_count
+                caller.owner.task_count += 1
+            else:
+                index = unused.pop(earlier["index"])["index"]
+            pushed = push(index)
+            has_finished = pushed is not None and any(channel == internals.RETURN for channel, _ in pushed.writes)
+            if earlier is not None and not is_equal and has_finished:
+                self._recorder.warn(
+                    f"{caller.name!r} has called the @task {function!r} with other arguments than before, and has got"
+                    f" its stored result all the same: {REMEDY}"
+                )
+            elif not is_equal:
+                self._recorder.add_memo(caller, "tasks", {**new, "index": index})
+            return pushed
+
+
+def _without_step_counts(given: Any) -> Any:
+    """The prebuilt agents have these keys in their states. LangGraph counts them anew after each answer."""
+    if not isinstance(given, dict):
+        return given
+    return {key: value for key, value in given.items() if key not in ("is_last_step", "remaining_steps")}
+
+
+def _first_with(memos: Iterable[Memo], members: Memo) -> Memo | None:
+    return next((memo for memo in memos if members.items() <= memo.items()), None)

@@ -6,14 +6,12 @@ LangGraph's ids are random.
 
 from __future__ import annotations
 
-import sys
 import threading
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from types import FrameType
 from typing import Any, Protocol, TypeAlias
 from uuid import UUID
 
@@ -22,12 +20,10 @@ from langgraph.pregel import Pregel
 
 from zmqagents.conversations.messages import TurnPart
 from zmqagents.conversations.turn import digest_of
+from zmqagents.langgraph.branches import RunTree, is_spawned_by_application
 from zmqagents.langgraph.memos import Memo, text_of
 
 Graph: TypeAlias = Pregel[Any, Any, Any, Any]
-
-_SCHEDULERS = ("asyncio.", "concurrent.", "threading.")  # their frames lie below those of an asyncio task or a thread
-_FRAMEWORKS = ("langchain_core.", "langgraph.", "langsmith.", "zmqagents.")
 
 
 def graphs_in(graph: Graph) -> Iterator[Graph]:
@@ -82,8 +78,9 @@ class Task:
     call_count: int = 0
     """The calls of its ``ToolNode``s in this try."""
     task_count: int = 0
-    """The ``@task``s that it has started since the first of those calls."""
-    tasks_before_calls: int = 0
+    """The index for its next new ``@task``."""
+    unused_tasks: dict[int, Memo] | None = None
+    """The ``@task``s of its earlier runs, by index; None until it calls one."""
     used_answers: list[tuple[str, Memo]] = field(default_factory=list)
     """In this try, each with the name of the task or call that has got it."""
     used_subgraphs: list[Memo] = field(default_factory=list)
@@ -139,7 +136,7 @@ def call_within(outer: Task, tool: str) -> Task:
     outer.running_calls.setdefault("tool", 0)
     task = Task(f"{outer.run_id} {position}", outer.node, outer, None, outer.superstep, None, is_call=True)
     task.name = f"{outer.name}/{tool} call {position}"
-    task.is_spawned = _is_spawned_by_application()
+    task.is_spawned = is_spawned_by_application()
     task.source = outer.source
     task.inner_source = outer.inner_source
     task.busy_sources = outer.busy_sources
@@ -181,16 +178,6 @@ class TaskListener(Protocol):
         """It has returned."""
 
 
-@dataclass(eq=False)
-class _Run:
-    """A chain or a tool."""
-
-    task: Task | None
-    parent_id: UUID | None
-    is_branch: bool
-    """Whether others may run beside it within its parent."""
-
-
 class TaskTracker(BaseCallbackHandler):
     """Maintains ``current_task``."""
 
@@ -206,35 +193,13 @@ class TaskTracker(BaseCallbackHandler):
         self._calls: dict[UUID, tuple[Task, str]] = {}
         self._failures: list[tuple[BaseException, Task]] = []
         self._tools: dict[UUID, tuple[Task, str, str]] = {}
-        self._runs: dict[UUID, _Run] = {}
-        """The running chains and tools."""
-        self._siblings: dict[tuple[Task | None, UUID | None], set[_Run]] = {}
+        self._runs = RunTree()
 
     def is_alone(self, task: Task, run_id: UUID | None) -> bool:
         """Whether the caller, in this run, is on the main path of its task, rather than in a concurrent branch."""
-        if task.is_spawned or _is_spawned_by_application():
-            return False
-        # The position of a concurrent @task depends on timing, so its branch counts too.
+        # A concurrent @task may take the place of another, so the way from its caller counts too.
         root = next((one for one in task.and_outer() if one.is_call or one.namespace is not None), task)
-        while run_id != root.run_id:
-            run = None if run_id is None else self._runs.get(run_id)
-            if run is None or run.is_branch:
-                return False
-            run_id = run.parent_id
-        return True
-
-    def _start_run(self, run_id: UUID, parent_id: UUID | None) -> None:
-        run = self._runs[run_id] = _Run(current_task(), parent_id, _is_spawned_by_application())
-        siblings = self._siblings.setdefault((run.task, parent_id), set())
-        siblings.add(run)
-        if len(siblings) == 2:
-            for sibling in list(siblings):
-                sibling.is_branch = True
-        run.is_branch |= len(siblings) > 1
-
-    def _end_run(self, run_id: UUID) -> None:
-        if (run := self._runs.pop(run_id, None)) is not None:
-            self._siblings[run.task, run.parent_id].discard(run)
+        return not root.is_spawned and self._runs.is_on_main_path(run_id, root.run_id)
 
     def on_chain_start(
         self,
@@ -246,7 +211,7 @@ class TaskTracker(BaseCallbackHandler):
         metadata: Mapping[str, Any] | None = None,
         **kwargs: Any,
     ) -> None:
-        self._start_run(run_id, parent_run_id)
+        self._runs.start(run_id, parent_run_id, current_task())
         if (
             not metadata
             or "langgraph_checkpoint_ns" not in metadata
@@ -269,7 +234,7 @@ class TaskTracker(BaseCallbackHandler):
             self._listener.task_started(task)
 
     def on_chain_end(self, outputs: Any, *, run_id: UUID, **kwargs: Any) -> None:
-        self._end_run(run_id)
+        self._runs.end(run_id)
         task = self._tries.pop(run_id, None)
         if task is not None and task.run_id == run_id:  # a try that has timed out may end after the next has begun
             task.output = outputs
@@ -293,11 +258,11 @@ class TaskTracker(BaseCallbackHandler):
         self._start_call(run_id, "model")
 
     def on_tool_start(self, serialized: dict[str, Any], input_str: str, *, run_id: UUID, **kwargs: Any) -> None:
-        self._start_run(run_id, kwargs.get("parent_run_id"))
+        self._runs.start(run_id, kwargs.get("parent_run_id"), current_task())
         self._start_call(run_id, "tool")
         if (task := current_task()) is not None:
-            name = serialized["name"]
-            self._tools[run_id] = task, name, digest_of([name, text_of(kwargs.get("inputs") or input_str)])
+            name, arguments = serialized["name"], kwargs.get("inputs")
+            self._tools[run_id] = task, name, digest_of_tool(name, input_str if arguments is None else arguments)
             self._listener.tool_started(*self._tools[run_id])
 
     def on_tool_end(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
@@ -307,7 +272,7 @@ class TaskTracker(BaseCallbackHandler):
 
     def on_tool_error(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
         self._tools.pop(run_id, None)
-        self._end_run(run_id)
+        self._runs.end(run_id)
         self._end_call(run_id=run_id)
 
     def _start_call(self, run_id: UUID, kind: str) -> None:
@@ -331,14 +296,9 @@ class TaskTracker(BaseCallbackHandler):
     on_llm_end = on_llm_error = _end_call
 
 
-def _is_spawned_by_application() -> bool:
-    """Whether the caller's asyncio task or thread began in the application's code, as with ``asyncio.gather``."""
-    frame: FrameType | None = sys._getframe()  # noqa: SLF001
-    entry = ""
-    while frame is not None and not (module := f"{frame.f_globals.get('__name__')}.").startswith(_SCHEDULERS):
-        entry = module
-        frame = frame.f_back
-    return not entry.startswith(_FRAMEWORKS)
+def digest_of_tool(name: str, arguments: Any) -> str:
+    """Identifies a call, although a model that is asked again gives it another id."""
+    return digest_of([name, text_of(arguments)])
 
 
 def _running_tasks() -> Iterator[Task]:

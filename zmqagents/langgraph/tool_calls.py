@@ -50,15 +50,19 @@ class Call:
 class ToolCalls:
     """For one attempt at a turn."""
 
-    def __init__(self, saver: TurnSaver, recorder: Recorder) -> None:
+    def __init__(self, saver: TurnSaver, recorder: Recorder, *, has_memos: bool) -> None:
         self._saver = saver
         self._recorder = recorder
+        self._inherited = set() if has_memos else {task_id for task_id, _ in saver.interrupts()}
+        """The ids of the tasks that an earlier release has left interrupted."""
         self._announced: dict[tuple[Task, int], Call] = {}
 
     def announce(self, task: Task, requests: Sequence[Mapping[str, Any]]) -> None:
         """A ``ToolNode`` is about to make these calls. They are numbered here, since threads start in any order."""
         if task.has_call_as_input or not self._recorder.task_with(task.id):
             return
+        if task.id in self._inherited and len(requests) > 1:
+            self._recorder.warn(f"{task.name!r} may repeat finished calls, which an earlier release has not recorded")
         batch = _Batch(self._recorder.is_on_loop())
         with self._saver.memos.lock:
             for request in requests:
