@@ -53,6 +53,11 @@ class Questions:
                 questions += self._inherited(task, given, is_sequential=is_sequential)
             unused = without((one for one in questions if "answer" in one), (one for _, one in used))
             count, namespace = len(used), given[internals.NAMESPACE]
+            if not is_alone and any(scope == task.name and one["digest"] == new["digest"] for scope, one in used):
+                self._recorder.warn(
+                    f"concurrent branches of {task.name!r} pass equal values to interrupt(), so their answers may be"
+                    " swapped: put the item into the value"
+                )
             if (answered := self._answered(task, new, unused)) is not None:
                 used.append((task.name, answered))
             else:

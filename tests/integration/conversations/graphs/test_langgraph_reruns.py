@@ -176,6 +176,19 @@ async def test_concurrent_question_that_differs_only_in_a_time_gets_no_other_ans
     assert set(ran) == {(slot, f"Book {slot}?") for slot in slots}
 
 
+async def test_equal_concurrent_questions_give_a_warning(hosted):
+    async def confirm():
+        return interrupt("Sure?")
+
+    async def both(state):
+        await asyncio.gather(confirm(), confirm())
+
+    chat = await hosted(chain(both=both))
+    response, warnings = await answered(chat, await chat.send(**START_DATA), "yes")
+    assert len(response.requests) == 1
+    assert "may be swapped" in warnings
+
+
 async def test_changed_question_asks_again(hosted, ran, caplog):
     prices = iter([5, 9000, 9000])
 
