@@ -23,8 +23,11 @@ def refuse_while_suspending() -> None:
 def warn_if_repeated(what: str) -> None:
     """The caller is about to have an effect that no entry records."""
     attempt = current_attempt.get()
-    if attempt is not None and attempt.steps is not None and attempt.runs_this_code() and attempt.steps.is_repeating:
+    if attempt is None or attempt.steps is None or not attempt.runs_this_code():
+        return
+    if attempt.steps.is_repeating:
         attempt.warn(Doubt.REPEATED_EFFECT, what)
+    attempt.steps.note_unrecorded_effect()
 
 
 def as_call_of_job(call: Call, work: Coroutine[Any, Any, Any], *, needs_id: bool) -> Coroutine[Any, Any, Any]:
@@ -39,6 +42,7 @@ def as_call_of_job(call: Call, work: Coroutine[Any, Any, Any], *, needs_id: bool
             attempt.warn(Doubt.EFFECT_OF_SUSPENSION, f"a call to {call.key}")
         elif steps.is_repeating:
             attempt.warn(Doubt.REPEATED_EFFECT, f"a call to {call.key}")
+        steps.note_unrecorded_effect()
         return work
     if not needs_id or attempt.is_interrupted():
         return work

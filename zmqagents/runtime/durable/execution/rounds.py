@@ -6,13 +6,17 @@ its *round*: the latest step with which its task came back to a position at whic
 whole stack of the application, so only a loop comes back to it. Positions are compared within one attempt, and never
 stored, so a deploy may move the code.
 
-Only an item that is catching up looks at rounds. All other steps of one task are matched by name and count.
+Only an item that is catching up looks at rounds, and only for steps that the source has inside the loop. All other
+steps of one task are matched by name and count.
 """
 
 from __future__ import annotations
 
+import ast
 import asyncio
+import linecache
 from collections.abc import Callable, Mapping
+from functools import lru_cache
 from types import CodeType
 from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary
@@ -43,6 +47,35 @@ class _Progress(Struct):
 
 def _key_of(entry: Entry) -> Round:
     return entry.kind, *entry.path[-1]
+
+
+def _share_a_loop(one: _Position, other: _Position) -> bool:
+    """Whether the source has a loop around both, in a function that both are in. False without the source."""
+    for (code, line), (other_code, other_line) in zip(reversed(one[1]), reversed(other[1]), strict=False):
+        if code is not other_code:
+            break
+        loops = (lines for lines in _loops_in(code.co_filename) if lines.start >= code.co_firstlineno)
+        if any(line in lines and other_line in lines for lines in loops):
+            return True
+        if line != other_line:
+            break
+    return False
+
+
+@lru_cache(maxsize=64)
+def _loops_in(file: str) -> list[range]:
+    """The lines of each loop, without its ``else``."""
+    try:
+        tree = ast.parse("".join(linecache.getlines(file)))
+    except (SyntaxError, ValueError):  # the file has changed since its import
+        return []
+    loops = []
+    for node in ast.walk(tree):
+        if isinstance(node, ast.For | ast.AsyncFor | ast.While):
+            loops.append(range(node.lineno, (node.body[-1].end_lineno or node.lineno) + 1))
+        elif isinstance(node, ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp):
+            loops.append(range(node.lineno, (node.end_lineno or node.lineno) + 1))
+    return loops
 
 
 class Rounds:
@@ -115,8 +148,8 @@ class Rounds:
         counts = self._counts_by_round(entry.kind, name, stored)
         own = [count for key in progress.since_rerun for count in counts.get(key, ()) if not use.is_claimed(count)]
         # A step after the loop has the last round too, and comes next if the loop breaks at its first success.
-        may_follow_loop = len(counts) == 1 and following.arguments == entry.arguments
-        if may_follow_loop and not own:
+        is_in_loop = progress.rerun_at is not None and _share_a_loop(progress.rerun_at, self._position(entry))
+        if not own and not is_in_loop:
             return use.next_count
         self.passed_over.add(following.index)
         return min(own) if own else use.unused_count(stored)

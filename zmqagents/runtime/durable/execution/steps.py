@@ -343,6 +343,11 @@ class StepRunner:
         elif pause_ms > 0:
             await self.journal.pause(pause_ms)
 
+    def note_unrecorded_effect(self) -> None:
+        """The job is not handed over before another step has finished, by which its replay notices the repeat."""
+        if self.current_scope() is self.root:
+            self._has_finished_step = False
+
     def discard(self) -> None:
         """See ``discard_step``."""
         self.current_scope().is_discarded = True

@@ -12,6 +12,7 @@ from autogen_core import AgentId
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, calls, flaky, paid, script, scripts, warnings_of
 from zmqagents import JobFailedError, RemoteCallError, Retry, durable_sleep, step, wait_for_job, wait_for_signal
 from zmqagents.runtime.dispatch import failures
+from zmqagents.runtime.durable.execution import rounds
 
 if sys.version_info < (3, 11):
     from exceptiongroup import ExceptionGroup
@@ -97,7 +98,7 @@ def shipped_once(items):
 
 
 @pytest.mark.parametrize("then", [with_arguments, with_a_closure, with_a_drawn_number, with_a_child])
-@pytest.mark.parametrize("failings", [(1, 0, 0), (0, 1, 0), (2, 1, 0, 0), (1, 2, 0, 3, 0)], ids=str)
+@pytest.mark.parametrize("failings", [(1, 0), (1, 1, 0), (0, 1, 0), (2, 1, 0, 0), (1, 2, 0, 3, 0)], ids=str)
 async def test_item_that_succeeds_in_a_retry_gets_steps_of_its_own(host, then, failings):
     job = await host.submit(batch_of(failings, then), ACTOR, retry=AGAIN)
     assert (await job.result(), await warnings_of(job), calls["report"]) == (shipped_once(len(failings)), (), 1)
@@ -146,8 +147,8 @@ async def test_children_around_the_failure_and_between_loops_are_each_submitted_
 
 
 async def test_items_that_are_alike_each_get_a_step(host):
-    job = await host.submit(batch_of((1, 0, 0), lambda *_: step("number", paid, "number")), ACTOR, retry=AGAIN)
-    assert (await job.result(), await warnings_of(job)) == (repr(["number 3", "number 1", "number 2"]), ())
+    job = await host.submit(batch_of((1, 0), lambda *_: step("number", paid, "number")), ACTOR, retry=AGAIN)
+    assert (await job.result(), await warnings_of(job)) == (repr(["number 2", "number 1"]), ())
 
 
 @pytest.mark.parametrize("charge", [charge_by_count, charge_with_timeout])
@@ -183,7 +184,8 @@ async def test_item_that_an_operator_runs_again_gets_steps_and_waits_of_its_own(
     assert (await job.result(), await warnings_of(job)) == (shipped_once(3), ())
 
 
-async def test_step_that_may_follow_the_loop_is_not_repeated_and_gets_a_warning(host):
+async def test_loop_without_its_source_gets_a_warning(host, monkeypatch):
+    monkeypatch.setattr(rounds, "_loops_in", lambda _: [])
     job = await host.submit(batch_of((1, 0), without_arguments), ACTOR, retry=AGAIN)
     assert "step 'ship' follows a step that has run again" in (await warnings_of(job))[0]
 
@@ -196,29 +198,30 @@ async def test_step_after_a_concurrent_failure_gets_a_warning(host):
     assert "step 'ship' follows a step that has run again" in (await warnings_of(job))[0]
 
 
-def fallback_then_payment(amount_of):
-    async def fallback(_):
-        errors = []
-        for provider in ["primary", "backup"]:
-            try:
-                await step(provider, flaky, provider, int(provider == "primary"))
-                break
-            except ConnectionError as error:
-                errors.append(error)
-        await step("pay", paid, "pay", amount_of(provider))
-        if errors:
-            raise errors[0]
-
-    return script(fallback)
+async def fallback(_):
+    errors = []
+    for provider in ["primary", "backup"]:
+        try:
+            await step(provider, flaky, provider, int(provider == "primary"))
+            break
+        except ConnectionError as error:
+            errors.append(error)
+    await step("pay", paid, "pay", provider)
+    if errors:
+        raise errors[0]
 
 
 async def test_step_after_a_loop_that_breaks_earlier_in_a_retry_is_not_repeated(host):
-    await (await host.submit(fallback_then_payment(lambda _: 5), ACTOR, retry=AGAIN)).result()
+    await (await host.submit(script(fallback), ACTOR, retry=AGAIN)).result()
     assert calls["pay"] == 1
 
 
-async def test_step_that_runs_again_after_such_a_loop_with_other_arguments_gets_a_warning(host):
-    job = await host.submit(fallback_then_payment(len), ACTOR, retry=AGAIN)
+async def test_step_that_runs_again_after_such_a_loop_within_another_gets_a_warning(host):
+    async def orders(agent):
+        for _ in range(1):
+            await fallback(agent)
+
+    job = await host.submit(script(orders), ACTOR, retry=AGAIN)
     assert "step 'pay' has run a second time" in (await warnings_of(job))[0]
 
 

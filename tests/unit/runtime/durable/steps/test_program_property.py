@@ -51,6 +51,7 @@ class Conditions(NamedTuple):
     drain_s: float = 30
     store_delay_s: float = 0
     is_callee_apart: bool = False
+    ends_at_a_warning: bool = True
 
 
 conditions = st.builds(
@@ -63,6 +64,7 @@ conditions = st.builds(
     drain_s=st.sampled_from([30, 0.002]),
     store_delay_s=st.sampled_from([0, 0.001]),
     is_callee_apart=st.booleans(),
+    ends_at_a_warning=st.just(True),
 )
 
 
@@ -200,7 +202,7 @@ class Trial:
         world, ending = self.world, Ending(self.world)
         result = asyncio.ensure_future(result_of(job))
         world.tasks.append(result)
-        while not result.done() and not ending.warnings:  # a job with a warning may never end
+        while not result.done() and not (ending.warnings and self.conditions.ends_at_a_warning):  # it may never end
             await asyncio.wait([result], timeout=0.5)
             ending.warnings = (await patiently(job.status)).warnings
         self.is_open_to_faults = False
@@ -284,7 +286,7 @@ def assert_undisturbed(ending, program, conditions):
     if excuse := excuse_for(ending, program, conditions):
         event(excuse)
         return
-    undisturbed = run(program, Conditions(conditions.is_exclusive), ending.world.branches)
+    undisturbed = run(program, Conditions(conditions.is_exclusive, ends_at_a_warning=False), ending.world.branches)
     assert not undisturbed.violations
     assert ending.outcome == undisturbed.outcome
 
@@ -334,6 +336,14 @@ def test_job_that_follows_the_guide_ends_as_if_undisturbed_and_has_no_warning(pr
 )
 @example([("change outside",), SUSPENSION], Conditions(is_exclusive=False, suspends=True))
 @example([("varying loop", ("step", 0))], Conditions(is_exclusive=False, always_replay=True))
+@example(
+    [
+        ("loop", ("refused draw",)),
+        ("finally outside", ("awaited child", False), ("call outside",)),
+        ("loop", ("refused draw",)),
+    ],
+    Conditions(is_exclusive=False, faults=((7, "handover"),), suspends=True, is_callee_apart=True),
+)
 @example([("call outside",), SUSPENSION], Conditions(is_exclusive=True, suspends=True))
 @example([("finally outside", SUSPENSION, ("change outside",))], Conditions(is_exclusive=False, suspends=True))
 def test_careless_job_ends_as_if_undisturbed_or_has_a_warning(program, conditions):
