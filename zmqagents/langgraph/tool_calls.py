@@ -36,8 +36,8 @@ class _Batch:
 
 
 @dataclass
-class Call:
-    """One that is about to run."""
+class PendingCall:
+    """A tool call that is about to run."""
 
     request: Mapping[str, Any]
     task: Task
@@ -55,7 +55,7 @@ class ToolCalls:
         self._recorder = recorder
         self._inherited = set() if has_memos else {task_id for task_id, _ in saver.interrupts()}
         """The ids of the tasks that an earlier release has left interrupted."""
-        self._announced: dict[tuple[Task, int], Call] = {}
+        self._announced: dict[tuple[Task, int], PendingCall] = {}
 
     def announce(self, task: Task, requests: Sequence[Mapping[str, Any]]) -> None:
         """A ``ToolNode`` is about to make these calls. They are numbered here, since threads start in any order."""
@@ -67,13 +67,15 @@ class ToolCalls:
         with self._saver.memos.lock:
             for request in requests:
                 digest = digest_of(text_of([request["id"], request["name"], request["args"]]))
-                self._announced[task, id(request)] = Call(request, call_within(task, request["name"]), batch, digest)
+                self._announced[task, id(request)] = PendingCall(
+                    request, call_within(task, request["name"]), batch, digest
+                )
 
-    def take(self, task: Task, request: Mapping[str, Any]) -> Call | None:
+    def take(self, task: Task, request: Mapping[str, Any]) -> PendingCall | None:
         """None if the call is not recorded on its own."""
         return self._announced.pop((task, id(request)), None)
 
-    def run(self, call: Call, execute: Callable[[], Any], serde: SerializerProtocol) -> Any:
+    def run(self, call: PendingCall, execute: Callable[[], Any], serde: SerializerProtocol) -> Any:
         """Return the output of a synchronous call. The ``ToolNode`` waits for all its threads."""
         if (memo := self._memo_of(call)) is not None:
             return _output_of(memo, serde)
@@ -83,7 +85,9 @@ class ToolCalls:
             call.outputs.append(execute())
         return call.outputs[0]
 
-    async def run_async(self, call: Call, execute: Callable[[], Awaitable[Any]], serde: SerializerProtocol) -> Any:
+    async def run_async(
+        self, call: PendingCall, execute: Callable[[], Awaitable[Any]], serde: SerializerProtocol
+    ) -> Any:
         """Return the output of an asynchronous call."""
         if (memo := self._memo_of(call)) is not None:
             return _output_of(memo, serde)
@@ -103,12 +107,12 @@ class ToolCalls:
             raise
         return call.outputs[0]
 
-    def _memo_of(self, call: Call) -> Memo | None:
+    def _memo_of(self, call: PendingCall) -> Memo | None:
         memos = self._saver.memos.of(call.task.owner.name, "calls")
         return next((one for one in memos if (one["scope"], one["digest"]) == (call.task.name, call.digest)), None)
 
     @contextmanager
-    def _recording(self, call: Call, serde: SerializerProtocol) -> Iterator[None]:
+    def _recording(self, call: PendingCall, serde: SerializerProtocol) -> Iterator[None]:
         with running(call.task):
             try:
                 self._recorder.task_started(call.task)
@@ -116,7 +120,7 @@ class ToolCalls:
             finally:
                 self._recorder.commit_call(call.task, self._new_memo(call, serde) if call.outputs else None)
 
-    def _new_memo(self, call: Call, serde: SerializerProtocol) -> Memo | None:
+    def _new_memo(self, call: PendingCall, serde: SerializerProtocol) -> Memo | None:
         output = Blob.of(call.outputs[0], serde)
         if output.error is not None:
             self._recorder.report(f"the tool {call.request['name']!r}", f"{output.error!r:.200}")
