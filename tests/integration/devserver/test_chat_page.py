@@ -188,6 +188,18 @@ async def test_page_shows_a_syntax_error_and_continues_at_phone_width_once_it_is
     await expect((await opened.value).locator("body")).to_contain_text("support")
 
 
+async def test_warning_of_a_turn_is_on_the_page(project, developer):
+    project.edit(
+        "app.py", '    return f"Shipped {order}"', '    warn("the parcel is lost")\n    return f"Shipped {order}"'
+    )
+    project.edit(
+        "app.py", "MODEL =", "from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change as warn\nMODEL ="
+    )
+    await developer.say("ship")
+    await developer.button("Approve").click()
+    await expect(developer.page.locator(".warning")).to_contain_text("the parcel is lost")
+
+
 async def test_warning_is_on_the_page_and_in_the_terminal_but_not_in_the_api(project, developer):
     waiting = 'await step("stamp", str, time.time()); await wait_for_signal("go"); return message'
     shop = Path(__file__).with_name("parrot.py").read_text().replace("return message", waiting)

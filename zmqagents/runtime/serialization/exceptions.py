@@ -18,6 +18,8 @@ import sys
 import traceback
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
+from importlib import import_module
+from importlib.util import find_spec
 from itertools import chain
 from pathlib import Path
 from types import ModuleType
@@ -126,7 +128,9 @@ _SYNTAX_FIELDS = 6  # of a SyntaxError's second argument; Python 3.14 compiles a
 _MAX_CLASSES = 32  # of an exception's ancestry
 _MAX_MEMBERS = 64  # of an exception group
 _MAX_GROUP_DEPTH = 4
-_GROUP: Any = getattr(builtins, "BaseExceptionGroup", ())  # since Python 3.11
+_GROUP: Any = getattr(builtins, "BaseExceptionGroup", ())
+if not _GROUP and find_spec("exceptiongroup"):  # its backport to Python 3.10
+    _GROUP = import_module("exceptiongroup").BaseExceptionGroup
 
 _NOT_EXECUTED = (UndeliverableException, errors.BackpressureError)
 """Never used as base classes: they say that the call did not run, and a handler that raised has run."""
