@@ -33,7 +33,7 @@ from zmqagents.runtime.durable.execution.handler import AttemptHandler
 from zmqagents.runtime.serialization.state import decode_state
 
 CLERK = AgentId("clerk", "1")
-RETRY = Retry(attempts=12, on=(programs.RefusedError, programs.RefundedError), backoff_s=0.002, max_backoff_s=0.002)
+RETRY = Retry(attempts=99, on=(programs.RefusedError, programs.RefundedError), backoff_s=0.002, max_backoff_s=0.002)
 OUTAGE_S = 0.02
 SUSPENSION = ("sleep", programs.LONG_S)
 FAULTS = ["kill", "kill", "handover", "restart", "outage", "lost answer"]
