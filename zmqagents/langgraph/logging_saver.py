@@ -64,8 +64,7 @@ class LoggingSaver(TurnSaver):
     """Retains only what the next superstep needs, and logs the rest."""
 
     def __init__(self, recorder: Recorder, *, serde: SerializerProtocol | None = None) -> None:
-        super().__init__(serde=serde)
-        self.memos = recorder.memos
+        super().__init__(serde=serde, memos=recorder.memos)
         self._recorder = recorder
         self._resumptions: dict[Place, _Resumption] = {}
         self._replayed: set[str] = set()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import builtins
-import threading
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
@@ -124,13 +123,14 @@ class TurnSaver(BaseCheckpointSaver[int]):
     attribute is ever assigned again.
     """
 
-    def __init__(self, *, serde: SerializerProtocol | None = None) -> None:
+    def __init__(self, *, serde: SerializerProtocol | None = None, memos: Memos | None = None) -> None:
         super().__init__(serde=serde)
         self.files: dict[str, Blob] = {}
         """The conversation's files, by key. The state holds each once, beside the checkpoints."""
-        self.memos = Memos()
+        self.memos = memos or Memos()
         self._places: dict[Place, dict[str, CheckpointRecord]] = {}
-        self._lock = threading.RLock()
+        # One lock for both: a commit forgets memos, and a subgraph's start reads checkpoints, each in its own thread.
+        self._lock = self.memos.lock
 
     # -- the conversation's state ------------------------------------------------------------------------------
 
