@@ -51,7 +51,11 @@ class Questions:
             is_sequential = is_alone and task.owner.call_count <= 1
             if not questions:
                 questions += self._inherited(task, given, is_sequential=is_sequential)
+            earlier = [one["digest"] for scope, one in used if scope == task.name]
+            new["follows"] = earlier[-1] if earlier and is_alone else None
             unused = without((one for one in questions if "answer" in one), (one for _, one in used))
+            # "Are you sure?" after one item's question must not get the answer that followed another item's.
+            unused = [one for one in unused if not new["follows"] or one.get("follows") in (None, new["follows"])]
             count, namespace = len(used), given[internals.NAMESPACE]
             if not is_alone and any(scope == task.name and one["digest"] == new["digest"] for scope, one in used):
                 self._recorder.warn(

@@ -199,6 +199,11 @@ class Recorder:
         """None if it has had no callbacks, as when it only copies the graph's input."""
         return self._tasks.get(task_id)
 
+    def tasks_beside(self, task: Task) -> list[Task]:
+        """The uncommitted ones of its graph's superstep, including itself."""
+        place = task.namespace, task.superstep
+        return [one for one in list(self._tasks.values()) if (one.namespace, one.superstep) == place]
+
     def commit(self, task_id: str, entry: dict[str, Any] | None) -> None:
         """A task has ended. ``entry`` has its writes, unless it must run again."""
         task = self._tasks.pop(task_id, None)

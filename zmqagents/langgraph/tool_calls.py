@@ -14,6 +14,7 @@ from typing import Any
 
 from langchain_core.messages import ToolMessage
 from langgraph.checkpoint.serde.base import SerializerProtocol
+from langgraph.errors import GraphBubbleUp
 from langgraph.types import Command
 
 from zmqagents.conversations import ToolCall, ToolResult
@@ -25,6 +26,8 @@ from zmqagents.langgraph.memos import Memo, text_of
 from zmqagents.langgraph.recorder import Recorder
 from zmqagents.langgraph.saver import TurnSaver
 from zmqagents.langgraph.tasks import Task, call_within, running
+
+POLL_S = 0.02  # for other tasks, which are committed in any thread
 
 
 @dataclass
@@ -55,6 +58,7 @@ class ToolCalls:
         self._recorder = recorder
         self._inherited = set() if has_memos else {task_id for task_id, _ in saver.interrupts()}
         """The ids of the tasks that an earlier release has left interrupted."""
+        self._failing: set[Task] = set()
         self._announced: dict[tuple[Task, int], PendingCall] = {}
 
     def announce(self, task: Task, requests: Sequence[Mapping[str, Any]]) -> None:
@@ -106,6 +110,26 @@ class ToolCalls:
             await asyncio.wait(call.batch.endings, timeout=MAX_SETTLE_S)
             raise
         return call.outputs[0]
+
+    async def run_as_task(self, task: Task, execute: Callable[[], Awaitable[Any]]) -> Any:
+        """Return the output of a call that is not recorded on its own, as each of those that ``create_agent`` sends."""
+        self._failing.discard(task)
+        try:
+            return await execute()
+        except GraphBubbleUp:  # LangGraph lets the other tasks finish
+            raise
+        except Exception:
+            # LangGraph would cancel the other calls. One in a thread would finish unrecorded, and run again in a retry.
+            if task.has_call_as_input and self._recorder.is_on_loop():
+                self._failing.add(task)
+                await self._wait_for_calls_beside(task)
+            raise
+
+    async def _wait_for_calls_beside(self, task: Task) -> None:
+        for _ in range(round(MAX_SETTLE_S / POLL_S)):
+            if all(one in self._failing or not one.has_call_as_input for one in self._recorder.tasks_beside(task)):
+                return
+            await asyncio.sleep(POLL_S)
 
     def _memo_of(self, call: PendingCall) -> Memo | None:
         memos = self._saver.memos.of(call.task.owner.name, "calls")

@@ -4,8 +4,10 @@ import copy
 import gc
 import threading
 import weakref
+from collections import defaultdict
 from contextlib import nullcontext
 from dataclasses import dataclass
+from decimal import Decimal
 
 import pytest
 from agent_framework import Agent as FrameworkAgent
@@ -21,6 +23,7 @@ from autogen_agentchat.agents import AssistantAgent
 from autogen_core import FunctionCall
 from autogen_core.models import CreateResult, RequestUsage
 from autogen_ext.models.replay import ReplayChatCompletionClient
+from pydantic import BaseModel
 from pydantic_ai import Agent, ModelResponse, RunContext, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
@@ -212,3 +215,32 @@ async def test_turn_that_has_ended_retains_no_deps(there, make_deps, end, caplog
         return not documents
 
     await eventually(are_freed)
+
+
+class Slotted:
+    __slots__ = ("totals",)
+
+
+class Extensible(BaseModel, extra="allow"):
+    pass
+
+
+@pytest.mark.parametrize("new_deps", [Slotted, Extensible])
+@pytest.mark.parametrize("factory", [Decimal, lambda: Decimal(0)])
+async def test_attribute_outside_a_dictionary_is_replayed_with_its_factory(there, new_deps, factory):
+    seen = []
+
+    async def begin(ctx: RunContext) -> str:
+        ctx.deps.totals = defaultdict(factory, tea=Decimal(2))
+        return "begun"
+
+    def options(_):
+        seen.append(new_deps())
+        return {"deps": seen[-1]}
+
+    _, warnings = await retried(there, pydantic_agent(begin), options=options)
+    assert (len(seen), seen[-1].totals) == (2, {"tea": 2})
+    if factory is Decimal:
+        assert (seen[-1].totals["cups"], warnings) == (0, "")
+    else:
+        assert "has lost its factory" in warnings

@@ -16,6 +16,8 @@ from functools import cached_property
 from types import ModuleType
 from typing import Any, NamedTuple
 
+from pydantic import BaseModel
+
 from zmqagents.conversations.replay.survivors import Survivors, current_survivors
 from zmqagents.conversations.replay.values import (
     MAX_ITEMS,
@@ -27,6 +29,7 @@ from zmqagents.conversations.replay.values import (
     pack,
     refill,
     unpack,
+    unpack_items,
 )
 from zmqagents.conversations.turn import digest_of
 from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
@@ -139,7 +142,8 @@ def _members_of(value: Any, level: int) -> dict[str, Any] | None:
     if isinstance(value, dict):
         is_root_mapping = level <= 1 and len(value) <= MAX_MEMBERS
         return dict(value) if is_root_mapping and all(type(key) is str for key in list(value)) else None
-    is_root_object = level == 1 and hasattr(value, "__dict__") and not callable(value)
+    has_attributes = hasattr(value, "__dict__") or bool(getattr(value, "__slots__", ()))
+    is_root_object = level == 1 and has_attributes and not callable(value)
     if not is_root_object and not (is_record(value) and level <= MAX_LEVELS):
         return None
     return _public_attributes(value)
@@ -208,13 +212,22 @@ def _apply(roots: dict[str, Any], change: dict[str, Any], survivors: Survivors) 
     if change["before"] not in digests or owner is _ABSENT:
         raise LookupError("its value is not the one that the tool had found")
     if change["is_in_place"]:
-        refill(current, unpack(change["value"]))
-    elif "value" not in change:
-        (dict.pop if isinstance(owner, dict) else object.__delattr__)(owner, name)
+        refill(current, unpack_items(change["value"]))
+    elif isinstance(owner, BaseModel) and owner.model_extra is not None and name not in type(owner).model_fields:
+        _set_item(owner.model_extra, name, change)
     elif isinstance(owner, dict):
-        owner[name] = unpack(change["value"])
+        _set_item(owner, name, change)
+    elif "value" not in change:
+        object.__delattr__(owner, name)
     else:
         object.__setattr__(owner, name, unpack(change["value"]))
+
+
+def _set_item(items: dict[str, Any], name: str, change: dict[str, Any]) -> None:
+    if "value" in change:
+        items[name] = unpack(change["value"])
+    else:
+        del items[name]
 
 
 def _digests_of(value: Any, level: int) -> list[str | None]:

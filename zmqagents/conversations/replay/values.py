@@ -17,12 +17,14 @@ import math
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Callable, Mapping
 from decimal import Decimal
+from types import MemberDescriptorType
 from typing import Any
 from uuid import UUID
 
 from pydantic import BaseModel
 
 from zmqagents.errors import SerializationError
+from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
 from zmqagents.runtime.serialization.names import is_class, loaded_by_key
 from zmqagents.runtime.serialization.state import decode_state, encode_state
 
@@ -94,7 +96,7 @@ class Packed:
             empty = copy.copy(value)
             empty.clear()
             items = dict(value) if isinstance(value, dict) else list(value)
-            return {"empty": self._pack_as_state(empty), "items": self._pack(items, depth)}
+            return {"empty": self._pack_as_state(empty), "items": self._pack(items, depth), **_factory_of(value)}
         for base in (dict, list, set):
             if isinstance(value, base):  # as in a state, a subclass becomes its base
                 return self._pack(base(value), depth)
@@ -147,8 +149,30 @@ def unpack(data: Any) -> Any:
     if "standard" in data:
         return decode_state(data["standard"].encode())["value"]
     if "empty" in data:
-        return refill(unpack(data["empty"]), unpack(data["items"]))
+        return refill(_unpack_empty(data), unpack(data["items"]))
     return _unpack_object(data)
+
+
+def _factory_of(container: Any) -> dict[str, str]:
+    """A state retains the factory of a ``defaultdict`` only if that is a built-in class."""
+    factory = getattr(container, "default_factory", None)
+    if factory is None:
+        return {}
+    return {"factory": f"{factory.__module__}:{factory.__qualname__}" if is_class(factory) else ""}
+
+
+def _unpack_empty(data: dict[str, Any]) -> Any:
+    if "factory" not in data:
+        return unpack(data["empty"])
+    factory: Any = data["factory"] and loaded_by_key(data["factory"])
+    if not is_class(factory):
+        warn_of_tool_change("a replayed defaultdict has lost its factory: give it a class, such as int or list")
+    return defaultdict(factory if is_class(factory) else None)
+
+
+def unpack_items(data: Any) -> Any:
+    """As ``unpack``, for a container that still exists."""
+    return unpack(data["items"] if isinstance(data, dict) and "empty" in data else data)
 
 
 def refill(container: Any, items: Any) -> Any:
@@ -191,9 +215,15 @@ def is_record(value: object) -> bool:
 
 
 def fields_of(value: object) -> dict[str, Any]:
-    """An object's attributes, also those in the slots of a dataclass."""
-    names = _field_names(type(value)) or ()
-    return {name: getattr(value, name) for name in names if hasattr(value, name)} | getattr(value, "__dict__", {})
+    """An object's attributes, also those in slots, and the extra fields of a model."""
+    names = _field_names(type(value)) or _slots_of(type(value))
+    found = {name: getattr(value, name) for name in names if hasattr(value, name)} | getattr(value, "__dict__", {})
+    return found | (value.model_extra or {}) if isinstance(value, BaseModel) else found
+
+
+def _slots_of(cls: type) -> list[str]:
+    members = (pair for base in cls.__mro__ if "__slots__" in vars(base) for pair in vars(base).items())
+    return [name for name, member in members if isinstance(member, MemberDescriptorType) and not name.startswith("_")]
 
 
 def _field_names(cls: type) -> list[str] | None:

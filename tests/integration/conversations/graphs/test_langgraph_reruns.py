@@ -2,7 +2,9 @@
 
 import asyncio
 import itertools
+import sys
 import threading
+import time
 from datetime import datetime, timedelta
 from unittest import mock
 
@@ -19,6 +21,7 @@ from langgraph.types import Command, RetryPolicy, Send, interrupt
 
 from tests.integration.clusters import within
 from tests.integration.conversations.graphs.support import Model, Notes, calling, chain, retried
+from tests.timeouts import DEADLINE_S
 from zmqagents import Retry, step
 from zmqagents.conversations import ask
 from zmqagents.langgraph import LangGraphAdapter
@@ -506,3 +509,56 @@ async def test_subgraph_that_gets_a_copy_of_the_state_resumes_although_the_remai
     chat = await hosted(chain(Counted, first=note("first"), consult=consult))
     response, warnings = await answered(chat, await chat.send(**START_DATA), "yes")
     assert (response.requests, ran, warnings) == ((), ["first", "pay"], "")
+
+
+async def test_confirmation_covers_only_the_question_that_it_followed(hosted, ran):
+    def pay(state):
+        for name in [name for name in ("Ann", "Bob") if name not in ran]:
+            if interrupt(f"Pay {name}?") and interrupt("Sure?"):
+                ran.append(name)
+
+    answers = iter([True, True, True, False])
+    chat = await hosted(chain(pay=pay))
+    _, shown = await finished(chat, await chat.send(**START_DATA), lambda _: next(answers))
+    assert (shown, ran) == (["Pay Ann?", "Sure?", "Pay Bob?", "Sure?"], ["Ann"])
+
+
+async def test_call_in_a_thread_is_not_repeated_if_a_call_beside_it_fails(hosted, ran):
+    has_failed, is_paying = threading.Event(), threading.Event()
+
+    def pay():
+        """Pays."""
+        is_paying.set()
+        has_failed.wait(DEADLINE_S)
+        time.sleep(0.2)  # a slow payment, which outlasts the failure
+        ran.append("paid")
+
+    def rate():
+        """Fails once."""
+        if not has_failed.is_set():
+            is_paying.wait(DEADLINE_S)
+            has_failed.set()
+            raise ConnectionError
+
+    calls = [{"name": name, "args": {}, "id": name} for name in ("pay", "rate")]
+    graph = StateGraph(MessagesState).add_node("tools", ToolNode([pay, rate]))
+    graph.add_conditional_edges(START, lambda _: [Send("tools", [{**one, "type": "tool_call"}]) for one in calls])
+    turn = await (await hosted(graph.compile())).submit("Pay", retry=Retry(attempts=2, backoff_s=0))
+    await within(turn.result())
+    assert ran == ["paid"]
+
+
+async def test_threads_that_start_and_commit_subgraphs_do_not_deadlock(hosted):
+    inner = chain(first=lambda _: {"notes": ["a"]}, second=lambda _: {"notes": ["b"]})
+
+    def look_up(item: int) -> str:
+        """Runs subgraphs."""
+        return str(sum(len(inner.invoke({"notes": [f"{item} {n}"]})["notes"]) > 0 for n in range(8)))
+
+    chat = await hosted(with_calls(ToolNode([look_up]), *(("look_up", {"item": item}) for item in range(6))))
+    interval_s = sys.getswitchinterval()
+    sys.setswitchinterval(1e-5)
+    try:
+        assert (await within((await chat.submit("Look")).result())).text == "; ".join(6 * "8")
+    finally:
+        sys.setswitchinterval(interval_s)

@@ -75,7 +75,9 @@ class ReplayAudit:
             return
         entries = [one for counts in self._journal.entries.names_in(scope).values() for one in counts.values()]
         operations = (one for one in entries if one.is_operation and one.arguments and one.outcome != "failed")
-        skipped = [*order.undelivered_steps(), *(one for one in operations if not identities.is_claimed(one))]
+        cut_off = (one for one in entries if one.calls and not one.outcome)  # their calls may have been applied
+        unclaimed = (one for one in (*operations, *cut_off) if not identities.is_claimed(one))
+        skipped = [*order.undelivered_steps(), *unclaimed]
         undone = {one.replaces for one in entries if one.replaces is not None}
         if repeated := [one for one in skipped if identities.was_passed_over(one)]:
             self.warn(Doubt.PASSED_OVER, label_of(repeated[0]), _site_in(repeated[0]))

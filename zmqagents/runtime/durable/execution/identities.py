@@ -117,11 +117,12 @@ class Identities:
         """
         use, stored = self._use_of(entry.kind, name)
         match = match_step(use, stored, [entry.arguments], is_shared=use.is_shared)
+        # Another count than the next means that the next is a later item's, so this one is its own, or new.
         is_by_count = not use.is_shared or match.kind is MatchKind.AMBIGUOUS
         count = self._next_count(use, stored, entry, name) if is_by_count else use.next_count
         is_stored = match.kind is MatchKind.STORED if count == use.next_count else count in stored
         if match.kind is MatchKind.AMBIGUOUS and count == use.next_count:
-            self._set_aside_others(use, stored, entry)
+            self._set_aside_others(use, stored, entry)  # which moves the next count, perhaps on to a later item's
             count = self._next_count(use, stored, entry, name)
         if not is_stored and (equal := use.set_aside.get(entry.arguments)):
             self._take(use, stored, entry, name, count if count not in stored else use.unused_count(stored))
@@ -215,6 +216,7 @@ class Identities:
         by_arguments = use.is_shared or use.is_of_0_4_0
         match = match_step(use, stored, digests, is_shared=by_arguments)
         if match.kind is MatchKind.AMBIGUOUS and (count := self._next_count(use, stored, entry, name)) != match.count:
+            # A failed item is catching up, and the entry with other arguments is a later item's.
             return Match(MatchKind.AMBIGUOUS if count in stored else MatchKind.NEW, count)
         if match.kind is MatchKind.AMBIGUOUS and use.is_shared and not use.has_waited:
             await asyncio.sleep(CLAIM_S)

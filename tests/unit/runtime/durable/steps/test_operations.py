@@ -226,13 +226,17 @@ async def test_call_is_applied_once_when_its_step_is_cut_off(start_host, kill):
     assert await (await start_host(Actor)).job(ACTOR, job.id).result() == repr("1")
 
 
-async def test_step_that_is_cut_off_and_then_sends_another_message_gets_a_warning(start_host, kill):
+@pytest.mark.parametrize(
+    ("is_skipped", "text"), [(False, "build the message in an earlier step"), (True, "has finished without it")]
+)
+async def test_step_that_is_cut_off_and_does_not_repeat_its_call_gets_a_warning(start_host, kill, is_skipped, text):
     async def order(agent):
         async def paying():
             await agent.send_message(f"{script(pay)} {await paid('time')}", SOLOIST)
             await gates["crash"].wait()
 
-        return await step("pay", paying)
+        if calls["order"] == 1 or not is_skipped:
+            await step("pay", paying)
 
     await start_host(Soloist)
     first = await start_host(Actor, drain_timeout_s=0)
@@ -241,7 +245,7 @@ async def test_step_that_is_cut_off_and_then_sends_another_message_gets_a_warnin
     kill(first)
     gates["crash"].set()
     [warning] = await warnings_of((await start_host(Actor)).job(ACTOR, job.id))
-    assert "build the message in an earlier step" in warning
+    assert text in warning
 
 
 @pytest.fixture
