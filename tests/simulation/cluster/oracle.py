@@ -256,7 +256,8 @@ class Oracle(logging.Handler):
 
 
 def _names_of(job):
-    return job.id, f"{job.agent}/{job.id}"
+    """The job that continues a turn after an answer has the turn's id and an exclamation mark."""
+    return job.id, job.id.removesuffix("!"), f"{job.agent}/{job.id}"
 
 
 def _is_expected(error):

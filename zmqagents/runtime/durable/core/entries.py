@@ -24,7 +24,7 @@ Ending: TypeAlias = Literal["", "done", "timeout", "abandoned", "failed", "retry
 Path: TypeAlias = tuple[tuple[str, int], ...]
 """From the outermost step inwards: a name, and how often it was used before. A child job has its key as its name."""
 Round: TypeAlias = tuple[EntryKind, str, int]
-"""The kind, name and count of the entry with which an iteration of a loop has begun; see ``execution/rounds.py``."""
+"""The kind, name and count of the entry with which a task, or an iteration of a loop, has begun."""
 
 
 class CallRound(Struct, frozen=True, array_like=True, gc=False):
@@ -70,6 +70,8 @@ class Entry(Struct, omit_defaults=True, gc=False):
     """The index of its first outcome that was released."""
     round: Round | None = None
     """Set if a step of its task had failed before."""
+    origin: Round | None = None
+    """The first entry of its task, if that is another entry, and the task is not the handler's own."""
     compensation: str = ""
     """For a failure: names an inner step that has acted on it."""
     calls: dict[str, CallRound] | None = None

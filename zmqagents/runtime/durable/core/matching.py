@@ -3,6 +3,7 @@
 A step is identified by its name, and the count of equal names within the enclosing step. Arguments can't serve, since
 prompts contain timestamps; nor can the position among other names, since deploys reorder code. But the count of a name
 that concurrent tasks share depends on their timing outside steps, so there a digest of the arguments decides.
+If none is equal, the order does, among the entries that no other task is known to have made.
 
 *Rejected:* matching the items of one task's loop by their arguments. A loop that passes today's date is not reordered,
 and nothing tells it from one that is.

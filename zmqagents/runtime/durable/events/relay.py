@@ -166,8 +166,9 @@ class EventRelay:
             return None
         agent = latest.agent
         is_foreign = latest.runner not in (b"", self._view.own)
-        if is_foreign and await self._liveness.status_of(latest) is RunnerStatus.ALIVE:  # beyond a split
-            self._let_claimed_pass(agent, place)
+        if is_foreign and await self._liveness.status_of(latest) is RunnerStatus.ALIVE:
+            if self._liveness.is_beyond_split(latest.runner):  # else it may be dead, and then the order must hold
+                self._let_claimed_pass(agent, place)
             return None
         if not await self._liveness.reserve(agent):
             return None

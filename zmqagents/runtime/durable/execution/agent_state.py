@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple, TypeVar
 
 from autogen_core import Agent
@@ -181,6 +181,15 @@ class AgentState:
             return ""
         state = self._snapshots.take()
         return "" if state == mark.state else ", ".join((changed_keys(mark.state, state) or [])[:MAX_KEYS])
+
+    @contextmanager
+    def still_running(self) -> Iterator[None]:
+        """The handler has ended, but not its steps. No neighbour may take their changes for its own."""
+        self._activation.handlers_running += 1
+        try:
+            yield
+        finally:
+            self._activation.handlers_running -= 1
 
     def watch_replay(self, handler: Coroutine[Any, Any, T]) -> Awaitable[T]:
         """Observe the handler until ``end_replay``."""

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import Context, ContextVar
 from functools import lru_cache
 from pathlib import PurePath
@@ -124,7 +124,8 @@ class AttemptHandler:
         steps = self.steps
         is_cancelled = steps is not None and steps.control.phase is not HandlerPhase.RUNNING
         if steps is not None and (has_raised or is_cancelled) and not self.is_interrupted():
-            await steps.control.drain()
+            with nullcontext() if self.state is None else self.state.still_running():
+                await steps.control.drain()
         elif steps is not None and not self.is_interrupted():
             steps.audit.check_skipped((), steps.control.order, steps.control.identities)
         self._has_ended = True

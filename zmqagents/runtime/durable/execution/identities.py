@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakKeyDictionary
 
 from msgspec import field
 from msgspec.structs import replace
 
-from zmqagents.runtime.durable.core.entries import Entry, EntryKind, Path, label_of
+from zmqagents.runtime.durable.core.entries import Entry, EntryKind, Path, Round, label_of
 from zmqagents.runtime.durable.core.matching import Match, MatchKind, NameUse, match_step
 from zmqagents.runtime.durable.core.warnings import Doubt
 from zmqagents.runtime.durable.execution.digests import Arguments, are_identical
@@ -50,7 +50,10 @@ class Identities:
         self._warn = warn
         self._names: dict[tuple[EntryKind, str], _Name] = {}
         self._owner = owner
-        self._tasks: WeakSet[asyncio.Task[Any]] = WeakSet()
+        self._tasks: WeakKeyDictionary[asyncio.Task[Any], Round | None] = WeakKeyDictionary()
+        """Those besides the owner, each with its first entry, by which a replay recognizes it."""
+        self._origins: dict[Round, Round] = {}
+        """For each entry that one of them has claimed: the first entry of that task."""
         self._rounds: Rounds | None = None
         """Created by the first failure, or by the first step that has run again."""
 
@@ -91,6 +94,7 @@ class Identities:
         if arguments is None:
             count = use.next_count if use.is_shared else self._next_count(use, stored, entry, name)
             return self._take(use, stored, entry, name, count)
+        use.is_shared |= self._is_of_another_task(stored.get(use.next_count))
         is_concurrent = use.is_shared or not is_sequential
         arguments.describe(entry, is_concurrent=is_concurrent)
         if is_concurrent:
@@ -116,6 +120,7 @@ class Identities:
         So is one that has followed a failure, once the job gets past that.
         """
         use, stored = self._use_of(entry.kind, name)
+        use.is_shared |= self._is_of_another_task(stored.get(use.next_count))
         match = match_step(use, stored, [entry.arguments], is_shared=use.is_shared)
         # Another count than the next means that the next is a later item's, so this one is its own, or new.
         is_by_count = not use.is_shared or match.kind is MatchKind.AMBIGUOUS
@@ -183,10 +188,20 @@ class Identities:
         use.claim(count)
         entry.path = (*self._scope, (name, count))
         entry.is_shared = use.is_shared
+        if self._tasks and (task := asyncio.current_task()) is not None and task in self._tasks:
+            key = entry.kind, name, count
+            entry.origin = self._tasks[task]
+            self._tasks[task] = self._origins[key] = entry.origin or key
         found = stored.get(count)
         if self._rounds is not None or (found is not None and found.is_rerun):
             self._track_rounds().note_beginning(entry, found)
         return found
+
+    def _is_of_another_task(self, stored: Entry | None) -> bool:
+        """Whether the task that has made the entry is here again, and is not the current one. It may be behind."""
+        maker = None if stored is None or stored.origin is None else self._origins.get(stored.origin)
+        task = asyncio.current_task()
+        return maker is not None and task is not None and maker != self._tasks.get(task)
 
     def _track_rounds(self) -> Rounds:
         self._rounds = self._rounds or Rounds(self._journal, self._owner, self._names, self._warn)
@@ -204,7 +219,7 @@ class Identities:
         """Tasks that have used a name one after the other may be concurrent all the same, if their timing differs."""
         task = asyncio.current_task()
         if task is not self._owner and task is not None:
-            self._tasks.add(task)
+            self._tasks.setdefault(task, None)
             if not use.is_shared:
                 task = acting_task(self._owner)
         use.is_shared |= use.task not in (None, task)
@@ -213,16 +228,26 @@ class Identities:
     async def _match(
         self, use: _Name, stored: Mapping[int, Entry], entry: Entry, name: str, digests: list[bytes]
     ) -> Match:
-        by_arguments = use.is_shared or use.is_of_0_4_0
-        match = match_step(use, stored, digests, is_shared=by_arguments)
-        if match.kind is MatchKind.AMBIGUOUS and (count := self._next_count(use, stored, entry, name)) != match.count:
+        match = self._match_now(use, stored, digests)
+        if (
+            match.kind is MatchKind.AMBIGUOUS
+            and (count := self._next_count(use, stored, entry, name)) != use.next_count
+        ):
             # A failed item is catching up, and the entry with other arguments is a later item's.
             return Match(MatchKind.AMBIGUOUS if count in stored else MatchKind.NEW, count)
         if match.kind is MatchKind.AMBIGUOUS and use.is_shared and not use.has_waited:
             await asyncio.sleep(CLAIM_S)
             use.has_waited = True
-            match = match_step(use, stored, digests, is_shared=by_arguments)
+            match = self._match_now(use, stored, digests)
         return match
+
+    def _match_now(self, use: _Name, stored: Mapping[int, Entry], digests: list[bytes]) -> Match:
+        """An entry with other arguments may be this step's only if no other task has made it."""
+        match = match_step(use, stored, digests, is_shared=use.is_shared or use.is_of_0_4_0)
+        if match.kind is not MatchKind.AMBIGUOUS or not self._is_of_another_task(stored[match.count]):
+            return match
+        left = [count for count, one in stored.items() if not (use.is_claimed(count) or self._is_of_another_task(one))]
+        return Match(MatchKind.AMBIGUOUS, min(left)) if left else Match(MatchKind.NEW, use.unused_count(stored))
 
     def _check_distinct(self, use: _Name, entry: Entry, arguments: Arguments, found: Entry | None) -> None:
         """Steps whose digests are equal are interchangeable, unless they differ in what no digest covers."""

@@ -184,6 +184,11 @@ class Liveness:
         record = self._view.member(message.runner)
         return record is not None and not has_withdrawn(record, message.agent)
 
+    def is_beyond_split(self, node_id: NodeId) -> bool:
+        """Whether it has renewed its heartbeat while it was no member. A dead process only looks alive for a while."""
+        other = self._non_members.get(node_id)
+        return other is not None and other.has_renewed
+
     async def status_of(self, message: DurableMessage) -> RunnerStatus:
         """What has become of the message's runner. Reads the store only if it is no member. Raises StoreError."""
         runner = message.runner

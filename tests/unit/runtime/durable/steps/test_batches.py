@@ -9,6 +9,7 @@ from itertools import product
 import pytest
 from autogen_core import AgentId
 
+from tests.integration.clusters import eventually
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, calls, flaky, paid, script, scripts, warnings_of
 from zmqagents import JobFailedError, RemoteCallError, Retry, durable_sleep, step, wait_for_job, wait_for_signal
 from zmqagents.runtime.dispatch import failures
@@ -256,3 +257,30 @@ async def test_last_submit_of_a_failed_attempt_does_not_stand_in_for_another_mes
         return await report.message()
 
     assert await (await host.submit(script(reporting), ACTOR, retry=AGAIN)).result() == "'failed 0'"
+
+
+@pytest.mark.parametrize("then", ["step", "submit"])
+async def test_concurrent_item_that_catches_up_leaves_a_slower_task_its_entry(host, then):
+    """In the first attempt only one task has used the second name, so nothing marks that as shared."""
+    has_caught_up = asyncio.Event()
+    scripts["ship"] = lambda agent: asyncio.sleep(0)
+
+    async def process(agent, item):
+        await step("charge", flaky, f"charge {item}", 1 - item)
+        if item == 1 and calls["concurrent_batch"] > 1:
+            await has_caught_up.wait()
+        await (step("ship", paid, f"ship {item}") if then == "step" else agent.runtime.submit(f"ship {item}", ACTOR))
+        await step(f"note-{item}", paid, f"note {item}")
+        if item == 0:
+            has_caught_up.set()
+
+    async def concurrent_batch(agent):
+        outcomes = await asyncio.gather(*(process(agent, item) for item in range(2)), return_exceptions=True)
+        for outcome in outcomes:
+            if isinstance(outcome, Exception):
+                raise outcome
+
+    job = await host.submit(script(concurrent_batch), ACTOR, retry=AGAIN)
+    assert await warnings_of(job) == ()
+    await eventually(lambda: calls["ship 0"] and calls["ship 1"])
+    assert (calls["ship 0"], calls["ship 1"], calls["note 0"], calls["note 1"]) == (1, 1, 1, 1)

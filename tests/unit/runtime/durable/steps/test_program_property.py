@@ -318,6 +318,10 @@ searching = settings(
     Conditions(is_exclusive=False, suspends=True),
 )
 @example([("compensate", True)], Conditions(is_exclusive=False))
+@example(
+    [("each", ("finally", ("finally", ("flaky",), ("concurrent calls", 0.045)), ("step", 0)))],
+    Conditions(is_exclusive=True, store_delay_s=0.001, is_callee_apart=True),
+)
 def test_job_that_follows_the_guide_ends_as_if_undisturbed_and_has_no_warning(program, conditions):
     note(f"{program=}, {conditions=}")
     ending = run(program, conditions)
@@ -343,6 +347,10 @@ def test_job_that_follows_the_guide_ends_as_if_undisturbed_and_has_no_warning(pr
         ("loop", ("refused draw",)),
     ],
     Conditions(is_exclusive=False, faults=((7, "handover"),), suspends=True, is_callee_apart=True),
+)
+@example(
+    [("gather", [("flaky",), ("each", ("nested", [("signal",), ("draw",), ("step", 0.004)]))])],
+    Conditions(is_exclusive=False, faults=((15, "handover"),), neighbour_at=10, drain_s=0.002, store_delay_s=0.001),
 )
 @example([("call outside",), SUSPENSION], Conditions(is_exclusive=True, suspends=True))
 @example([("finally outside", SUSPENSION, ("change outside",))], Conditions(is_exclusive=False, suspends=True))
