@@ -18,6 +18,7 @@ import copy
 import dataclasses
 import re
 import threading
+import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal, TypeAlias
 
@@ -34,7 +35,10 @@ Occurrence: TypeAlias = Memo
 REMEDY = "compute what varies in an earlier node or in a @task"
 
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
-_TIMESTAMP = re.compile(r"(\d{4}-\d\d-\d\d[T ])?\d\d?:\d\d:\d\d(\.\d+)?|\b\d{10}\.\d+|\b\d{19}\b")
+_TIMESTAMP = re.compile(r"(\d{4}-\d\d-\d\d[T ])?\d\d?:\d\d:\d\d(\.\d+)?")
+_LONG_NUMBER = re.compile(r"\b(\d{10,19}(\.\d+)?|\d{1,9}\.\d{4,})\b")
+_UNIX_TIME_SPAN_S = 90 * 86_400  # a question may name a deadline
+_MONOTONIC_SPAN_S = 60
 
 
 class Memos:
@@ -80,22 +84,34 @@ def occurrence_of(value: Any, *, scope: str, position: int, is_alone: bool) -> O
         is_alone: Whether it is on the scope's main path, rather than in one of several concurrent branches.
     """
     text = text_of(value)
-    digests = {"digest": digest_of(text), "timeless": digest_of(_TIMESTAMP.sub("", text))}
-    return {**digests, "scope": scope, "position": position, "is_alone": is_alone, "follows_change": False}
+    digests = {"digest": digest_of(text), "timeless": digest_of(_without_times(text))}
+    return {**digests, "scope": scope, "position": position, "is_alone": is_alone}
+
+
+def _without_times(text: str) -> str:
+    text = _TIMESTAMP.sub("", text)
+    return _LONG_NUMBER.sub(lambda number: "" if _is_clock_reading(float(number[0])) else number[0], text)
+
+
+def _is_clock_reading(number: float) -> bool:
+    """Its digits alone can't tell it from an amount or an id, so it must also be near the present."""
+    is_unix_time = any(abs(number / per_s - time.time()) < _UNIX_TIME_SPAN_S for per_s in (1, 1e3, 1e6, 1e9))
+    return is_unix_time or abs(number - time.monotonic()) < _MONOTONIC_SPAN_S
 
 
 def counterpart_of(new: Occurrence, unused: Sequence[Occurrence]) -> Occurrence | None:
     """The earlier occurrence that this one repeats.
 
-    That is one with an equal value. But a value that differs in every run would never be matched, and its graph would
-    never finish. So its predecessor counts too, if only a timestamp differs, or if that had itself replaced a changed
-    value. The caller has to warn of that.
+    That is one with an equal value. But a value with the time in it would never be matched, and its graph would never
+    finish. So its predecessor counts too, if only a timestamp differs. The caller has to warn of that.
+
+    *Rejected:* the same for any value that changes in every run. A live price does, and must not be paid unseen.
     """
     for earlier in unused:
         if earlier["scope"] in (new["scope"], None) and earlier["digest"] == new["digest"]:
             return earlier
     predecessor = predecessor_of(new, unused)
-    if predecessor is not None and (predecessor["timeless"] == new["timeless"] or predecessor["follows_change"]):
+    if predecessor is not None and predecessor["timeless"] == new["timeless"]:
         return predecessor
     return None
 

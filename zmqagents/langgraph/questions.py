@@ -86,7 +86,6 @@ class Questions:
                 f" the same: {REMEDY}"
             )
         elif found is None and any(one["scope"] == task.name for one in unused):
-            new["follows_change"] = predecessor is not None
             logger.warning(
                 "%r asks again, since its value for interrupt() is not the one that was answered: %s",
                 task.name,

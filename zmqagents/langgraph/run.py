@@ -162,7 +162,7 @@ class GraphRun:
         return Hooks(
             tracker,
             Questions(self.saver, self._recorder),
-            Subgraphs(self.saver, self._recorder, is_answer=self.turn.input.answers is not None),
+            Subgraphs(self.saver, self._recorder),
             ToolCalls(self.saver, self._recorder, has_memos=has_memos) if has_call_tasks else None,
         )
 

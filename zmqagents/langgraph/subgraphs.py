@@ -24,11 +24,10 @@ class Start(NamedTuple):
 class Subgraphs:
     """For one attempt at a turn."""
 
-    def __init__(self, saver: TurnSaver, recorder: Recorder, *, is_answer: bool) -> None:
+    def __init__(self, saver: TurnSaver, recorder: Recorder) -> None:
         self._saver = saver
         self._memos = saver.memos
         self._recorder = recorder
-        self._is_answer = is_answer
 
     def start(self, task: Task, nodes: Iterable[str], given: Any, place: Place, *, is_alone: bool) -> Start:
         """A graph with these nodes starts with this input. ``place`` is that of the task's first subgraph."""
@@ -45,11 +44,8 @@ class Subgraphs:
                 return Start(found["number"])
 
             start = Start(max((one["number"] + 1 for one in known), default=0))
-            if (predecessor := predecessor_of(new, unused)) is not None:
-                # An input that always differs would ask for ever. A retry ends without that allowance.
-                new["follows_change"] = self._is_answer
-                if place.has_memory:  # another number would be another memory
-                    start = Start(predecessor["number"], may_resume=False)
+            if place.has_memory and (predecessor := predecessor_of(new, unused)) is not None:
+                start = Start(predecessor["number"], may_resume=False)  # another number would be another memory
             if unused:
                 self._warn(task, f"starts anew, since its input has changed, and may repeat finished tools: {REMEDY}")
             elif (not is_alone or task.owner.call_count > 1) and self._is_inherited(place, start.number):

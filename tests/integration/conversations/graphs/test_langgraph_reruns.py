@@ -246,13 +246,25 @@ async def test_question_with_the_time_finishes_with_a_warning(hosted, ran, shape
     assert "another value to interrupt() than was shown" in warnings
 
 
-async def test_question_that_always_differs_asks_twice_and_finishes_with_a_warning(hosted):
-    drafts = itertools.count()
-    chat = await hosted(chain(review=lambda _: {"notes": [interrupt(f"Draft {next(drafts)}?")]}))
-    response, _ = await answered(chat, await chat.send(**START_DATA), "first")
-    response, warnings = await answered(chat, response, "second")
-    assert response.output == {"notes": ["second"]}
+@pytest.mark.parametrize("clock", [time.time, time.time_ns, time.monotonic, lambda: int(time.time() * 1_000)])
+async def test_question_with_a_reading_of_a_clock_finishes(hosted, clock):
+    ticks = itertools.count()
+    chat = await hosted(chain(review=lambda _: {"notes": [interrupt({"at": clock() + next(ticks)})]}))
+    response, warnings = await answered(chat, await chat.send(**START_DATA), "yes")
+    assert response.output == {"notes": ["yes"]}
     assert "another value" in warnings
+
+
+@pytest.mark.parametrize("first", [5, 5_000_000_000.5, 4_000_000_000_000_000_000])
+async def test_value_that_changes_in_every_run_never_gets_an_answer(hosted, ran, first, caplog):
+    values = itertools.count(first)
+    chat = await hosted(chain(pay=lambda _: ran.append(interrupt(f"Pay {next(values)}?"))))
+    response = await chat.send(**START_DATA)
+    for later in range(1, 4):
+        response, _ = await answered(chat, response, True)
+        assert [request.text for request in response.requests] == [f"Pay {first + later}?"]
+    assert ran == []
+    assert "in an earlier node or in a @task" in caplog.text
 
 
 @pytest.mark.parametrize("adapter", [LangGraphAdapter, UpgradedBeforeTheLastAnswer])
