@@ -215,3 +215,47 @@ def test_tool_that_may_repeat_a_change_of_its_sibling_gets_a_warning(caplog):
     second.apply(first.take_changes())
     second.begin()
     assert "may change deps.cart twice" in caplog.text
+
+
+@dataclass
+class Line:
+    item: str
+    count: int = 1
+
+
+@pytest.mark.parametrize(
+    "tool",
+    [
+        lambda deps: deps.cart.reverse(),
+        lambda deps: setattr(deps, "cart", deps.cart[:1]),
+        lambda deps: setattr(deps, "selected", deps.cart[1]),
+        lambda deps: setattr(deps.selected, "count", 2),
+        lambda deps: deps.cart.extend([Line("jam")] * 2) or setattr(deps, "selected", deps.cart[-1]),
+        lambda deps: deps.cart.append(deps.catalog["milk"]) or setattr(deps, "selected", deps.catalog["milk"]),
+    ],
+)
+def test_object_in_two_places_stays_one_object(tool):
+    def create():
+        cart = [Line("tea"), Line("rice")]
+        return SimpleNamespace(cart=cart, selected=cart[0], catalog={"milk": Line("milk")})
+
+    tool(undisturbed := create())
+    deps = replayed(tool, create)
+    undisturbed.selected.count = deps.selected.count = 9
+    assert deps == undisturbed
+
+
+def test_assigned_field_of_a_model_counts_as_set():
+    class Form(BaseModel):
+        name: str = ""
+        age: int = 0
+
+    assert replayed(lambda form: setattr(form, "age", 3), Form).model_dump(exclude_unset=True) == {"age": 3}
+
+
+def test_subclass_that_becomes_its_base_gives_a_warning(caplog):
+    class Money(Decimal):
+        pass
+
+    assert replayed(lambda deps: deps.cart.append(Money(1))).cart == [1]
+    assert "a replayed Money has become a Decimal" in caplog.text

@@ -124,8 +124,8 @@ class Adapter(ABC, Generic[AgentT]):
         """Return why ``host`` can't give this tool approvers; None if its calls, also in subagents, make requests."""
         return "its framework has no approvals of its own; call ask(approvers=...) in the tool"
 
-    def fillable_keys(self) -> Collection[str]:
-        """Return the keys of the agent's state that a message's ``data`` can set; ``input_keys`` may list these."""
+    def fillable_keys(self) -> Collection[str] | None:
+        """Return the keys that a message's ``data`` can set, which ``input_keys`` may list; None if unknown."""
         return ()
 
     def unrecorded(self) -> Iterable[str]:

@@ -63,7 +63,7 @@ _UNAVAILABLE = (
 )
 _ANSWER_RULES = (
     "answer exactly the open requests, and approvals with true, false, or an object with `approved`; not every request"
-    " takes edited arguments"
+    " takes edited arguments. If a turn has failed after an answer, repeat that answer or dismiss the requests"
 )
 _REPLACE_RULES = "only the last turn can be replaced, and only with `force` if tools have finished in it"
 _MEANINGS: tuple[tuple[Any, str, str], ...] = (

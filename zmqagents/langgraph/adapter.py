@@ -68,9 +68,10 @@ class LangGraphAdapter(Adapter[Graph]):
         """
         return graph_input(self.agent, turn)
 
-    def fillable_keys(self) -> Collection[str]:
-        """Return the keys of the graph's input, except ``messages``."""
-        return input_keys_of(self.agent) - {"messages", ROOT}
+    def fillable_keys(self) -> Collection[str] | None:
+        """Return the keys of the graph's input, except ``messages``. An ``@entrypoint`` may take any."""
+        keys = input_keys_of(self.agent)
+        return keys - {"messages", ROOT} if keys - {ROOT} else None
 
     def run_options(self, turn: TurnContext) -> Mapping[str, Any]:  # noqa: ARG002
         """Return further arguments for ``astream``. Those from the ``options`` of ``host`` take precedence."""

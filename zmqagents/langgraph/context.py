@@ -9,6 +9,8 @@ from contextlib import contextmanager
 from typing import Any
 
 from langchain_core.runnables import Runnable
+from langgraph.prebuilt import ToolRuntime
+from langgraph.runtime import Runtime
 from pydantic import BaseModel
 from typing_extensions import is_typeddict
 
@@ -17,9 +19,11 @@ from zmqagents.conversations.replay.deps import DepsWatcher
 from zmqagents.conversations.replay.values import add_services
 from zmqagents.langgraph.entries import Entry
 from zmqagents.langgraph.tasks import Graph, Task
+from zmqagents.runtime.durable.execution.digests import add_run_contexts
 from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
 
 add_services(Runnable)
+add_run_contexts(Runtime, ToolRuntime)
 
 
 @contextmanager
@@ -63,6 +67,11 @@ def _defaults_of(schema: Any) -> Any:
     return {}
 
 
+def paths_in(logged: Mapping[str, Any]) -> str:
+    """Lists what a task has changed."""
+    return ", ".join(".".join(change["path"]) for change in logged["changes"])
+
+
 class ContextLog:
     """For one attempt. Tasks start and end in any thread."""
 
@@ -72,6 +81,8 @@ class ContextLog:
         self._running: set[Task] = set()
         self._suspects: set[Task] = set()
         """The tasks that have run since the changes were last taken."""
+        self.replayed: set[str] = set()
+        """The names of the tasks that had finished in earlier attempts."""
 
     def task_started(self, task: Task) -> None:
         """Its first try is about to run."""
@@ -100,7 +111,7 @@ class ContextLog:
     def replay(self, entries: Iterable[Entry]) -> None:
         """Make the changes of the finished tasks. LangGraph can't run one of them again without all later ones."""
         finished = [entry for entry in entries if "task_id" in entry and "task" in entry]
-        names = {entry["task"] for entry in finished}
+        self.replayed = {entry["task"] for entry in finished}
         for entry in (one for one in finished if "context" in one):
             logged = entry["context"]
             if "lost" in logged:  # as release 0.4.0 logged it
@@ -109,8 +120,7 @@ class ContextLog:
                 )
                 continue
             self._watcher.apply([{**change, "is_uncertain": False} for change in logged["changes"]])
-            if unfinished := [name for name in logged["or_by"] if name not in names]:
-                paths = ", ".join(".".join(change["path"]) for change in logged["changes"])
+            if unfinished := [name for name in logged["or_by"] if name not in self.replayed]:
                 warn_of_tool_change(
-                    f"{unfinished[0]!r} runs again, and may change {paths} twice: move that into the state"
+                    f"{unfinished[0]!r} runs again, and may change {paths_in(logged)} twice: move that into the state"
                 )

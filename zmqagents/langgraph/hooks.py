@@ -133,12 +133,9 @@ async def _run_call_async(
     original: Callable[..., Any], node: ToolNode, request: Any, input_type: str, runtime: Any
 ) -> Any:
     execute, hosted = partial(original, node, request, input_type, runtime), _tool_calls()
-    if hosted is None:
+    if hosted is None or (call := hosted[0].take(hosted[1], request)) is None:
         return await execute()
-    calls, task = hosted
-    if (call := calls.take(task, request)) is None:
-        return await calls.run_as_task(task, execute)
-    return await calls.run_async(call, execute, _serde_of(runtime))
+    return await hosted[0].run_async(call, execute, _serde_of(runtime))
 
 
 def _serde_of(runtime: Any) -> Any:

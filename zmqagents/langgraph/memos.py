@@ -18,7 +18,6 @@ import copy
 import dataclasses
 import re
 import threading
-import time
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Literal, TypeAlias
 
@@ -26,6 +25,7 @@ from langchain_core.messages import BaseMessage
 from pydantic import BaseModel
 
 from zmqagents.conversations.turn import digest_of
+from zmqagents.langgraph.timestamps import have_aged, split_times
 
 Kind: TypeAlias = Literal["questions", "subgraphs", "tasks", "calls", "tools"]
 Memo: TypeAlias = dict[str, Any]
@@ -34,11 +34,10 @@ Occurrence: TypeAlias = Memo
 
 REMEDY = "compute what varies in an earlier node or in a @task"
 
+ROUNDING_S = 1.0  # of a timestamp without fractions
+DRIFT_S = 120.0  # of one from another machine's clock, where the position in the task identifies a value too
+
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
-_TIMESTAMP = re.compile(r"(\d{4}-\d\d-\d\d[T ])?\d\d?:\d\d:\d\d(\.\d+)?")
-_LONG_NUMBER = re.compile(r"\b(\d{10,19}(\.\d+)?|\d{1,9}\.\d{4,})\b")
-_UNIX_TIME_SPAN_S = 90 * 86_400  # a question may name a deadline
-_MONOTONIC_SPAN_S = 60
 
 
 class Memos:
@@ -74,45 +73,44 @@ class Memos:
             return copy.deepcopy({name: memos for name, memos in self._by_task.items() if any(memos.values())})
 
 
-def occurrence_of(value: Any, *, scope: str, position: int, is_alone: bool) -> Occurrence:
+def occurrence_of(value: Any, *, scope: str, position: int, is_alone: bool, since_s: float) -> Occurrence:
     """Describe a question, or the input of a subgraph.
 
     Args:
-        value: Only digests of it are retained.
+        value: Only digests of it are retained, and its timestamps.
         scope: The name of the task, or of the call of a ``ToolNode`` within it.
         position: How many of its kind have preceded it in that scope.
         is_alone: Whether it is on the scope's main path, rather than in one of several concurrent branches.
+        since_s: The Unix time at which the attempt began.
     """
     text = text_of(value)
-    digests = {"digest": digest_of(text), "timeless": digest_of(_without_times(text))}
+    timeless, times = split_times(text, since_s)
+    digests = {"digest": digest_of(text), "timeless": digest_of(timeless), "times": times}
     return {**digests, "scope": scope, "position": position, "is_alone": is_alone}
-
-
-def _without_times(text: str) -> str:
-    text = _TIMESTAMP.sub("", text)
-    return _LONG_NUMBER.sub(lambda number: "" if _is_clock_reading(float(number[0])) else number[0], text)
-
-
-def _is_clock_reading(number: float) -> bool:
-    """Its digits alone can't tell it from an amount or an id, so it must also be near the present."""
-    is_unix_time = any(abs(number / per_s - time.time()) < _UNIX_TIME_SPAN_S for per_s in (1, 1e3, 1e6, 1e9))
-    return is_unix_time or abs(number - time.monotonic()) < _MONOTONIC_SPAN_S
 
 
 def counterpart_of(new: Occurrence, unused: Sequence[Occurrence]) -> Occurrence | None:
     """The earlier occurrence that this one repeats.
 
     That is one with an equal value. But a value with the time in it would never be matched, and its graph would never
-    finish. So its predecessor counts too, if only a timestamp differs. The caller has to warn of that.
+    finish. So one counts too whose timestamps have only advanced with the clock. The caller has to warn of that.
 
-    *Rejected:* the same for any value that changes in every run. A live price does, and must not be paid unseen.
+    *Rejected:* the same for any question that changes in every run. A live price does, and must not be paid unseen.
     """
-    for earlier in unused:
-        if earlier["scope"] in (new["scope"], None) and earlier["digest"] == new["digest"]:
+    candidates = [one for one in unused if one["scope"] in (new["scope"], None)]
+    for earlier in candidates:
+        if earlier["digest"] == new["digest"]:
             return earlier
     predecessor = predecessor_of(new, unused)
-    if predecessor is not None and predecessor["timeless"] == new["timeless"]:
-        return predecessor
+    for earlier in candidates:
+        if earlier["timeless"] != new["timeless"]:
+            continue
+        if earlier["times"] is None:  # an earlier release has asked it, and nothing says when
+            is_same = earlier is predecessor
+        else:
+            is_same = have_aged(earlier["times"], new["times"], DRIFT_S if earlier is predecessor else ROUNDING_S)
+        if is_same:
+            return earlier
     return None
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import copy
 import logging
+import time
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
@@ -28,6 +29,7 @@ class Questions:
         self._saver = saver
         self._memos = saver.memos
         self._recorder = recorder
+        self._since_s = time.time()
         self.has_answers = False
         self._shown: dict[str, Any] = {}
         """The values of the interrupts that this turn answers, by id."""
@@ -47,7 +49,7 @@ class Questions:
         with self._memos.lock:
             questions, used = self._memos.of(task.owner.name, "questions"), task.owner.used_answers
             position = sum(scope == task.name for scope, _ in used)
-            new = occurrence_of(value, scope=task.name, position=position, is_alone=is_alone)
+            new = occurrence_of(value, scope=task.name, position=position, is_alone=is_alone, since_s=self._since_s)
             is_sequential = is_alone and task.owner.call_count <= 1
             if not questions:
                 questions += self._inherited(task, given, is_sequential=is_sequential)
@@ -100,7 +102,9 @@ class Questions:
         for position, answer in enumerate(answers):
             ids = [internals.interrupt_id(namespace, count) for count in (position, 0)]  # older LangGraph: always 0
             shown = [self._shown[one] for one in ids if one in self._shown] if position == len(answers) - 1 else []
-            question = occurrence_of(shown[0] if shown else None, scope=task.name, position=position, is_alone=True)
+            value = shown[0] if shown else None
+            question = occurrence_of(value, scope=task.name, position=position, is_alone=True, since_s=self._since_s)
+            question["times"] = None
             if is_sequential and shown:
                 inherited.append(question | {"answer": answer})
             elif is_sequential:  # its position has to do

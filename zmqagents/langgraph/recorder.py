@@ -25,7 +25,7 @@ from zmqagents._tasks import create_task
 from zmqagents.conversations import TextDelta, ToolCall, ToolResult, TurnContext
 from zmqagents.conversations.messages import ConversationPart, TurnPart
 from zmqagents.errors import MessageTooLargeError
-from zmqagents.langgraph.context import ContextLog
+from zmqagents.langgraph.context import ContextLog, paths_in
 from zmqagents.langgraph.memos import Kind, Memo, Memos
 from zmqagents.langgraph.tasks import Task, current_prefix, current_task, digest_of_tool
 from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
@@ -199,17 +199,23 @@ class Recorder:
         """None if it has had no callbacks, as when it only copies the graph's input."""
         return self._tasks.get(task_id)
 
-    def tasks_beside(self, task: Task) -> list[Task]:
-        """The uncommitted ones of its graph's superstep, including itself."""
-        place = task.namespace, task.superstep
-        return [one for one in list(self._tasks.values()) if (one.namespace, one.superstep) == place]
+    def uncommitted_tasks(self) -> list[Task]:
+        """Those of all recorded graphs."""
+        return list(self._tasks.values())
 
-    def commit(self, task_id: str, entry: dict[str, Any] | None) -> None:
-        """A task has ended. ``entry`` has its writes, unless it must run again."""
+    @property
+    def has_ended(self) -> bool:
+        """Whether the graph's run is over."""
+        return self._has_ended.done()
+
+    def commit(self, task_id: str, entry: dict[str, Any] | None, memo: Memo | None = None) -> None:
+        """A task has ended. ``entry`` has its writes, unless it must run again. ``memo`` is that of a call."""
         task = self._tasks.pop(task_id, None)
         changes = {}
         if task is not None and self.context is not None:
             changes = self.context.task_ended(task, is_logged=entry is not None)
+        if memo is not None and changes:
+            memo["changed"] = paths_in(changes["context"])
         if entry is not None:
             self.log(entry if task is None else entry | self._description_of(task) | changes)
         if task is not None:
@@ -225,7 +231,15 @@ class Recorder:
         """A call of a ``ToolNode`` has ended. The memo has its output, unless it must run again."""
         if memo is not None:
             self.memos.of(call.owner.name, "calls").append(memo)
-        self.commit(call.id, None if memo is None else {"memo": [call.owner.name, "calls", memo]})
+        self.commit(call.id, None if memo is None else {"memo": [call.owner.name, "calls", memo]}, memo)
+
+    def skip_call(self, call: Task, memo: Memo) -> None:
+        """It has finished in an earlier run. A retry gets its changes of the context back, but an answer doesn't."""
+        if "changed" in memo and not (self.context is not None and call.name in self.context.replayed):
+            self.warn(
+                f"{call.name!r} is not repeated, so the answer's context may lack its change of {memo['changed']}:"
+                " move that into the state"
+            )
 
     def run_ended(self, run_id: UUID) -> None:
         """A graph ends without the writes of a task that hands over to its parent, or that is cancelled."""

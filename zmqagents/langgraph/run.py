@@ -34,6 +34,7 @@ from zmqagents.langgraph.parts import PartCollector, UsageCounter
 from zmqagents.langgraph.questions import Questions
 from zmqagents.langgraph.recorder import Recorder, TaskGate
 from zmqagents.langgraph.saver import Place, TurnSaver
+from zmqagents.langgraph.settling import Settler
 from zmqagents.langgraph.subgraphs import Subgraphs
 from zmqagents.langgraph.tasks import Graph, TaskTracker, current_prefix, leave_tasks
 from zmqagents.langgraph.tool_calls import ToolCalls, finished_calls
@@ -146,7 +147,8 @@ class GraphRun:
             try:
                 with _setting(step_prefix, current_prefix):
                     async with self._recorder.running():
-                        handlers += [tracker, TaskGate(self._recorder)]  # a tool's result is a part before it is logged
+                        # A tool's result is a part before it is logged.
+                        handlers += [Settler(tracker, self._recorder), tracker, TaskGate(self._recorder)]
                         yield {"configurable": configurable, "callbacks": handlers}
             except Exception as error:
                 origin = tracker.origin_of(error)
@@ -162,7 +164,7 @@ class GraphRun:
         return Hooks(
             tracker,
             Questions(self.saver, self._recorder),
-            Subgraphs(self.saver, self._recorder),
+            Subgraphs(self.saver, self._recorder, is_answer=self.turn.input.answers is not None),
             ToolCalls(self.saver, self._recorder, has_memos=has_memos) if has_call_tasks else None,
         )
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterable
 from typing import Any, NamedTuple
 
@@ -24,10 +25,12 @@ class Start(NamedTuple):
 class Subgraphs:
     """For one attempt at a turn."""
 
-    def __init__(self, saver: TurnSaver, recorder: Recorder) -> None:
+    def __init__(self, saver: TurnSaver, recorder: Recorder, *, is_answer: bool) -> None:
         self._saver = saver
         self._memos = saver.memos
         self._recorder = recorder
+        self._is_answer = is_answer
+        self._since_s = time.time()
 
     def start(self, task: Task, nodes: Iterable[str], given: Any, place: Place, *, is_alone: bool) -> Start:
         """A graph with these nodes starts with this input. ``place`` is that of the task's first subgraph."""
@@ -35,17 +38,24 @@ class Subgraphs:
         with self._memos.lock:
             known, used = self._memos.of(task.owner.name, "subgraphs"), task.owner.used_subgraphs
             position = sum(one["scope"] == task.name for one in used)
-            new = occurrence_of(call, scope=task.name, position=position, is_alone=is_alone)
+            new = occurrence_of(call, scope=task.name, position=position, is_alone=is_alone, since_s=self._since_s)
             unused = [one for one in without(known, used) if one["scope"] == task.name]
-            if (found := counterpart_of(new, unused)) is not None:
+            found, predecessor = counterpart_of(new, unused), predecessor_of(new, unused)
+            if found is None and predecessor is not None and predecessor.get("follows_change"):
+                # Its input differs in every run, so each answer would repeat its finished tools. It resumes with the
+                # input that it had, and so with the very question that was answered.
+                found = predecessor
+            if found is not None:
                 used.append(found)
                 if found["digest"] != new["digest"]:
                     self._warn(task, f"resumes with its earlier input, although that has changed: {REMEDY}")
                 return Start(found["number"])
 
             start = Start(max((one["number"] + 1 for one in known), default=0))
-            if place.has_memory and (predecessor := predecessor_of(new, unused)) is not None:
-                start = Start(predecessor["number"], may_resume=False)  # another number would be another memory
+            if predecessor is not None:
+                new["follows_change"] = self._is_answer  # a retry ends by itself
+                if place.has_memory:  # another number would be another memory
+                    start = Start(predecessor["number"], may_resume=False)
             if unused:
                 self._warn(task, f"starts anew, since its input has changed, and may repeat finished tools: {REMEDY}")
             elif (not is_alone or task.owner.call_count > 1) and self._is_inherited(place, start.number):

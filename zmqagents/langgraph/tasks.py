@@ -46,6 +46,8 @@ class Task:
     """That of its graph; None for a ``@task`` or a call, which belongs to the graph of its caller."""
     superstep: int
     caller_run_id: UUID | None
+    own_namespace: str = ""
+    """What the namespaces of the tasks within it start with."""
     name: str = ""
     """Such as ``tools ask_clerk 2.0/model 1``. It is the same in every attempt."""
     source: str = ""
@@ -247,6 +249,10 @@ class TaskTracker(BaseCallbackHandler):
             self._failures.append((error, self._tries[run_id]))
         self.on_chain_end(None, run_id=run_id)
 
+    def task_of(self, run_id: UUID) -> Task | None:
+        """None unless the run is a try of a task."""
+        return self._tries.get(run_id)
+
     def origin_of(self, error: BaseException) -> Task | None:
         """The innermost task that has raised an exception."""
         return next((task for raised, task in self._failures if raised is error), None)
@@ -318,6 +324,7 @@ def _new_task(metadata: Mapping[str, Any], given: Any, caller_run_id: UUID | Non
         None if is_function else namespace,
         metadata["langgraph_step"],
         caller_run_id,
+        own_namespace=metadata["langgraph_checkpoint_ns"],
     )
     last = namespace.rpartition("|")[2]
     subgraph = int(last) if last.isdigit() and not is_function else 0

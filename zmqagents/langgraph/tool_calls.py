@@ -6,7 +6,6 @@ the memory of its subgraphs.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
@@ -14,11 +13,9 @@ from typing import Any
 
 from langchain_core.messages import ToolMessage
 from langgraph.checkpoint.serde.base import SerializerProtocol
-from langgraph.errors import GraphBubbleUp
 from langgraph.types import Command
 
 from zmqagents.conversations import ToolCall, ToolResult
-from zmqagents.conversations.context import MAX_SETTLE_S
 from zmqagents.conversations.messages import to_json
 from zmqagents.conversations.turn import digest_of
 from zmqagents.langgraph.blobs import Blob
@@ -27,16 +24,6 @@ from zmqagents.langgraph.recorder import Recorder
 from zmqagents.langgraph.saver import TurnSaver
 from zmqagents.langgraph.tasks import Task, call_within, running
 
-POLL_S = 0.02  # for other tasks, which are committed in any thread
-
-
-@dataclass
-class _Batch:
-    """The calls of one run of a ``ToolNode``."""
-
-    is_started_on_loop: bool
-    endings: list[asyncio.Future[None]] = field(default_factory=list)
-
 
 @dataclass
 class PendingCall:
@@ -44,7 +31,7 @@ class PendingCall:
 
     request: Mapping[str, Any]
     task: Task
-    batch: _Batch
+    is_announced_on_loop: bool
     digest: str
     outputs: list[Any] = field(default_factory=list)
     """Empty until it has returned."""
@@ -58,7 +45,6 @@ class ToolCalls:
         self._recorder = recorder
         self._inherited = set() if has_memos else {task_id for task_id, _ in saver.interrupts()}
         """The ids of the tasks that an earlier release has left interrupted."""
-        self._failing: set[Task] = set()
         self._announced: dict[tuple[Task, int], PendingCall] = {}
 
     def announce(self, task: Task, requests: Sequence[Mapping[str, Any]]) -> None:
@@ -67,12 +53,12 @@ class ToolCalls:
             return
         if task.id in self._inherited and len(requests) > 1:
             self._recorder.warn(f"{task.name!r} may repeat finished calls, which an earlier release has not recorded")
-        batch = _Batch(self._recorder.is_on_loop())
+        is_on_loop = self._recorder.is_on_loop()
         with self._saver.memos.lock:
             for request in requests:
                 digest = digest_of(text_of([request["id"], request["name"], request["args"]]))
                 self._announced[task, id(request)] = PendingCall(
-                    request, call_within(task, request["name"]), batch, digest
+                    request, call_within(task, request["name"]), is_on_loop, digest
                 )
 
     def take(self, task: Task, request: Mapping[str, Any]) -> PendingCall | None:
@@ -83,7 +69,7 @@ class ToolCalls:
         """Return the output of a synchronous call. The ``ToolNode`` waits for all its threads."""
         if (memo := self._memo_of(call)) is not None:
             return _output_of(memo, serde)
-        if call.batch.is_started_on_loop:
+        if call.is_announced_on_loop:
             self._recorder.note_blocked_loop()
         with self._recording(call, serde):
             call.outputs.append(execute())
@@ -95,45 +81,18 @@ class ToolCalls:
         """Return the output of an asynchronous call."""
         if (memo := self._memo_of(call)) is not None:
             return _output_of(memo, serde)
-        ending = asyncio.get_running_loop().create_future()
-        call.batch.endings.append(ending)
-        try:
-            try:
-                with self._recording(call, serde):
-                    if self._recorder.is_on_loop():
-                        await self._recorder.wait_until_ready(call.task)
-                    call.outputs.append(await execute())
-            finally:
-                ending.set_result(None)
-        except Exception:
-            # An interrupt or a failure ends the node at once. The other calls would go on, but could not be recorded.
-            await asyncio.wait(call.batch.endings, timeout=MAX_SETTLE_S)
-            raise
+        with self._recording(call, serde):
+            if self._recorder.is_on_loop():
+                await self._recorder.wait_until_ready(call.task)
+            call.outputs.append(await execute())
         return call.outputs[0]
-
-    async def run_as_task(self, task: Task, execute: Callable[[], Awaitable[Any]]) -> Any:
-        """Return the output of a call that is not recorded on its own, as each of those that ``create_agent`` sends."""
-        self._failing.discard(task)
-        try:
-            return await execute()
-        except GraphBubbleUp:  # LangGraph lets the other tasks finish
-            raise
-        except Exception:
-            # LangGraph would cancel the other calls. One in a thread would finish unrecorded, and run again in a retry.
-            if task.has_call_as_input and self._recorder.is_on_loop():
-                self._failing.add(task)
-                await self._wait_for_calls_beside(task)
-            raise
-
-    async def _wait_for_calls_beside(self, task: Task) -> None:
-        for _ in range(round(MAX_SETTLE_S / POLL_S)):
-            if all(one in self._failing or not one.has_call_as_input for one in self._recorder.tasks_beside(task)):
-                return
-            await asyncio.sleep(POLL_S)
 
     def _memo_of(self, call: PendingCall) -> Memo | None:
         memos = self._saver.memos.of(call.task.owner.name, "calls")
-        return next((one for one in memos if (one["scope"], one["digest"]) == (call.task.name, call.digest)), None)
+        memo = next((one for one in memos if (one["scope"], one["digest"]) == (call.task.name, call.digest)), None)
+        if memo is not None:
+            self._recorder.skip_call(call.task, memo)
+        return memo
 
     @contextmanager
     def _recording(self, call: PendingCall, serde: SerializerProtocol) -> Iterator[None]:

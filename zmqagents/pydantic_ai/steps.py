@@ -40,6 +40,7 @@ from zmqagents.pydantic_ai.models import ModelCalls, RecordedModel
 from zmqagents.pydantic_ai.outputs import can_defer, capabilities_of, handles_deferred_calls, may_reject_text
 from zmqagents.pydantic_ai.records import SIGNALS, ToolOutcome, dump_outcome, load_outcome, outcome_without_effects
 from zmqagents.pydantic_ai.waiting import WaitableCall
+from zmqagents.runtime.durable.execution.digests import add_run_contexts
 
 T = TypeVar("T")
 
@@ -48,6 +49,7 @@ MAX_REPLAY_S = 2.0  # a call that was cancelled in an earlier attempt never ends
 _HAS_WRAPPER_HOOK = hasattr(AbstractCapability, "get_wrapper_model")
 
 add_services(AbstractAgent, AbstractCapability, AbstractToolset, Model)
+add_run_contexts(RunContext)
 
 _hosted: ContextVar[TurnContext | None] = ContextVar("zmqagents_pydantic_ai_turn", default=None)
 _is_resubmitting: ContextVar[bool] = ContextVar("zmqagents_pydantic_ai_resubmitting", default=False)

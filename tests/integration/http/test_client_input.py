@@ -6,6 +6,7 @@ import pytest
 from a2a.helpers import new_data_part
 from langchain.agents import AgentState, create_agent
 from langchain_core.messages import AIMessage
+from langgraph.func import entrypoint
 from langgraph.graph import START, StateGraph
 from typing_extensions import TypedDict
 
@@ -135,6 +136,16 @@ async def test_input_keys_narrow_a_graph_without_messages(served, python):
     assert (await take_turn(client, "m1", data=DATA))["state"] == "failed"
     assert (await take_turn(client, "m2", data={"language": "es"}))["response"]["output"] == {"language": "es"}
     assert (await python.send(data=DATA)).output == DATA
+
+
+async def test_input_keys_narrow_an_entrypoint(served):
+    @entrypoint()
+    def echo(given):
+        return given
+
+    client = await served(echo, input_keys=["language"])
+    assert (await take_turn(client, "m1", data=DATA))["state"] == "failed"
+    assert (await take_turn(client, "m2", data={"language": "es"}))["response"]["output"] == {"language": "es"}
 
 
 @pytest.mark.parametrize("keys", ["language", [1], ["langauge"], ["messages"]])

@@ -189,10 +189,10 @@ async def host(
         raise ConfigError(f"options=: a run of {name!r} takes no further arguments; read current_turn() in its tools")
     if frontend_tools and not source.first.takes_frontend_tools:
         raise ConfigError(f"frontend_tools=: {name!r} can't be given tools for one turn; agents of Pydantic AI can")
-    fillable = sorted(source.first.fillable_keys())
-    if unknown := sorted(set(input_keys or ()).difference(fillable)):
+    fillable = source.first.fillable_keys()
+    if fillable is not None and (unknown := sorted(set(input_keys or ()).difference(fillable))):
         raise ConfigError(
-            f"input_keys=: data can't fill {unknown[0]!r} in {name!r}; it can fill {fillable or 'no key'}"
+            f"input_keys=: data can't fill {unknown[0]!r} in {name!r}; it can fill {sorted(fillable) or 'no key'}"
         )
     for tool in checked.approvers:
         if (why := source.first.why_unguarded(tool)) is not None:

@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 from pydantic import BaseModel
 
+from zmqagents.conversations.replay.aliases import aliases_in, restore_alias
 from zmqagents.conversations.replay.survivors import Survivors, current_survivors
 from zmqagents.conversations.replay.values import (
     MAX_ITEMS,
@@ -121,6 +122,8 @@ class DepsWatcher:
         """Those since the last call, as JSON data."""
         before, self._last = self._last, _Snapshot.of(self._roots, earlier=self._last)
         changes = [_record_of(one, self._survivors) for one in _differences(before, self._last, [])]
+        if changes and (aliases := aliases_in(self._roots, {tuple(change["path"]) for change in changes})):
+            changes[-1]["aliases"] = [list(map(list, places)) for places in aliases]
         return [{**change, "is_uncertain": self._running > 1 and "lost" not in change} for change in changes]
 
     def apply(self, changes: list[dict[str, Any]]) -> None:
@@ -134,6 +137,8 @@ class DepsWatcher:
                 warn_of_tool_change(
                     f"a replayed tool's change of {'.'.join(change['path'])} is not made again: {error}"
                 )
+            for place, first in change.get("aliases", ()):
+                restore_alias(self._roots, place, first)
         if changes and self._running:
             self._last = _Snapshot.of(self._roots, earlier=self._last)
 
@@ -221,6 +226,8 @@ def _apply(roots: dict[str, Any], change: dict[str, Any], survivors: Survivors) 
         object.__delattr__(owner, name)
     else:
         object.__setattr__(owner, name, unpack(change["value"]))
+        if isinstance(owner, BaseModel):  # for exclude_unset
+            owner.model_fields_set.add(name)
 
 
 def _set_item(items: dict[str, Any], name: str, change: dict[str, Any]) -> None:

@@ -106,7 +106,7 @@ class Packed:
 
     def _pack_as_state(self, value: Any) -> Any:
         try:
-            return {"standard": encode_state({"value": value}).decode()}
+            return {"standard": encode_state({"value": value}).decode(), "type": type(value).__name__}
         except SerializationError:
             return self._name(value)
 
@@ -147,10 +147,17 @@ def unpack(data: Any) -> Any:
     if "pairs" in data:
         return {unpack(key): unpack(value) for key, value in data["pairs"]}
     if "standard" in data:
-        return decode_state(data["standard"].encode())["value"]
+        return _unpack_from_state(data)
     if "empty" in data:
         return refill(_unpack_empty(data), unpack(data["items"]))
     return _unpack_object(data)
+
+
+def _unpack_from_state(data: dict[str, Any]) -> Any:
+    value = decode_state(data["standard"].encode())["value"]
+    if type(value).__name__ != data["type"]:
+        warn_of_tool_change(f"a replayed {data['type']} has become a {type(value).__name__}, as it would in a state")
+    return value
 
 
 def _factory_of(container: Any) -> dict[str, str]:

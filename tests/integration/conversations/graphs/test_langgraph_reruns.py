@@ -18,13 +18,14 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.managed import RemainingSteps
 from langgraph.prebuilt import ToolNode, ToolRuntime
 from langgraph.types import Command, RetryPolicy, Send, interrupt
+from pydantic_ai import Agent, RunContext
 
 from tests.integration.clusters import within
 from tests.integration.conversations.graphs.support import Model, Notes, calling, chain, retried
 from tests.timeouts import DEADLINE_S
 from zmqagents import Retry, step
 from zmqagents.conversations import ask
-from zmqagents.langgraph import LangGraphAdapter
+from zmqagents.langgraph import LangGraphAdapter, settling
 from zmqagents.langgraph.run import GraphRun
 
 pytestmark = pytest.mark.integration
@@ -255,14 +256,18 @@ async def test_question_with_a_reading_of_a_clock_finishes(hosted, clock):
     assert "another value" in warnings
 
 
-@pytest.mark.parametrize("first", [5, 5_000_000_000.5, 4_000_000_000_000_000_000])
-async def test_value_that_changes_in_every_run_never_gets_an_answer(hosted, ran, first, caplog):
-    values = itertools.count(first)
+@pytest.mark.parametrize(
+    ("first", "change"),
+    [(5, 1), (5_000_000_000.5, 1), (timedelta(hours=1), timedelta(hours=1)), (next(clock()), timedelta(days=1))],
+    ids=["amount", "long amount", "duration", "due date"],
+)
+async def test_value_that_changes_in_every_run_never_gets_an_answer(hosted, ran, first, change, caplog):
+    values = (first + runs * change for runs in itertools.count())
     chat = await hosted(chain(pay=lambda _: ran.append(interrupt(f"Pay {next(values)}?"))))
     response = await chat.send(**START_DATA)
     for later in range(1, 4):
         response, _ = await answered(chat, response, True)
-        assert [request.text for request in response.requests] == [f"Pay {first + later}?"]
+        assert [request.text for request in response.requests] == [f"Pay {first + later * change}?"]
     assert ran == []
     assert "in an earlier node or in a @task" in caplog.text
 
@@ -574,3 +579,149 @@ async def test_threads_that_start_and_commit_subgraphs_do_not_deadlock(hosted):
         assert (await within((await chat.submit("Look")).result())).text == "; ".join(6 * "8")
     finally:
         sys.setswitchinterval(interval_s)
+
+
+# -- work that runs beside an interrupt or a failure -------------------------------------------------------------
+
+
+def payer(pay, to):
+    """An agent that pays once, after a review if the tool is named ``pay``."""
+
+    class Clerk(Model):
+        def _generate(self, messages, *args, **options):
+            answer = calling(pay.__name__, to=to) if len(messages) == 1 else AIMessage("Paid.")
+            return Model(responses=[answer])._generate(messages)
+
+    return create_agent(Clerk(responses=[]), [pay], middleware=[HumanInTheLoopMiddleware({"pay": True})])
+
+
+@pytest.mark.parametrize("prompt", [lambda: "Pay.", lambda: f"Pay. It is {time.time()}."], ids=["fixed", "timed"])
+@pytest.mark.parametrize("duration_s", [0, 0.1])
+async def test_gathered_subagents_pay_once_for_each_approval(hosted, ran, duration_s, prompt):
+    async def pay(to: str):
+        """Pays."""
+        ran.append(to)
+        await asyncio.sleep(duration_s)
+
+    agents = {to: payer(pay, to) for to in ("ann", "bob")}
+
+    async def both(state):
+        await asyncio.gather(*(one.ainvoke({"messages": [f"{prompt()} {to}"]}) for to, one in agents.items()))
+
+    chat = await hosted(chain(both=both))
+    _, shown = await finished(chat, await chat.send(**START_DATA), True)
+    assert (sorted(ran), len(shown)) == (["ann", "bob"], 2)
+
+
+async def test_subgraph_that_begins_after_its_caller_has_interrupted_waits_for_the_answer(hosted, ran, note):
+    inner, has_asked, branches = chain(pay=note("pay")), asyncio.Event(), []
+
+    async def late():
+        await has_asked.wait()
+        await inner.ainvoke({"notes": []})
+
+    async def confirm():
+        interrupt("Go on?")
+
+    async def both(state):
+        branches.append(asyncio.ensure_future(late()))
+        await asyncio.gather(branches[-1], confirm())
+
+    chat = await hosted(chain(both=both))
+    response = await chat.send(**START_DATA)
+    has_asked.set()
+    await within(asyncio.wait(branches))
+    await finished(chat, response, True)
+    assert ran == ["pay"]
+
+
+@pytest.mark.parametrize("shape", ["send", "agents"])
+async def test_tool_in_a_thread_is_not_repeated_if_a_parallel_node_fails(hosted, ran, shape):
+    has_begun, has_failed = threading.Event(), threading.Event()
+
+    def transfer(to: str):
+        """Pays."""
+        if to == "ann":
+            has_begun.set()
+            assert has_failed.wait(DEADLINE_S)
+            time.sleep(0.1)  # by then the attempt would have ended
+        elif not has_failed.is_set():
+            assert has_begun.wait(DEADLINE_S)
+            has_failed.set()
+            raise ConnectionError
+        ran.append(to)
+
+    builder, payees = StateGraph(MessagesState), ("ann", "bob")
+    if shape == "send":
+        builder.add_node("each", lambda given: tool(transfer).invoke(given))
+        builder.add_conditional_edges(START, lambda _: [Send("each", {"to": to}) for to in payees])
+    else:
+        for to in payees:
+            builder.add_node(to, payer(transfer, to)).add_edge(START, to)
+    await retried(await hosted(builder.compile()), "Pay.")
+    assert ran == ["ann", "bob"]
+
+
+async def test_call_that_outlasts_the_wait_gives_a_warning(hosted, monkeypatch):
+    monkeypatch.setattr(settling, "MAX_SETTLE_S", 0.05)
+    may_end = asyncio.Event()
+
+    async def slow():
+        """Takes long."""
+        await may_end.wait()
+
+    sure = tool("sure", description="Asks.")(lambda: interrupt(1))
+    chat = await hosted(with_calls(ToolNode([slow, sure]), ("slow", {}), ("sure", {})))
+    turn = await chat.submit("Go.")
+    await within(turn.result())
+    may_end.set()
+    assert "still running after 0.05 s" in await warnings_of(turn)
+
+
+async def test_change_of_the_context_by_a_call_that_an_answer_skips_gives_a_warning(hosted):
+    def fee(runtime: ToolRuntime[dict]):
+        """Adds a fee."""
+        runtime.context["fees"].append(5)
+
+    sure = tool("sure", description="Asks.")(lambda: interrupt(1))
+    graph = with_calls(ToolNode([fee, sure]), ("fee", {}), ("sure", {}))
+    chat = await hosted(graph, options=lambda _: {"context": {"fees": []}})
+    _, warnings = await answered(chat, await chat.send("Go."), True)
+    assert "may lack its change of context.fees" in warnings
+
+
+async def test_subgraph_whose_input_always_differs_starts_anew_only_once(hosted, ran, note):
+    ids, inner = itertools.count(), chain(pay=note("pay"), confirm=lambda state: {"notes": [interrupt("Good?")]})
+
+    async def consult(state):
+        return await inner.ainvoke({"notes": [next(ids)]})
+
+    chat = await hosted(chain(consult=consult))
+    response, shown = await finished(chat, await chat.send(**START_DATA), "yes")
+    assert (response.output, ran, len(shown)) == ({"notes": [1, "pay", "yes"]}, ["pay", "pay"], 2)
+
+
+@pytest.mark.parametrize("framework", ["langgraph", "pydantic ai"])
+async def test_step_that_captures_the_context_of_its_tool_is_replayed_without_a_warning(hosted, ran, framework):
+    async def charge(context):
+        await step("charge", lambda: ran.append(type(context).__name__))
+        await step("note", lambda given: None, context)
+        if "failed" not in ran:
+            ran.append("failed")
+            raise ConnectionError
+        return "charged"
+
+    async def in_graph(runtime: ToolRuntime):
+        """Charges."""
+        return await charge(runtime)
+
+    async def in_agent(ctx: RunContext[None]):
+        return await charge(ctx)
+
+    if framework == "langgraph":
+        chat = await hosted(with_calls(ToolNode([in_graph]), ("in_graph", {})))
+    else:
+        chat = await hosted(Agent("test", tools=[in_agent]))
+    turn = await chat.submit("Go.", retry=Retry(attempts=2, on=ConnectionError, backoff_s=0))
+    await within(turn.result())
+    assert (len(ran), await warnings_of(turn)) == (2, "")

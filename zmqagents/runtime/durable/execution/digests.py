@@ -42,6 +42,12 @@ _IDS = (AgentId, TopicId)
 _TEXTUAL = (*_SCALARS, *_IDS, complex, Fraction, range)
 _FLOAT_TAG = b"\xcb"  # of MessagePack
 _encode = msgspec.msgpack.encode
+_run_contexts: list[type] = []
+
+
+def add_run_contexts(*classes: type) -> None:
+    """Make the dataclasses opaque that a framework passes to a tool. They have ids and counts of the present run."""
+    _run_contexts.extend(classes)
 
 
 def digest_of(data: bytes) -> bytes:
@@ -100,7 +106,8 @@ class Arguments:
     def _digest(self, digester: _Digester) -> bytes:
         call = self._call
         if call.args or call.keywords:
-            return digester.digest((call.args, call.keywords))
+            keywords = {name: digester.unless_context(value) for name, value in call.keywords.items()}
+            return digester.digest((list(map(digester.unless_context, call.args)), keywords))
         members = digester.members_of(call.func)
         return digester.digest(members) if members else _NOTHING
 
@@ -172,6 +179,13 @@ class _Digester:
             del self.opaque[known:]
             return self._walk(value, set())
 
+    def unless_context(self, value: Any) -> Any:
+        """None for an instance of the classes in ``add_run_contexts``."""
+        if _run_contexts and isinstance(value, tuple(_run_contexts)):
+            self.opaque.append(value)
+            return None
+        return value
+
     def _walk(self, value: Any, enclosing: set[int]) -> bytes:
         """Many times slower, but it takes any value."""
         if isinstance(value, _TEXTUAL):
@@ -222,7 +236,7 @@ class _Digester:
             own = {name for code in (*frames, *nesting) for name in code.co_cellvars}
             captured = list(function.__defaults__ or ())
             for name, value in _closure_of(function):
-                (captured if name in own else self.opaque).append(value)
+                (captured if name in own else self.opaque).append(self.unless_context(value))
             return captured
         if not self._covers_closures:
             return []

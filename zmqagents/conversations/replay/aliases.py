@@ -1,0 +1,68 @@
+"""Keeps an object that a run's data has in two places one object, although a replay rebuilds each place on its own.
+
+Otherwise a later tool would change a line of a cart through ``deps.selected``, and the cart would not show it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Iterator
+from contextlib import suppress
+from typing import Any, TypeAlias
+
+from zmqagents.conversations.replay.values import MAX_ITEMS, MUTABLE_CONTAINERS, Packed, fields_of, is_record
+
+Place: TypeAlias = tuple[Any, ...]
+"""Keys, indexes and names of attributes, from the roots inwards."""
+
+
+def aliases_in(roots: dict[str, Any], changed: Collection[Place]) -> list[tuple[Place, Place]]:
+    """Each place within the changed ones whose object is also elsewhere, and that other place."""
+    aliases: list[tuple[Place, Place]] = []
+    first_places: dict[int, Place] = {}
+    unchanged: deque[tuple[Place, Any]] = deque()
+    rebuilt: deque[tuple[Place, Any]] = deque()
+    unchanged.extend(((name,), root) for name, root in roots.items() if root is not None)
+    # A place that a replay leaves alone has the original, so those come first.
+    for queue in (unchanged, rebuilt):
+        while queue and len(first_places) < MAX_ITEMS:
+            place, value = queue.popleft()
+            first = first_places.setdefault(id(value), place)
+            if first != place:
+                if queue is rebuilt:
+                    aliases.append((place, first))
+                continue
+            for key, member in _mutable_members(value, is_root=len(place) == 1):
+                inner = (*place, key)
+                (rebuilt if inner in changed else queue).append((inner, member))
+    return aliases
+
+
+def restore_alias(roots: dict[str, Any], place: Place, first: Place) -> None:
+    """Does nothing unless both places have equal values. Then a change was lost, which has its own warning."""
+    with suppress(LookupError, AttributeError, TypeError):
+        owner, original = _at(roots, place[:-1]), _at(roots, first)
+        copy = _at(owner, place[-1:])
+        if copy is original or Packed(copy, extended=True).differs_from(Packed(original, extended=True)):
+            return
+        if isinstance(owner, dict | list | deque):
+            owner[place[-1]] = original
+        else:
+            object.__setattr__(owner, place[-1], original)
+
+
+def _mutable_members(value: Any, *, is_root: bool) -> Iterator[tuple[Any, Any]]:
+    members: list[tuple[Any, Any]] = []
+    if isinstance(value, dict):
+        members = [(key, member) for key, member in list(value.items()) if type(key) in (str, int)]
+    elif isinstance(value, list | deque):
+        members = list(enumerate(list(value)))
+    elif is_root or is_record(value):
+        members = list(fields_of(value).items())
+    return (pair for pair in members if isinstance(pair[1], MUTABLE_CONTAINERS) or is_record(pair[1]))
+
+
+def _at(value: Any, place: Place) -> Any:
+    for key in place:
+        value = value[key] if isinstance(value, dict | list | deque) else getattr(value, key)
+    return value

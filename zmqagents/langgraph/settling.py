@@ -1,0 +1,109 @@
+"""Holds back a task's exception until the work that it would cut off is recorded, or a rerun would repeat that work.
+
+A failure makes LangGraph cancel the other tasks of the superstep, but a tool in a thread goes on. And any exception,
+also an interrupt, leaves behind the task's own concurrent branches: the other calls of a ``ToolNode``, or the other
+subgraphs and tools of an ``asyncio.gather``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping
+from typing import Any
+from uuid import UUID
+
+from langchain_core.callbacks import AsyncCallbackHandler
+from langgraph.errors import GraphBubbleUp, GraphInterrupt
+
+from zmqagents.conversations.context import MAX_SETTLE_S
+from zmqagents.langgraph.recorder import Recorder
+from zmqagents.langgraph.tasks import Task, TaskTracker, current_task
+
+logger = logging.getLogger("zmqagents")
+
+POLL_S = 0.02  # for other tasks, which are committed in any thread
+
+
+class Settler(AsyncCallbackHandler):
+    """For the event loop; a sync graph waits for its threads. It precedes the ``TaskTracker``, which ends the task."""
+
+    # ruff: noqa: ARG002, D102
+
+    run_inline = True
+    raise_error = True
+    ignore_chat_model = ignore_custom_event = ignore_llm = ignore_retriever = ignore_retry = True
+
+    def __init__(self, tracker: TaskTracker, recorder: Recorder) -> None:
+        self._tracker = tracker
+        self._recorder = recorder
+        self._raising: set[Task] = set()
+        self._left: set[str] = set()
+        """The namespaces of the tasks that have raised. Nothing that begins within them is recorded any more."""
+        self._tools: dict[UUID, tuple[Task | None, asyncio.Task[Any] | None]] = {}
+        """The running ones, with their asyncio task, since a tool that is cancelled has no callback."""
+
+    @property
+    def ignore_chain(self) -> bool:
+        return not self._recorder.is_on_loop()
+
+    ignore_agent = ignore_chain  # which stands for tools
+
+    async def on_chain_start(self, *args: Any, metadata: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
+        if not self._left or not metadata or kwargs.get("name") != metadata.get("langgraph_node"):
+            return
+        self._left.discard(metadata.get("langgraph_checkpoint_ns"))  # its retry policy tries again
+        if self._is_left_behind(metadata):
+            raise GraphInterrupt  # the subgraph resumes here when its caller runs again
+
+    async def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
+        task = self._tracker.task_of(run_id)
+        if task is None or not isinstance(error, Exception):
+            return
+        cancels_siblings = task.namespace is not None and not isinstance(error, GraphBubbleUp)
+        self._raising.add(task)
+        try:
+            for _ in range(round(MAX_SETTLE_S / POLL_S)):
+                is_busy = self._has_branches(task) or (cancels_siblings and self._has_tools_beside(task))
+                if not is_busy or self._recorder.has_ended:
+                    break
+                await asyncio.sleep(POLL_S)
+            else:
+                self._recorder.warn(
+                    f"{task.name!r} has ended while work in or beside it was still running after {MAX_SETTLE_S:g} s,"
+                    " which the graph's next run repeats: give that an idempotency key, or run it in an earlier node"
+                )
+        finally:
+            self._raising.discard(task)
+        self._left.add(task.own_namespace)
+
+    async def on_tool_start(self, serialized: dict[str, Any], *args: Any, run_id: UUID, **kwargs: Any) -> None:
+        self._tools[run_id] = current_task(), asyncio.current_task()
+        if self._left and self._is_left_behind(kwargs.get("metadata") or {}):
+            logger.warning(
+                "the tool %r begins after its node has raised or interrupted, so the node's next run may repeat it:"
+                " call it through a ToolNode or in a @task",
+                serialized["name"],
+            )
+
+    async def on_tool_end(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
+        self._tools.pop(run_id, None)
+
+    on_tool_error = on_tool_end
+
+    def _is_left_behind(self, metadata: Mapping[str, Any]) -> bool:
+        namespace = f"{metadata.get('langgraph_checkpoint_ns')}|"
+        return any(namespace.startswith(f"{one}|") for one in self._left)
+
+    def _open_tasks(self) -> list[Task]:
+        """Tasks that raise don't wait for each other."""
+        return [one for one in self._recorder.uncommitted_tasks() if one not in self._raising]
+
+    def _has_branches(self, task: Task) -> bool:
+        has_tool = any(owner is task and runner and not runner.done() for owner, runner in self._tools.values())
+        return has_tool or any(task in one.and_outer() for one in self._open_tasks())
+
+    def _has_tools_beside(self, task: Task) -> bool:
+        place = task.namespace, task.superstep
+        with_tools = (one for one in self._open_tasks() if one.has_call_as_input or "tool" in one.running_calls)
+        return any((outer.namespace, outer.superstep) == place for one in with_tools for outer in one.and_outer())
