@@ -259,3 +259,8 @@ def test_subclass_that_becomes_its_base_gives_a_warning(caplog):
 
     assert replayed(lambda deps: deps.cart.append(Money(1))).cart == [1]
     assert "a replayed Money has become a Decimal" in caplog.text
+
+
+def test_plain_objects_with_too_many_attributes_to_watch_give_a_warning(caplog):
+    replayed(lambda deps: deps.cart[0].items.append(1), lambda: Deps(cart=[SimpleNamespace(items=[0] * 100_000)]))
+    assert "change of deps.cart is not made again" in caplog.text

@@ -28,6 +28,7 @@ from zmqagents.agent_framework import checkpoints, steps
 from zmqagents.agent_framework.answers import as_type, check_speaks_as_user, expected_type
 from zmqagents.agent_framework.contents import agents_in, tools_of, why_unguarded, workflows_with_history
 from zmqagents.agent_framework.guardrails import TurnText, current_text
+from zmqagents.agent_framework.sessions import check_keys
 from zmqagents.agent_framework.streams import as_stream
 from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.adapter import Adapter, Resource, TurnResult
@@ -185,6 +186,7 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
         session = cached[1] if cached is not None and is_cached else AgentSession.from_dict(copied(state["session"]))
         response = await self.respond(messages, session, _with_options(arguments), send)
         requests = dict(self._requests_of(response))
+        check_keys(self.agent.name or "", session)
         after = {"session": session.to_dict(), "revision": uuid.uuid4().hex, "workflows": await self.save()}
         after["requests"] = {request.id: _without_event(content) for content, request in requests.values()}
         self._cached = after["session"], session

@@ -51,6 +51,7 @@ RESUME = _constants.RESUME
 RETURN = _constants.RETURN
 TASKS = _constants.TASKS  # for Sends
 
+ERROR_HANDLER = "node_error_handler"  # in the path of its task
 NO_TASK = _constants.NULL_TASK_ID  # its pending writes are applied when their checkpoint is loaded
 
 with_state_types = Pregel._apply_checkpointer_allowlist  # noqa: SLF001

@@ -17,12 +17,17 @@ from langchain_core.callbacks import AsyncCallbackHandler
 from langgraph.errors import GraphBubbleUp, GraphInterrupt
 
 from zmqagents.conversations.context import MAX_SETTLE_S
+from zmqagents.langgraph import internals
 from zmqagents.langgraph.recorder import Recorder
 from zmqagents.langgraph.tasks import Task, TaskTracker, current_task
 
 logger = logging.getLogger("zmqagents")
 
 POLL_S = 0.02  # for other tasks, which are committed in any thread
+
+
+class _PausedWithItsCallerError(GraphInterrupt):
+    """The subgraph resumes here when its caller runs again. LangChain logs the name of this class."""
 
 
 class Settler(AsyncCallbackHandler):
@@ -52,9 +57,12 @@ class Settler(AsyncCallbackHandler):
     async def on_chain_start(self, *args: Any, metadata: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
         if not self._left or not metadata or kwargs.get("name") != metadata.get("langgraph_node"):
             return
-        self._left.discard(metadata.get("langgraph_checkpoint_ns"))  # its retry policy tries again
+        namespace = metadata.get("langgraph_checkpoint_ns", "")
+        self._left.discard(namespace)  # its retry policy tries again
+        if internals.ERROR_HANDLER in metadata.get("langgraph_path", ()):  # it runs within the task that has failed
+            self._left.discard(namespace.rpartition("|")[0])
         if self._is_left_behind(metadata):
-            raise GraphInterrupt  # the subgraph resumes here when its caller runs again
+            raise _PausedWithItsCallerError
 
     async def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
         task = self._tracker.task_of(run_id)

@@ -3,6 +3,7 @@
 import copy
 import gc
 import threading
+import time
 import weakref
 from collections import defaultdict
 from contextlib import nullcontext
@@ -28,6 +29,7 @@ from pydantic_ai import Agent, ModelResponse, RunContext, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
 from tests.integration.clusters import eventually
+from tests.timeouts import DEADLINE_S
 from zmqagents import Retry
 from zmqagents.conversations import Conversation, ask, host
 from zmqagents.conversations.replay.recording import LOST_RESULT
@@ -244,3 +246,35 @@ async def test_attribute_outside_a_dictionary_is_replayed_with_its_factory(there
         assert (seen[-1].totals["cups"], warnings) == (0, "")
     else:
         assert "has lost its factory" in warnings
+
+
+async def test_tool_in_a_thread_is_not_repeated_if_a_tool_beside_it_fails(there, refunds):
+    has_begun, has_failed = threading.Event(), threading.Event()
+
+    def refund() -> str:
+        has_begun.set()
+        assert has_failed.wait(DEADLINE_S)
+        time.sleep(0.1)  # by then the attempt would have ended
+        refunds.append(7)
+        return "paid"
+
+    async def look_up() -> str:
+        await eventually(has_begun.is_set)
+        if not has_failed.is_set():
+            has_failed.set()
+            raise ConnectionError
+        return "found"
+
+    _, warnings = await retried(there, Agent("test", tools=[refund, look_up]))
+    assert (refunds, warnings) == ([7], "")
+
+
+async def test_session_with_keys_that_become_strings_gets_a_warning(there, caplog):
+    async def count(context: FunctionInvocationContext) -> str:
+        context.session.state["cart"] = {7: 1}
+        return "counted"
+
+    agent = framework_agent(count)
+    agent.name = "counter"
+    await retried(there, agent)
+    assert "use string keys in session.state" in caplog.text

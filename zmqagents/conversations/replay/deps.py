@@ -63,11 +63,11 @@ class _Snapshot:
             return cls(value, snapshots, None)
         packed = Packed(value, extended=extended)
         attributes = Packed([_public_attributes(one) for one in packed.opaque if _is_plain_object(one)], extended=True)
-        return cls(value, None, packed, None if attributes.is_too_large else attributes)
+        return cls(value, None, packed, attributes)
 
     @property
     def is_too_large(self) -> bool:
-        return self.packed is not None and self.packed.is_too_large
+        return any(one is not None and one.is_too_large for one in (self.packed, self.attributes))
 
     def is_known_to_equal(self, other: _Snapshot) -> bool:
         if self.packed is None or other.packed is None or self.is_too_large:
