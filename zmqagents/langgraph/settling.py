@@ -45,7 +45,7 @@ class Settler(AsyncCallbackHandler):
         self._raising: set[Task] = set()
         self._left: set[str] = set()
         """The namespaces of the tasks that have raised. Nothing that begins within them is recorded any more."""
-        self._tools: dict[UUID, tuple[Task | None, asyncio.Task[Any] | None]] = {}
+        self._tools: dict[UUID, tuple[Task, asyncio.Task[Any]]] = {}
         """The running ones, with their asyncio task, since a tool that is cancelled has no callback."""
 
     @property
@@ -72,8 +72,11 @@ class Settler(AsyncCallbackHandler):
         self._raising.add(task)
         try:
             for _ in range(round(MAX_SETTLE_S / POLL_S)):
-                is_busy = self._has_branches(task) or (cancels_siblings and self._has_tools_beside(task))
-                if not is_busy or self._recorder.has_ended:
+                if self._recorder.has_ended:  # as by ``ask`` or a stop, whose cancellation no longer reaches them
+                    for runner in self._tools_within(task):
+                        runner.cancel()
+                    break
+                if not (self._has_branches(task) or (cancels_siblings and self._has_tools_beside(task))):
                     break
                 await asyncio.sleep(POLL_S)
             else:
@@ -86,7 +89,8 @@ class Settler(AsyncCallbackHandler):
         self._left.add(task.own_namespace)
 
     async def on_tool_start(self, serialized: dict[str, Any], *args: Any, run_id: UUID, **kwargs: Any) -> None:
-        self._tools[run_id] = current_task(), asyncio.current_task()
+        if (task := current_task()) is not None and (runner := asyncio.current_task()) is not None:
+            self._tools[run_id] = task, runner
         if self._left and self._is_left_behind(kwargs.get("metadata") or {}):
             logger.warning(
                 "the tool %r begins after its node has raised or interrupted, so the node's next run may repeat it:"
@@ -108,8 +112,10 @@ class Settler(AsyncCallbackHandler):
         return [one for one in self._recorder.uncommitted_tasks() if one not in self._raising]
 
     def _has_branches(self, task: Task) -> bool:
-        has_tool = any(owner is task and runner and not runner.done() for owner, runner in self._tools.values())
-        return has_tool or any(task in one.and_outer() for one in self._open_tasks())
+        return bool(self._tools_within(task)) or any(task in one.and_outer() for one in self._open_tasks())
+
+    def _tools_within(self, task: Task) -> list[asyncio.Task[Any]]:
+        return [runner for owner, runner in self._tools.values() if task in owner.and_outer() and not runner.done()]
 
     def _has_tools_beside(self, task: Task) -> bool:
         place = task.namespace, task.superstep

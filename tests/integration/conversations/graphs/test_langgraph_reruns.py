@@ -725,3 +725,19 @@ async def test_step_that_captures_the_context_of_its_tool_is_replayed_without_a_
     turn = await chat.submit("Go.", retry=Retry(attempts=2, on=ConnectionError, backoff_s=0))
     await within(turn.result())
     assert (len(ran), await warnings_of(turn)) == (2, "")
+
+
+async def test_pause_cancels_a_call_whose_sibling_has_interrupted(hosted):
+    is_cancelled = asyncio.Event()
+
+    async def pay():
+        """Pays."""
+        try:
+            await ask("Pay?")
+        finally:
+            is_cancelled.set()
+
+    sure = tool("sure", description="Asks.")(lambda: interrupt(1))
+    chat = await hosted(with_calls(ToolNode([pay, sure]), ("pay", {}), ("sure", {})))
+    assert [request.text for request in (await chat.send("Go.")).requests] == ["Pay?"]
+    await within(is_cancelled.wait())
