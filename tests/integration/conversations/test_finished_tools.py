@@ -30,7 +30,7 @@ from pydantic_ai.models.function import FunctionModel
 
 from tests.integration.clusters import eventually
 from tests.timeouts import DEADLINE_S
-from zmqagents import Retry
+from zmqagents import Retry, step
 from zmqagents.conversations import Conversation, ask, host
 from zmqagents.conversations.replay.recording import LOST_RESULT
 
@@ -278,3 +278,17 @@ async def test_session_with_keys_that_become_strings_gets_a_warning(there, caplo
     agent.name = "counter"
     await retried(there, agent)
     assert "use string keys in session.state" in caplog.text
+
+
+async def test_step_that_captures_the_context_of_its_tool_is_replayed_without_a_warning(there, refunds):
+    errors = [ConnectionError()]
+
+    async def refund(ctx: RunContext) -> str:
+        await step("refund", lambda: refunds.append(ctx.deps))
+        await step("note", lambda given: None, ctx)
+        if errors:
+            raise errors.pop()
+        return "paid"
+
+    assert await retried(there, pydantic_agent(refund, failures=0), options=lambda _: {"deps": 7}) == ("paid", "")
+    assert refunds == [7]

@@ -18,7 +18,6 @@ from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.managed import RemainingSteps
 from langgraph.prebuilt import ToolNode, ToolRuntime
 from langgraph.types import Command, RetryPolicy, Send, interrupt
-from pydantic_ai import Agent, RunContext
 
 from tests.integration.clusters import within
 from tests.integration.conversations.graphs.support import Model, Notes, calling, chain, retried
@@ -701,32 +700,6 @@ async def test_subgraph_whose_input_always_differs_starts_anew_only_once(hosted,
     assert (response.output, ran, len(shown)) == ({"notes": [1, "pay", "yes"]}, ["pay", "pay"], 2)
 
 
-@pytest.mark.parametrize("framework", ["langgraph", "pydantic ai"])
-async def test_step_that_captures_the_context_of_its_tool_is_replayed_without_a_warning(hosted, ran, framework):
-    async def charge(context):
-        await step("charge", lambda: ran.append(type(context).__name__))
-        await step("note", lambda given: None, context)
-        if "failed" not in ran:
-            ran.append("failed")
-            raise ConnectionError
-        return "charged"
-
-    async def in_graph(runtime: ToolRuntime):
-        """Charges."""
-        return await charge(runtime)
-
-    async def in_agent(ctx: RunContext[None]):
-        return await charge(ctx)
-
-    if framework == "langgraph":
-        chat = await hosted(with_calls(ToolNode([in_graph]), ("in_graph", {})))
-    else:
-        chat = await hosted(Agent("test", tools=[in_agent]))
-    turn = await chat.submit("Go.", retry=Retry(attempts=2, on=ConnectionError, backoff_s=0))
-    await within(turn.result())
-    assert (len(ran), await warnings_of(turn)) == (2, "")
-
-
 async def test_pause_cancels_a_call_whose_sibling_has_interrupted(hosted):
     is_cancelled = asyncio.Event()
 
@@ -741,3 +714,18 @@ async def test_pause_cancels_a_call_whose_sibling_has_interrupted(hosted):
     chat = await hosted(with_calls(ToolNode([pay, sure]), ("pay", {}), ("sure", {})))
     assert [request.text for request in (await chat.send("Go.")).requests] == ["Pay?"]
     await within(is_cancelled.wait())
+
+
+async def test_step_that_captures_the_runtime_of_its_tool_is_replayed_without_a_warning(hosted, ran):
+    async def charge(runtime: ToolRuntime):
+        """Charges."""
+        await step("charge", lambda: ran.append(runtime.tool_call_id))
+        await step("note", lambda given: None, runtime)
+        if "failed" not in ran:
+            ran.append("failed")
+            raise ConnectionError
+
+    chat = await hosted(with_calls(ToolNode([charge]), ("charge", {})))
+    turn = await chat.submit("Go.", retry=Retry(attempts=2, on=ConnectionError, backoff_s=0))
+    await within(turn.result())
+    assert (ran, await warnings_of(turn)) == (["call0", "failed"], "")
