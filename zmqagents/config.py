@@ -461,6 +461,13 @@ def warn_of_literal_name(cluster: str) -> None:
         logger.warning(text, masked(cluster), masked(strip_quotes(cluster)))
 
 
+@cache  # once per variable
+def _warn_of_comment(variable: str) -> None:
+    """Removing it would select another store or cluster than the running processes have. The value may be secret."""
+    text = "%s ends in a # comment, which is part of its value: in an env file, put comments on their own lines"
+    logger.warning(text, variable)
+
+
 def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
     """The settings of the environment, except for the keys. Raises ConfigError, naming the variable."""
     given = {
@@ -469,6 +476,9 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
     found: dict[str, Any] = {name: given[name] for name in _TEXTS if name in given}
     if cluster := environment.get(VARIABLES["cluster"], "").strip("\r\n"):
         found["cluster"] = cluster  # see warn_of_literal_name
+    for name in ("state", "cluster"):
+        if re.search(r"\s#", found.get(name, "")):
+            _warn_of_comment(VARIABLES[name])
     if found.get("state", "").lower() == "memory":
         found["state"] = None
     found |= {name: items for name in _LISTS if (items := split_list(given.get(name, "")))}

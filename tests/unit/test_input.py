@@ -84,6 +84,13 @@ def test_cluster_name_stays_literal_with_a_warning_because_it_names_the_default_
     assert f"{name!r} includes quotes or spaces" in warning
 
 
+@pytest.mark.parametrize(("setting", "value"), [("cluster", "shop # live"), ("state", "sqlite:shop.db  # the orders")])
+def test_comment_after_a_value_stays_part_of_it_with_a_warning(setting, value, caplog):
+    variable = f"ZMQAGENTS_{setting.upper()}"
+    assert getattr(make_config({}, {variable: value}), setting) == value
+    assert f"{variable} ends in a # comment" in caplog.text
+
+
 @pytest.mark.parametrize("encoding", ENCODINGS)
 def test_key_file_is_read_in_any_unicode_encoding(encoding, tmp_path, monkeypatch):
     monkeypatch.setenv("HOME", str(tmp_path))

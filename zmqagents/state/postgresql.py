@@ -19,12 +19,14 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.errors import InsufficientPrivilege, ReadOnlySqlTransaction
 
+from zmqagents._logging import get_logger
 from zmqagents._platform.forking import close_in_children
 from zmqagents.errors import StoreError
 from zmqagents.state.chunked_rows import chunk_prefix
 from zmqagents.state.engine import FullError, GoneError, LockedError, RejectedError, SeveralIdentitiesError
 from zmqagents.state.postgresql_client import Client, Parameter, Statement, bigint, bigints, byteas, texts
 from zmqagents.state.postgresql_connection import connect
+from zmqagents.state.postgresql_path import SearchPath
 from zmqagents.state.postgresql_reads import BY_INDEX, QUERIES
 from zmqagents.state.postgresql_schema import (
     ADDITIONS,
@@ -47,6 +49,8 @@ from zmqagents.state.server import (
 )
 from zmqagents.state.store import Row, check_layout
 from zmqagents.state.urls import replica_count, take_option
+
+logger = get_logger()
 
 _LOCK = 0x7A6D71  # "zmq": held while the layout is changed
 
@@ -80,8 +84,8 @@ FROM unnest(ARRAY{list(TABLES)}) AS name, unnest(ARRAY['SELECT', 'INSERT', 'UPDA
 
 # Precedes the statements of reads. A process that has not written has no session, and may lack the table.
 # Without the lock timeout, reads could deadlock with a restore, and the server might abort the restore.
-_BEFORE_READS = f"SELECT {BY_INDEX}, set_config('lock_timeout', '100ms', true), {NOW_US}, {{}}"
-_SESSION_NUMBER = "coalesce((SELECT number FROM zmqagents_sessions WHERE id = $1), 0)"
+_BEFORE_READS = f"SELECT {{}}, {BY_INDEX}, set_config('lock_timeout', '100ms', true), {NOW_US}, {{}}"
+_SESSION_NUMBER = "coalesce((SELECT number FROM {} WHERE id = $1), 0)"
 
 # For a full disk: zmqagents_forget also inserts, into the outcomes and the sessions.
 _FORGET_WITHOUT_TRACE = """
@@ -113,7 +117,7 @@ _READ_ONLY = "it is read-only, as a standby is; name the primary, or all hosts: 
 class PostgresqlStore(ServerEngine):
     """The database that a libpq URL names. Raises ValueError for an invalid one. ``name`` is for the log.
 
-    The tables are in the first schema of its ``search_path``.
+    The tables are created in the first schema of its ``search_path``, unless a later one has them.
     """
 
     def __init__(self, url: str, name: str = "PostgreSQL") -> None:
@@ -122,6 +126,8 @@ class PostgresqlStore(ServerEngine):
         self._replicas = replica_count("0" if replicas is None else replicas)
         self._options = _with_defaults(url)
         self._client: Client | None = None
+        self._path = SearchPath("")
+        """Set by the first connection that finds the store."""
         self._new_outcomes = _PURGE_AFTER  # purge at once: this process may never write that many
         self._incomplete = ""
         """Why the additions to layout 1 could not be created. The store can be read without them."""
@@ -140,6 +146,8 @@ class PostgresqlStore(ServerEngine):
                 f"replicas={self._replicas} needs synchronous replication; on every server, set synchronous_commit ="
                 f" on and synchronous_standby_names = 'ANY {self._replicas} (*)'"
             )
+        if (surprise := self._path.surprise()) is not None:
+            logger.warning("%s %s", self._name, surprise)
         await self._retrying(self._run, _PURGE_SESSIONS)
         await self._retrying(self._purge_outcomes, 0)
         return await super().register(cluster)
@@ -225,9 +233,10 @@ class PostgresqlStore(ServerEngine):
         # Without the additions to layout 1 there are no records.
         sent = [kind for kind in queries if not self._incomplete or kind in (ListRows, GetOutcomes)]
         if ticket.confirmed:
-            first = Statement(_BEFORE_READS.format(_SESSION_NUMBER), [bigint(ticket.session)])
+            stored_number = _SESSION_NUMBER.format(self._path.qualified("zmqagents_sessions"))
+            first = Statement(_BEFORE_READS.format(self._path.setting, stored_number), [bigint(ticket.session)])
         else:
-            first = Statement(_BEFORE_READS.format(0))
+            first = Statement(_BEFORE_READS.format(self._path.setting, 0))
         sent_us = self.clock.uptime_us()
         with _as_store_errors():
             responses = await self._connected().run_together([first, *(queries[kind].statement for kind in sent)])
@@ -249,15 +258,18 @@ class PostgresqlStore(ServerEngine):
         if self._incomplete:
             raise StoreError(self._incomplete, committed=False)
         parameters = [*map(bigint, ticket), *arguments]
+        text = _invocation(self._path.qualified(function), len(parameters), self._path.setting)
         try:
-            return await self._run(_invocation(function, len(parameters)), *parameters)
+            with _as_store_errors():
+                return await self._connected().run(Statement(text, parameters))
         except FullError:
             self._new_outcomes = _PURGE_AFTER
             raise
 
     async def _run(self, statement: str, *parameters: Parameter) -> list[Any]:
         with _as_store_errors():
-            return await self._connected().run(Statement(statement, parameters))
+            _, rows = await self._connected().run_together([self._path.statement, Statement(statement, parameters)])
+        return rows
 
     # -- the connection ----------------------------------------------------------------------------------------
 
@@ -272,9 +284,12 @@ class PostgresqlStore(ServerEngine):
         with _as_store_errors():
             self._client = Client(await connect(options, autocommit=True))
             close_in_children(self._client, Client.descriptors)
+            if not self._identity:
+                self._path = await SearchPath.of(self._client)
             self._incomplete = ""
             if statements := await self._pending_migrations():
                 await self._migrate(statements)
+            await self._path.resolve(self._client)
         sent_us = self.clock.uptime_us()
         [(identity, now_us, table, database, is_subscriber), *_] = await self._run(_ORIGIN)
         self.clock.observe(now_us, sent_us)
@@ -360,9 +375,11 @@ def _synchronous_standbys(names: str) -> int:
 
 
 @cache
-def _invocation(function: str, count: int) -> str:
-    columns = "* FROM " if function == "zmqagents_claim" else ""  # the others return one, which needs no scan
-    return f"SELECT {columns}{function}({', '.join(f'${number + 1}' for number in range(count))})"
+def _invocation(function: str, count: int, set_path: str) -> str:
+    """Its first argument sets the search path, which thus precedes the call without a statement of its own."""
+    columns = "* FROM " if function.endswith("zmqagents_claim") else ""  # the others return one, which needs no scan
+    arguments = [f"CASE WHEN {set_path} IS NOT NULL THEN $1 END", *(f"${number + 1}" for number in range(1, count))]
+    return f"SELECT {columns}{function}({', '.join(arguments)})"
 
 
 def _columns(rows: Sequence[tuple[Any, ...]], *kinds: Callable[[Any], Parameter]) -> list[Parameter]:
@@ -399,7 +416,7 @@ def _as_store_error(error: psycopg.Error) -> StoreError:
         return LockedError(f"a request exceeded the server's statement_timeout; raise it for this role ({text})")
     if state in {"55P03", "40001", "40P01", "23505", "57014"}:  # a lock timeout that comes late reads as a cancellation
         return LockedError(f"the row is locked by another transaction ({text})")
-    if state == "42P01":  # an undefined table
+    if state in {"42P01", "3F000"}:  # an undefined table or schema
         return GoneError()
     if state == "53100":
         return FullError(f"{text}; free up disk space")

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeAlias, TypeVar
 import psycopg
 from psycopg.adapt import Transformer
 from psycopg.errors import error_from_result
-from psycopg.pq import ConnStatus, ExecStatus, Format
+from psycopg.pq import ConnStatus, ExecStatus, Format, TransactionStatus
 from psycopg.pq.abc import PGresult
 
 from zmqagents._platform.readiness import SocketWatch
@@ -97,6 +97,8 @@ class Client:
         """The rows of each statement. They share a transaction, and a round trip."""
         if self._can_pipeline:
             return list(map(self._rows, await self._request(self._send_pipeline, statements, is_pipeline=True)))
+        if self._libpq.transaction_status != TransactionStatus.IDLE:  # the caller has begun one
+            return [await self.run(statement) for statement in statements]
         await self.run_script("BEGIN")  # libpq before version 14
         try:
             return [await self.run(statement) for statement in statements]

@@ -273,7 +273,8 @@ class RedisStore(ServerEngine):
         elif "always" not in str(await self._optional("CONFIG", "GET", "appendfsync")):
             risks.append("a power cut loses the last second or two; set appendfsync always if that matters")
         if (policy := info.get("maxmemory_policy", "noeviction")) != "noeviction":
-            lost = "the responses that prevent retried calls from running twice" if "volatile" in policy else "states"
+            responses = "the responses that prevent retried calls from running twice"
+            lost = responses if "volatile" in policy else "states, jobs, reminders and stored events"
             risks.append(f"{policy} evicts {lost} when memory is full; set maxmemory-policy noeviction")
         return risks
 

@@ -46,6 +46,8 @@ LAYOUTS: tuple[tuple[str, ...], ...] = (
 )
 """Migrations: each creates its layout from the previous one. The file's ``user_version`` holds the current number."""
 
+_GUEST_LAYOUT = "zmqagents_layout"  # a table that holds it instead in an application's file, whose user_version that is
+
 # Release 0.1.0 ignores these. Bodies have a table of their own, as SQLite rewrites a whole row to change a column.
 _ADDITIONS = (
     """CREATE TABLE IF NOT EXISTS records (
@@ -300,11 +302,18 @@ def _write_outcomes(db: sqlite3.Connection, changes: Iterable[Change], now_s: in
 
 
 def _migrate(db: sqlite3.Connection) -> None:
-    (layout,) = db.execute("PRAGMA user_version").fetchone()
+    names = {name for (name,) in db.execute("SELECT name FROM sqlite_master")}
+    (version,) = db.execute("PRAGMA user_version").fetchone()
+    has_store = "outcomes_by_message" in names
+    is_guest = _GUEST_LAYOUT in names or (not has_store and bool(names or version))
+    if is_guest:
+        db.execute(f"CREATE TABLE IF NOT EXISTS {_GUEST_LAYOUT} AS SELECT 0 AS layout")
+        (version,) = db.execute(f"SELECT layout FROM {_GUEST_LAYOUT}").fetchone()
+    layout = version or int(has_store)  # a text dump doesn't include user_version
     check_layout(layout, len(LAYOUTS))
-    if not layout and db.execute("SELECT 1 FROM sqlite_master WHERE name = 'outcomes_by_message'").fetchall():
-        layout = 1  # a text dump doesn't include user_version
     for statements in (*LAYOUTS[layout:], _ADDITIONS):
         for statement in statements:
             db.execute(statement)
-    db.execute(f"PRAGMA user_version = {len(LAYOUTS)}")
+    if version != len(LAYOUTS):
+        target = f"UPDATE {_GUEST_LAYOUT} SET layout" if is_guest else "PRAGMA user_version"
+        db.execute(f"{target} = {len(LAYOUTS)}")

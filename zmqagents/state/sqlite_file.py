@@ -41,6 +41,7 @@ _FULL = "is full"
 _PURGED_WHEN_FULL = 256
 _MAX_PAGES = 0xFFFFFFFE  # the most that SQLite supports
 _CACHED_STATEMENTS = 512  # each row count needs its own statement
+_MAX_IDLE_LOG_BYTES = 16 << 20  # the log grows beside a long reader, such as a backup, and would keep that size
 _LOCKED_S = 5.0  # how long to wait for a program that doesn't use our lock file, such as a backup
 
 # Network file systems, where SQLite's write-ahead log would be damaged.
@@ -122,6 +123,7 @@ class DatabaseFile:
             self._db.execute("PRAGMA checkpoint_fullfsync = ON")
             # A statement with many rows journals each page that it changes, by default in a new temporary file.
             self._db.execute("PRAGMA temp_store = MEMORY")
+            self._db.execute(f"PRAGMA journal_size_limit = {_MAX_IDLE_LOG_BYTES}")
             _schema_version(self._db)  # creates the log
             with suppress(OSError):  # a full disk must not prevent a start
                 self._lock.write(b" ".join(self._inodes()))

@@ -42,7 +42,7 @@ class Sqlite:
         self.url = f"sqlite://{self.file}"
 
     async def back_up(self):
-        await run(require_tool("sqlite3"), "-cmd", ".timeout 10000", self.file, f".backup {self.backup}")
+        await run(require_tool("sqlite3"), "-cmd", ".timeout 10000", self.file, f"VACUUM INTO '{self.backup}'")
 
     async def restore(self):
         await run(require_tool("sqlite3"), "-cmd", ".timeout 10000", self.file, f".restore {self.backup}")

@@ -9,6 +9,7 @@ import time
 import uuid
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
+from urllib.parse import quote
 
 import psycopg
 import pytest
@@ -53,6 +54,42 @@ async def test_calls_work_through_pgbouncer_with_all_tables_published(postgresql
     with running(PgBouncer(postgresql_server, name)) as pooler:
         assert await asyncio.gather(*map(count, "abc")) == [20] * 3
         assert len(await values(pooler.url)) == 3
+
+
+@pytest.mark.parametrize(("left_behind", "is_running"), [("", True), ("", False), ("other", True)])
+async def test_search_path_that_another_client_leaves_in_pgbouncer_changes_nothing(
+    postgresql_server, database, left_behind, is_running
+):
+    """pg_dump leaves an empty one."""
+
+    def leave_behind():
+        with psycopg.connect(pooler.url) as one, psycopg.connect(pooler.url) as other:  # both pooled connections
+            for connection in (one, other):
+                connection.execute("SELECT set_config('search_path', %s, false)", [left_behind])
+
+    name, url = database
+    sql(url, "CREATE SCHEMA other")
+    async with hosting(f"{url}&options=-csearch_path%3Dother") as add:
+        await add(100)
+    with running(PgBouncer(postgresql_server, name)) as pooler:
+        if not is_running:
+            leave_behind()
+        async with hosting(pooler.url) as add:
+            assert await add(1) == 1
+            leave_behind()
+            assert (await add(1), await add(5, "new")) == (2, 5)
+    assert len(await values(url)) == 2
+
+
+async def test_tables_in_a_later_schema_of_the_search_path_give_a_warning(database, caplog):
+    _, url = database
+    schema = '"Bob\'s{stage}"'
+    sql(url, f"CREATE SCHEMA {schema}")
+    staging = f"{url}&options={quote(f'-csearch_path={schema}')}"
+    for one, total in ((url, 1), (f"{staging},public", 2), (staging, 1), (f"{staging},public", 2)):
+        async with hosting(one) as add:
+            assert await add(1) == total
+    assert caplog.text.count("uses the tables in the schema public, although its search_path begins with") == 1
 
 
 async def test_error_for_a_restricted_role_gives_the_sql_that_makes_it_work(database):
