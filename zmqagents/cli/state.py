@@ -32,6 +32,12 @@ Examples:
   zmqagents state forget --user ann
   zmqagents state list old/ --json | jq -r '.agents[].agent' | xargs zmqagents state forget
 """
+_CLAIM_EXAMPLES = """\b
+Examples:
+  zmqagents state claim production --state postgresql://db.example/shop
+  zmqagents state claim
+  zmqagents state claim production --release
+"""
 _EXPORT_EXAMPLES = """\b
 Examples:
   zmqagents state export > states.jsonl
@@ -63,7 +69,7 @@ Prefix = Annotated[
 
 @app.callback()
 def state() -> None:
-    """Inspect, export, import and delete persisted state.
+    """Inspect, export, import and delete persisted state, and claim its store.
 
     Agents may be running. One whose state is changed here continues with the new state, and its current call may fail
     with StateError.
@@ -132,6 +138,30 @@ def forget(
         work = state_actions.forget_agents(target, agents or (), as_json=as_json)
     else:
         work = state_actions.forget_user(target, user, as_json=as_json)
+    run(work, as_json=as_json, verbose=verbose)
+
+
+@app.command(epilog=_CLAIM_EXAMPLES)
+def claim(
+    *,
+    owner: Annotated[
+        str | None, typer.Argument(metavar="[CLUSTER]", help="The owner. Default: print it.", show_default=False)
+    ] = None,
+    release: Annotated[bool, typer.Option("--release", help="Let any cluster use the store again.")] = False,
+    url: StoreUrl = None,
+    cluster: Cluster = None,
+    as_json: AsJson = False,
+    verbose: Verbose = False,
+) -> None:
+    """Record which cluster owns the store, or move that claim.
+
+    Processes of other clusters then refuse to start. Within ten seconds, running ones leave jobs, reminders and stored
+    events alone. Releases before 0.5.0 ignore the claim.
+    """
+    from zmqagents.cli import state_actions
+    from zmqagents.cli.store import StoreTarget
+
+    work = state_actions.claim_store(StoreTarget(url, cluster), owner, release=release, as_json=as_json)
     run(work, as_json=as_json, verbose=verbose)
 
 

@@ -1,4 +1,4 @@
-"""``zmqagents state list``, ``show`` and ``forget``: the persisted states of agents."""
+"""``zmqagents state list``, ``show``, ``forget`` and ``claim``: the persisted states of agents, and their owner."""
 
 from __future__ import annotations
 
@@ -15,7 +15,10 @@ from zmqagents.cli.messages import read_id
 from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.store import StoreTarget
+from zmqagents.config import make_config
 from zmqagents.runtime.durable.core.message import DurableMessage
+from zmqagents.runtime.durable.hosts.heartbeats import live_clusters
+from zmqagents.runtime.durable.hosts.ownership import CLAIM_KEY, owner_in, set_owner
 from zmqagents.runtime.durable.retention import owns_anything
 from zmqagents.runtime.durable.store.schema import REMINDER_ROWS, reminder_row_of
 from zmqagents.runtime.durable.store.storage import MessageStore, by_prefix
@@ -144,6 +147,27 @@ async def forget_agents(target: StoreTarget, agents: Sequence[str], *, as_json: 
         print_json({"forgotten": keys})
     else:
         typer.echo(f"forgot {len(keys):,} agents" if len(keys) > 1 else f"forgot {keys[0]}")
+
+
+async def claim_store(target: StoreTarget, cluster: str | None, *, release: bool, as_json: bool) -> None:
+    """Make, move, release or print the claim. Raises ConfigError for an invalid name."""
+    if cluster is not None:
+        make_config({"cluster": cluster}, {})
+    async with target.opened() as (store, name):
+        owner = earlier = owner_in(await store.get_records([CLAIM_KEY]))
+        if release and cluster is not None and earlier not in (None, cluster):
+            raise CommandError(f"{name} is claimed by cluster {earlier!r}, not by {cluster!r}; nothing was released")
+        if release or cluster is not None:
+            await set_owner(store, owner := None if release else cluster)
+        live = await live_clusters(store)
+    if as_json:
+        print_json({"owner": owner, "previous": earlier, "live": live})
+        return
+    typer.echo(f"{name} is not claimed" if owner is None else f"{name} is claimed by cluster {owner!r}")
+    if owner is not None and (others := [repr(one) for one in live if one != owner]):
+        # After a misspelt name, no cluster would run the stored work.
+        absent = "" if owner in live else f", and no process of {owner!r} is running"
+        print_note(f"the running processes of {', '.join(others)} leave its stored work alone{absent}")
 
 
 async def forget_user(target: StoreTarget, user_id: str, *, as_json: bool) -> None:

@@ -18,6 +18,7 @@ from tests.integration.messages import Number
 from tests.integration.processes import DEADLINE_S
 from zmqagents import StateError, ZmqAgentRuntime
 from zmqagents.cli.backup import BATCH_ROWS
+from zmqagents.errors import ConfigError
 
 pytestmark = pytest.mark.integration
 
@@ -55,6 +56,22 @@ async def test_running_agent_starts_fresh_after_forget(cluster: Cluster, store: 
     assert (done.status, done.stdout) == (0, "forgot counter/default\n"), done.stderr
     assert await add(host, 1) == 1
     assert await within(host.reminders(COUNTER)) == []
+
+
+async def test_claim_is_made_exported_and_released(cluster: Cluster, store: str) -> None:
+    async def claim(*arguments):
+        return await run("state", "claim", *arguments, ZMQAGENTS_STATE=store)
+
+    await cluster.host(Counter, state=store)
+    assert "no process of 'misspelt' is running" in (await claim("misspelt")).stderr
+    with pytest.raises(ConfigError, match="claimed by cluster 'misspelt'"):
+        await cluster.host(Counter, state=store)
+    exported = (await run("state", "export", ZMQAGENTS_STATE=store)).stdout
+    assert (await claim("other", "--release")).status == 1
+    assert (await claim("--release")).stdout.endswith("is not claimed\n")
+    await cluster.host(Counter, state=store)
+    await run("state", "import", "-", text=exported, ZMQAGENTS_STATE=store)
+    assert json.loads((await claim("--json")).stdout)["owner"] == "misspelt"
 
 
 async def test_import_that_waits_for_its_input_is_ended_by_ctrl_c(store: str, tmp_path: Path) -> None:

@@ -227,16 +227,15 @@ def check_split(view: ClusterSurvey) -> Finding:
 
 
 def check_shared_store(view: ClusterSurvey) -> Finding:
-    """Whether this cluster leaves stored work to another that uses the same store."""
-    ceded = sorted({item for stats in view.stats for item in stats.yields_to.items()})
-    if not ceded:
-        return ok(SHARED_STORE, "no process leaves stored work to another cluster")
-    listed = _names(f"{agent_type} to cluster {cluster!r}" for agent_type, cluster in ceded)
-    return fail(
-        SHARED_STORE,
-        f"another cluster has used this store first, so this one leaves it the jobs, reminders and events of: {listed}",
-        "give each cluster its own store (ZMQAGENTS_STATE); if you are renaming the cluster, stop the old one",
-    )
+    """Whether another cluster has claimed the store, or hosts the same types on it."""
+    advice = "give each cluster its own store (ZMQAGENTS_STATE), and name its owner: `zmqagents state claim CLUSTER`"
+    if ceded := sorted({item for stats in view.stats for item in stats.yields_to.items()}):
+        listed = _names(f"{agent_type} to cluster {cluster!r}" for agent_type, cluster in ceded)
+        return fail(SHARED_STORE, f"this cluster leaves the jobs, reminders and events of {listed}", advice)
+    if shared := sorted({item for stats in view.stats for item in stats.shares_with.items()}):
+        listed = _names(f"{agent_type} in cluster {cluster!r}" for agent_type, cluster in shared)
+        return fail(SHARED_STORE, f"another cluster on this store may run this one's stored work: {listed}", advice)
+    return ok(SHARED_STORE, "no other cluster hosts these types on the same store")
 
 
 def _check_agreement(view: ClusterSurvey, check: str, value_of: Callable[[HostedAgents], str], advice: str) -> Finding:

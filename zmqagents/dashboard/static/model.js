@@ -360,8 +360,11 @@ export class Cluster {
       if (stats?.split_from?.length) report(process, "bad", "split", ["sees a split cluster", "see a split cluster"], `no connection with ${stats.split_from.join(", ")}, on the same store. Check seeds, keys and firewalls.`);
       if (withdrawn.length) report(process, "bad", "store", ["has lost the store", "have lost the store"], `withdrawn from ${withdrawn.join(", ")} until it is reachable again.`);
       else if (stats?.store_reachable === false) report(process, "bad", "store", ["has lost the store", "have lost the store"], "persisted agents and jobs wait until it is reachable again.");
-      for (const [type, other] of Object.entries(stats?.yields_to ?? {})) {
-        report(process, "bad", "ceded", ["leaves stored work alone", "leave stored work alone"], `cluster ${other} hosts ${type} on the same store. Give each cluster a store of its own.`);
+      for (const other of new Set(Object.values(stats?.yields_to ?? {}))) {
+        report(process, "bad", "ceded", ["leaves stored work alone", "leave stored work alone"], `cluster ${other} has claimed the store. Give each cluster its own, or move the claim with zmqagents state claim.`);
+      }
+      for (const [type, other] of Object.entries(stats?.shares_with ?? {})) {
+        report(process, "bad", "shared", ["shares its store", "share their store"], `cluster ${other} hosts ${type} on it too. Give each cluster its own, and name the owner with zmqagents state claim.`);
       }
       if (behind.length) report(process, "info", "behind", ["lags behind", "lag behind"], `${behind.join(", ")}.`);
     }

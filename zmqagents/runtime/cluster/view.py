@@ -57,8 +57,10 @@ class ClusterView:
         """Whether a given process, or any host of a type, has a handler for a message class."""
         self.subscribers: Callable[[str], tuple[str, ...]] = node.directory.agent_types
         """The agent types that subscribe to a topic type, for a while also after their last host has gone."""
-        self.ceded: Mapping[str, str] = {}
-        """By agent type: the other cluster on this store to which its stored work is left; see ``hosts/rivals.py``."""
+        self.is_ceded = False
+        """Whether another cluster has claimed the store, so that this one leaves all stored work alone."""
+        self.foreign_types: set[str] = set()
+        """The agent types that only other clusters on the store host; see ``hosts/ownership.py``."""
         self.is_split = False
         """Whether a process of this cluster may be using the store without being a member; see ``heartbeats.py``."""
 
@@ -128,9 +130,9 @@ class ClusterView:
         """The host that does for a type what one can do for all: the home of its empty key."""
         return self.home(f"{agent_type}/")
 
-    def is_ceded(self, agent: AgentKey) -> bool:
-        """Whether the agent's stored work is left to another cluster."""
-        return agent_type_of(agent) in self.ceded if self.ceded else False
+    def is_foreign(self, agent_type: str) -> bool:
+        """Whether the type's stored work is another cluster's to expire."""
+        return self.is_ceded or agent_type in self.foreign_types
 
     def known_home(self, agent: AgentKey) -> NodeId | None:
         """As ``home``, with what this process has just registered. Raises RuntimeNotStartedError after a stop."""

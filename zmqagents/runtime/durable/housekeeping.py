@@ -346,7 +346,7 @@ class EventUpkeep:
         others = self._events.members() - {self._view.own}
         hosts = [self._view.node.record, *self._represented()]
         led = {name for host in hosts for name in hosted_types(host) if self._view.leader(name) not in others}
-        return led - self._view.ceded.keys()
+        return {name for name in led if not self._view.is_foreign(name)}
 
     async def _keep_up(self) -> None:
         has_lost_member = self._has_lost_member
@@ -379,7 +379,7 @@ class EventUpkeep:
         for queue in purged_queues(by_sweep=False):
             await purge(store, queue, self._records.clock.now_ms())
         for agent_type, record in (await self._subscribers.load(store)).items():
-            if self._view.is_hosted(agent_type) or agent_type in self._view.ceded:
+            if self._view.is_hosted(agent_type) or self._view.is_foreign(agent_type):
                 continue
             await self._blocked.release_overdue([agent_type])
             # The record is all that lists an absent type, so it has to outlast the type's last event.
@@ -464,7 +464,7 @@ class AgentExpiry:
     async def _expire(self, agent_type: str) -> None:
         expire_ms = self._usage.expire_ms[agent_type]
         await self._drop_unused(agent_type, expire_ms)
-        if (store := self._usage.store) is None or agent_type in self._view.ceded:
+        if (store := self._usage.store) is None or self._view.is_ceded:
             return
         used_since_ms = self._clock.now_ms() - expire_ms
         async for page in by_due_time(store, LAST_USES.name + agent_type, used_since_ms - 1, EXPIRY_PAGE):

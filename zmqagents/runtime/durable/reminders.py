@@ -324,7 +324,7 @@ class ReminderServer:
     async def _store(self, given: RemindRequest) -> None:
         if given.cron is not None and await self._is_declared(given):
             return
-        await self._liveness.require_own(given.agent)
+        await self._liveness.require_own()
         # Two requests that both found no row would overwrite each other.
         with self._order.enter(key_of(given.agent, Kind.REMINDER, given.name)) as is_first:
             await is_first.wait()
@@ -379,7 +379,7 @@ class ReminderServer:
 
     async def _delete(self, argument: tuple[AgentKey, str]) -> bool:
         agent, name = argument
-        await self._liveness.require_own(agent)
+        await self._liveness.require_own()
         key = key_of(agent, Kind.REMINDER, name)
         was_pending = False
         for storage in self._storages:

@@ -81,7 +81,7 @@ class StoreWork:
 
     def hosts_changed(self) -> None:
         """Read the queues of our types again if their homes may have changed."""
-        seen = self._view.version, self._view.ceded, self._view.is_split, self._view.refutations
+        seen = self._view.version, self._view.is_ceded, self._view.is_split, self._view.refutations
         if seen == self._seen or not self._view.is_active:
             return
         self._seen = seen
@@ -109,7 +109,7 @@ class StoreWork:
             if view.home(agent) == view.own:
                 pins.setdefault(agent_type_of(agent), set()).add(agent)
         return {
-            name: (view.hosts_digest(name), set(view.claimants(name)), pins.get(name), name in view.ceded, contact)
+            name: (view.hosts_digest(name), set(view.claimants(name)), pins.get(name), view.is_ceded, contact)
             for name in view.node.record.types.keys() | pins.keys()
         }
 
@@ -139,7 +139,7 @@ class StoreWork:
 
     async def forget(self, agent: AgentKey, spared: str, *, with_state: bool = False) -> None:
         """Delete all that the agent owns, and stop its handlers except that of the key ``spared``."""
-        await self._services.liveness.require_own(agent)
+        await self._services.liveness.require_own()
         records = self.records
         running: list[DurableMessage] = []
 
@@ -176,8 +176,7 @@ class StoreWork:
 
     async def forget_user(self, user_id: str, drop: Callable[[AgentKey], Awaitable[None]]) -> int:
         """As ``UserDeletion.run``."""
-        for agent_type in self._services.liveness.yields_to:
-            await self._services.liveness.require_own(f"{agent_type}/")
+        await self._services.liveness.require_own()
         records = self.records
 
         async def on_deleted(messages: list[DurableMessage]) -> None:
@@ -239,7 +238,7 @@ class DurableService:
     # -- start and stop ----------------------------------------------------------------------------------------
 
     async def open(self) -> None:
-        """Prepare what must precede this process's join. Raises StoreError."""
+        """Prepare what must precede this process's join. Raises StoreError or ConfigError."""
         await self.liveness.open()
         if self.records is not None:
             await self.records.upkeep.start()

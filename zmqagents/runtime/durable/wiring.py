@@ -266,7 +266,7 @@ class _Wiring:
             return handler
 
         async def perform(request: JobRequest | SignalRequest) -> object:
-            await self._liveness.require_own(request.agent)
+            await self._liveness.require_own()
             return await handler.perform(request)
 
         return Handler(handler.spec, perform)

@@ -314,7 +314,7 @@ class RowReminders:
             self.scheduler.queue(agent_type).rescan()
         elif records is not None:
             self._migrated.add(agent_type)
-        if records is None and self._records is not None and agent_type not in self._view.ceded:
+        if records is None and self._records is not None and not self._view.is_ceded:
             await self._hand_back(agent_type, self._records.storage)
 
     async def _hand_back(self, agent_type: str, records: MessageStore) -> None:

@@ -227,7 +227,7 @@ class Stats(Struct):
     split_from: list[str] = field(default_factory=list)
     """The processes of its cluster that use the same store, but that it can't reach."""
     yields_to: dict[str, str] = field(default_factory=dict)
-    """By agent type: the other cluster on the same store to which its cluster leaves the stored work."""
+    """By agent type: the other cluster that has claimed the store, and to which it leaves the stored work."""
     input_tokens: dict[str, int] = field(default_factory=dict)
     output_tokens: dict[str, int] = field(default_factory=dict)
     """Of the paid model calls of hosted agents, by agent type."""
@@ -235,6 +235,8 @@ class Stats(Struct):
     """The instance ids of the members that it has tried to connect to in vain."""
     job_warnings: dict[str, int] = field(default_factory=dict)
     """The warnings that jobs have got in this process, by agent type."""
+    shares_with: dict[str, str] = field(default_factory=dict)
+    """By agent type: another live cluster that hosts it too, on a store that no cluster has claimed."""
 
 
 Figures = Stats

@@ -10,7 +10,7 @@ then also list the agents that have durable work in progress, and the other side
 
 All of this only avoids wasted work. Safety rests on the versions of records and rows.
 
-Heartbeats also show which other clusters use the store, and what they host; see ``rivals.py``.
+Heartbeats also show which other clusters use the store, and what they host; see ``ownership.py``.
 
 *Rejected:* a lease for each job, which costs writes in proportion to the running jobs and delays every failover.
 """
@@ -21,7 +21,7 @@ import asyncio
 import logging
 import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
@@ -34,18 +34,17 @@ from msgspec.structs import replace
 from zmqagents._platform import environment
 from zmqagents._text import printable
 from zmqagents.endpoints import parse_address, parse_numeric
-from zmqagents.errors import StateError, StoreError
+from zmqagents.errors import ConfigError, StateError, StoreError
 from zmqagents.protocol.members.membership import MemberChange, MemberEvent
-from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of, short
+from zmqagents.protocol.wire.ids import AgentKey, NodeId, short
 from zmqagents.protocol.wire.records import STORES_EVENTS, Phase
 from zmqagents.runtime.cluster.presence import has_withdrawn
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.core.message import DurableMessage, encode
-from zmqagents.runtime.durable.hosts.rivals import GRACE_MS, ClusterClaim, Deferrals, Seniority
+from zmqagents.runtime.durable.hosts.ownership import Ownership, owner_in
 from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.schema import HEARTBEAT, HEARTBEATS
 from zmqagents.runtime.durable.store.storage import by_prefix
-from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.serialization.exceptions import A_PEER, mark_unavailable
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.group_commit import GroupCommit
@@ -91,13 +90,7 @@ class StoreHeartbeat(Struct, frozen=True, omit_defaults=True):
     """The agents with durable work in progress; listed only during a split."""
     stopping: bool = False
     types: dict[str, int] = {}
-    """The agent types of its cluster, each with the time since which that hosts it."""
-    deferrals: Deferrals = {}
-
-    @property
-    def claim(self) -> ClusterClaim:
-        """What it says of its cluster."""
-        return ClusterClaim(self.cluster, self.types, self.deferrals)
+    """The agent types whose stored work its cluster runs. Release 0.4.0 yields to the least time."""
 
 
 class _NonMember(Struct):
@@ -145,6 +138,7 @@ class Liveness:
         """When the latest successful write started."""
         self._scanned_s = -math.inf
         """When the latest successful scan started."""
+        self._first_ms = 0
         self._written_ms = 0
         self._outage_started_ms = 0
         """When this process last wrote before its latest outage."""
@@ -163,17 +157,12 @@ class Liveness:
         """The agents that our heartbeat lists, and that no other side of a split had when it was written."""
         self._legacy_waits_s: dict[int, float] = {}
         """By the version of a message: until when its runner counts as alive."""
-        self._seniority = Seniority(view.node.record.cluster)
-        self._claims: list[ClusterClaim] = []
-        """Of the other live processes, at the latest scan."""
-        self._departed: list[ClusterClaim] = []
-        """Of the processes that have ended, and whose heartbeat is still retained."""
+        self._cluster = view.node.record.cluster
+        self.ownership = Ownership(view)
         self._hosts_version = -1
         self._unverified: set[NodeId] = set()
         """The members with our store that were declared dead since the latest scan began. They may only be cut off."""
         self._on_change: Callable[[], None] = lambda: None
-        self.yields_to: dict[str, str] = {}
-        """The part of ``ClusterView.ceded`` that this cluster hosts too."""
         self.split_from: list[str] = []
         """The labels of the processes of this cluster that use the store, but are not members."""
 
@@ -292,7 +281,7 @@ class Liveness:
 
     def _publish_split(self) -> None:
         view = self._view
-        cluster = self._seniority.cluster
+        cluster = self._cluster
         alive = (key for key, one in self._non_members.items() if one.is_alive and one.heartbeat.cluster == cluster)
         is_split = not all(map(view.is_member, (*self._unverified, *alive)))
         if is_split != view.is_split:
@@ -301,76 +290,38 @@ class Liveness:
 
     # -- other clusters ----------------------------------------------------------------------------------------
 
-    async def require_own(self, agent: AgentKey) -> None:
-        """Call this before changing the agent's stored work. Raises StateError if that is another cluster's.
-
-        If that cluster has gone, this waits until it has either returned or been succeeded.
-        """
-        agent_type = agent_type_of(agent)
-        if agent_type in self._view.ceded:
-            await self._scan(max_age_s=0)
-        while self._seniority.is_in_grace(agent_type):
-            await asyncio.sleep(POLL_S)
-            await self._scan(max_age_s=POLL_S)
-        if (cluster := self._view.ceded.get(agent_type)) is not None:
-            raise StateError(
-                f"the jobs and reminders of {agent_type!r} in this store belong to cluster {cluster!r}, which is"
-                f" running and has hosted that type first: give cluster {self._seniority.cluster!r} a store of its own,"
-                " or stop the other one",
-                executed=False,
-            )
+    async def require_own(self) -> None:
+        """Call this before changing stored work. Raises StateError if another cluster has claimed the store."""
+        if self._view.is_ceded:
+            await self._scan(max_age_s=0)  # the claim may just have been moved here
+        if self._view.is_ceded:
+            raise StateError(self.ownership.refusal, executed=False)
 
     def hosts_changed(self) -> None:
-        """Decide about new types before any of their work starts, and show them to other clusters at once."""
+        """Show new types to other clusters at once."""
         if self._store is None or self._hosts_version == self._view.version:
             return
         self._hosts_version = self._view.version
-        known = set(self._seniority.since_ms)
-        self._decide(self._store.now_ms())
-        if self._seniority.since_ms.keys() - known and self._view.is_active:
-            self._tasks.spawn(self.open(), self._tasks.context)
-
-    def _decide(self, now_ms: int) -> None:
-        seniority = self._seniority
-        hosted = {name for name in self._view.hosted_types() if without_uuids(name) == name}  # no other has those
-        deferrals = seniority.deferrals
-        seniority.update(hosted, self._claims, now_ms, self._departed)
-        self._report_ceded({name: cluster for name, cluster in seniority.ceded.items() if name in hosted})
-        if seniority.deferrals != deferrals:
-            self._tasks.spawn(self._renew(), self._tasks.context)  # the other cluster relies on them if it restarts
-        if seniority.ceded != self._view.ceded:
-            self._view.ceded = seniority.ceded
-            self._on_change()
-
-    def _report_ceded(self, yields_to: dict[str, str]) -> None:
-        before = self.yields_to
-        self.yields_to = yields_to
-        for cluster in sorted({cluster for _, cluster in yields_to.items() - before.items()}):
-            logger.warning(
-                "cluster %r uses the same store, and has hosted %s first. Cluster %r leaves their jobs, reminders and"
-                " stored events alone, and refuses new jobs and reminders for them. Give each cluster its own store; if"
-                " this is a renaming, it takes over %g s after the other has stopped",
-                cluster,
-                _listed(name for name in yields_to if yields_to[name] == cluster),
-                self._seniority.cluster,
-                GRACE_MS / 1_000,
-            )
-        if taken_over := (before.keys() - yields_to.keys()) & self._seniority.since_ms.keys():
-            logger.warning("cluster %r takes over the stored work of %s", self._seniority.cluster, _listed(taken_over))
+        known = self.ownership.hosted
+        self.ownership.hosts_changed()
+        if self.ownership.hosted - known and self._view.is_active:
+            self._tasks.spawn(self._exchange(), self._tasks.context)
 
     def _is_rival_live(self, other: _NonMember) -> bool:
-        """A refusal from another machine may be a firewall's, and taking over by mistake is worse than a delay."""
+        """A refusal from another machine may be a firewall's."""
         return other.is_alive or other.heartbeat.machine != self._machine
 
     # -- this process's heartbeat ------------------------------------------------------------------------------
 
     async def open(self) -> None:
-        """Write a heartbeat now, then read the others: of two clusters that start together, one sees the other.
+        """Precedes the join, after which this process can run work. Raises ConfigError if the store is another's."""
+        self.ownership.hosts_changed()
+        await self._exchange()
+        if self._view.is_ceded:
+            raise ConfigError(self.ownership.refusal)
 
-        The first time precedes the join, after which this process can run work.
-        """
-        if self._store is not None:
-            self._decide(self._store.now_ms())
+    async def _exchange(self) -> None:
+        """Write a heartbeat now, then read the others: of two clusters that start together, one sees the other."""
         await self._renew()
         with suppress(StoreError):
             await self._scan(max_age_s=0)
@@ -382,7 +333,7 @@ class Liveness:
     def start(self, on_change: Callable[[], None], on_lapse: _OnLapse) -> None:
         """This process has joined: renew the heartbeat and watch the others, until the tasks are cancelled.
 
-        ``on_change`` is called whenever ``ClusterView.ceded`` or ``is_split`` has changed. ``on_lapse`` is called with
+        ``on_change`` is called whenever ``ClusterView.is_ceded`` or ``is_split`` has changed. ``on_lapse`` is called with
         the first few renewals after a gap, in which others may have taken this process's work over.
         """
         self._on_change = on_change
@@ -410,9 +361,7 @@ class Liveness:
     @property
     def _is_unsettled(self) -> bool:
         """Whether to read the heartbeats with every beat. Another cluster that just runs is no reason."""
-        seniority = self._seniority
-        is_missing_member = any(one.heartbeat.cluster == seniority.cluster for one in self._non_members.values())
-        return is_missing_member or any(map(seniority.is_in_grace, self.yields_to))
+        return any(one.heartbeat.cluster == self._cluster for one in self._non_members.values())
 
     def announce_stop(self) -> None:
         """The drain starts. Supervisors often end it with SIGKILL, which must not count against the running work."""
@@ -422,7 +371,7 @@ class Liveness:
     def close(self) -> None:
         """End the heartbeat; closing the store waits for that. If it fails, the heartbeat expires.
 
-        A host leaves it as expired, for a cluster that starts while this one restarts.
+        A host leaves it as expired, so that others know of its end even after an outage.
         """
         if self._store is None:
             return
@@ -434,6 +383,8 @@ class Liveness:
 
     def _heartbeat(self, now_ms: int, agents: frozenset[AgentKey] = frozenset()) -> StoreHeartbeat:
         own = self._node.record
+        self._first_ms = self._first_ms or now_ms
+        types = () if self._view.is_ceded else sorted(self.ownership.hosted)
         return StoreHeartbeat(
             own.node_id,
             own.instance_id,
@@ -443,8 +394,7 @@ class Liveness:
             now_ms,
             agents,
             own.phase is Phase.LEAVING,
-            self._seniority.since_ms,
-            self._seniority.deferrals,
+            dict.fromkeys(types, 0 if self.ownership.is_owner else self._first_ms),
         )
 
     async def _write(self, *, max_age_s: float) -> None:
@@ -496,9 +446,17 @@ class Liveness:
             self._unverified -= verified
             self._publish_split()
             self._report()
-            self._decide(store.now_ms())
+            self._observe_clusters(records)
             self._legacy_waits_s = {key: s for key, s in self._legacy_waits_s.items() if s > started_s - MAX_LEASE_S}
             await self._delete_obsolete(store, records, now_ms)
+
+    def _observe_clusters(self, records: list[StoredRecord]) -> None:
+        others = (one for one in self._non_members.values() if one.heartbeat.cluster != self._cluster)
+        rivals = [one.heartbeat for one in others if self._is_rival_live(one)]
+        was_ceded = self._view.is_ceded
+        self.ownership.observe(owner_in(records), {name: one.cluster for one in rivals for name in one.types})
+        if self._view.is_ceded != was_ceded:
+            self._on_change()
 
     async def _delete_obsolete(self, store: GroupCommit, records: list[StoredRecord], now_ms: int) -> None:
         stopping = {HEARTBEAT.prefix + node_id.hex() for node_id in self._stopping}
@@ -515,23 +473,18 @@ class Liveness:
         stopping = set()
         non_members = {}
         first_probes = []
-        siblings = []
-        departed = []
         for record in records:
             try:
                 heartbeat = msgspec.msgpack.decode(record.header, type=StoreHeartbeat)
-            except msgspec.DecodeError:  # of a later release
+            except msgspec.DecodeError:  # the claim, or one of a later release
                 continue
             node_id = heartbeat.node_id
             known.add(node_id)
             if heartbeat.stopping:
                 stopping.add(node_id)
             if record.due_ms < expired_ms:
-                departed.append(heartbeat)
                 continue
-            is_sibling = heartbeat.cluster == self._seniority.cluster and node_id != self._view.own
-            if is_sibling:
-                siblings.append(heartbeat)
+            is_sibling = heartbeat.cluster == self._cluster and node_id != self._view.own
             # Before the join, no process of this cluster is a member yet.
             if self._view.is_member(node_id) or (is_sibling and self._node.record.phase is Phase.JOINING):
                 continue
@@ -547,11 +500,6 @@ class Liveness:
         self._known = known
         self._stopping = stopping
         self._non_members = non_members
-        others = [one for one in non_members.values() if one.heartbeat.cluster != self._seniority.cluster]
-        rivals = [one.heartbeat for one in others if self._is_rival_live(one)]
-        departed += (one.heartbeat for one in others if not self._is_rival_live(one))
-        self._claims = [one.claim for one in (*siblings, *rivals)]
-        self._departed = [one.claim for one in departed]
 
     async def _probe(self, other: _NonMember, store: GroupCommit) -> None:
         """Try the first of a process's endpoints that leads to its machine from here, too."""
@@ -583,6 +531,17 @@ class Liveness:
             logger.info("the cluster is no longer split")
 
 
+async def live_clusters(store: GroupCommit) -> list[str]:
+    """The names of those that have a heartbeat which has not expired."""
+    clusters = set()
+    async for page in by_prefix(store.list_records, HEARTBEAT.prefix, _PAGE):
+        for record in page:
+            with suppress(msgspec.DecodeError):  # the claim
+                if record.due_ms >= store.now_ms():
+                    clusters.add(msgspec.msgpack.decode(record.header, type=StoreHeartbeat).cluster)
+    return sorted(clusters)
+
+
 def _record_of(heartbeat: StoreHeartbeat, expires_ms: int) -> StoredRecord:
     key = HEARTBEAT.prefix + heartbeat.node_id.hex()
     return StoredRecord(key, expires_ms, HEARTBEATS.name, expires_ms, encode(heartbeat))
@@ -590,11 +549,6 @@ def _record_of(heartbeat: StoreHeartbeat, expires_ms: int) -> StoredRecord:
 
 def _label(heartbeat: StoreHeartbeat) -> str:
     return printable(f"{heartbeat.instance_id} ({short(heartbeat.node_id)})")
-
-
-def _listed(agent_types: Iterable[str]) -> str:
-    names = sorted(agent_types)
-    return ", ".join(map(repr, names[:5])) + (f" and {len(names) - 5} more agent types" if len(names) > 5 else "")
 
 
 def _is_routable(endpoint: str) -> bool:

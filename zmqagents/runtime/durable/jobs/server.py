@@ -328,8 +328,8 @@ class JobServer:
 
     def _submit(self, given: Submission, responder: Responder[None]) -> None:
         scheduler = self._scheduler
-        if scheduler.is_ceded(given.agent):
-            responder.defer(partial(self._submit_after, partial(scheduler.require_own, given.agent), given))
+        if scheduler.is_ceded:
+            responder.defer(partial(self._submit_after, scheduler.require_own, given))
             return
         try:
             if scheduler.is_home(given.agent):

@@ -116,7 +116,6 @@ class Scheduler:
         self.tasks = self._tasks = services.tasks
         self._warn = services.warn
         self.group_of = services.group_of
-        self.is_ceded = services.view.is_ceded
         self.hosts_digest = services.view.hosts_digest
         self.awaiting_store = services.executor.awaiting_store
         self.limits = LIMITS
@@ -141,7 +140,7 @@ class Scheduler:
     def is_home(self, agent: AgentKey) -> bool:
         """Whether this process schedules the agent's messages."""
         view = self._view
-        return not self.closed and view.home(agent) == view.own and not (view.ceded and view.is_ceded(agent))
+        return not self.closed and view.home(agent) == view.own and not view.is_ceded
 
     def _home_of(self, agent: AgentKey) -> NodeId | None:
         home = self._view.home(agent)
@@ -150,7 +149,7 @@ class Scheduler:
     def is_ours(self, message: DurableMessage) -> bool:
         """Whether this process schedules the message."""
         if message.kind is Kind.EVENT and self._relay is not None:
-            return not self.closed and self._relay.is_ours(message) and not self._view.is_ceded(message.agent)
+            return not self.closed and self._relay.is_ours(message) and not self._view.is_ceded
         return self.is_home(message.agent)
 
     def passed_over(self, message: DurableMessage) -> None:
@@ -222,7 +221,7 @@ class Scheduler:
     def insert(self, job: DurableMessage, then: Callable[[Insertion], None]) -> None:
         """Store a new job unless its key is taken, and schedule it. ``then`` is called once the write has ended.
 
-        If the agent ``is_ceded``, ``require_own`` must precede this.
+        If the store ``is_ceded``, ``require_own`` must precede this.
         """
         queue = self.queue(agent_type_of(job.agent))
         self.unfinished.note(job.key, job)
@@ -261,9 +260,14 @@ class Scheduler:
             self.written(insertion.job, in_backlog=in_backlog)
         then(insertion)
 
-    async def require_own(self, agent: AgentKey) -> None:
+    @property
+    def is_ceded(self) -> bool:
+        """See ``ClusterView``."""
+        return self._view.is_ceded
+
+    async def require_own(self) -> None:
         """See ``Liveness``."""
-        await self._liveness.require_own(agent)
+        await self._liveness.require_own()
 
     def _is_here(self, agent: AgentKey) -> bool:
         """Whether this process is the agent's home, and probably its host."""

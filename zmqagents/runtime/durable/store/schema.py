@@ -193,7 +193,7 @@ ANNOUNCEMENT = RecordKind("announced/", (ANNOUNCED,), Owner.TYPE)
 SUBSCRIPTIONS = RecordKind("subscriptions/", (SUBSCRIBED,), Owner.TYPE)
 """A type's subscriptions, for the time without a host."""
 HEARTBEAT = RecordKind("heartbeat/", (HEARTBEATS,), Owner.PROCESS)
-"""Shows that a process is alive, also beyond a split."""
+"""Shows that a process is alive, also beyond a split. One record names the store's owner; see ``ownership.py``."""
 NOTICE = RecordKind("notice/", (NOTICES,), Owner.PROCESS, is_exported=False)
 """Tells the hosts that a tool has changed a message. The key ends with that of the message."""
 

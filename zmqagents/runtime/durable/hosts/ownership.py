@@ -1,0 +1,107 @@
+"""Which cluster runs the stored work if several use one store (SPEC.md section 8.4.5).
+
+Stored work doesn't name a cluster, so that a cluster can be renamed. An operator says whose it is, with a *claim*. The
+claim lies among the heartbeats, so it costs no request of its own, and earlier releases skip it as unreadable.
+
+*Rejected:* leaving the work to the cluster that came first. Nothing tells staging from a renamed cluster, or from the
+next half of a blue-green deploy.
+"""
+
+from __future__ import annotations
+
+import logging
+import shlex
+from collections.abc import Collection, Iterable, Mapping
+
+import msgspec
+
+from zmqagents.runtime.cluster.view import ClusterView
+from zmqagents.runtime.durable.store.schema import HEARTBEAT, HEARTBEATS
+from zmqagents.runtime.identities import without_uuids
+from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
+
+logger = logging.getLogger("zmqagents")
+
+CLAIM_KEY = HEARTBEAT.prefix + "owner"
+
+
+def owner_in(records: Iterable[StoredRecord | None]) -> str | None:
+    """The cluster that has claimed the store, if its claim is among these records."""
+    claim = next((record for record in records if record is not None and record.key == CLAIM_KEY), None)
+    return None if claim is None else msgspec.msgpack.decode(claim.header, type=str)
+
+
+async def set_owner(store: RecordStore, cluster: str | None) -> None:
+    """Make or move the claim; None releases it. It is never due, so no release deletes it as an expired heartbeat."""
+    claim = StoredRecord(CLAIM_KEY, 1, HEARTBEATS.name, MAX_NUMBER, msgspec.msgpack.encode(cluster))
+    await store.transact([Transaction([Write(CLAIM_KEY, None, None if cluster is None else claim)])])
+
+
+def claim_command(cluster: str) -> str:
+    """For an error's advice."""
+    return f"`zmqagents state claim {shlex.quote(cluster)}`"
+
+
+class Ownership:
+    """What the claim and the other clusters mean for this one. It maintains that in the ``ClusterView``."""
+
+    def __init__(self, view: ClusterView) -> None:
+        self._view = view
+        self._cluster = view.node.record.cluster
+        self._owner: str | None = None
+        self._others: Mapping[str, str] = {}
+        self.hosted: frozenset[str] = frozenset()
+        """The agent types of this cluster that another could host too."""
+        self.shares_with: dict[str, str] = {}
+        """By agent type: another live cluster that hosts it too, on a store that nobody has claimed."""
+
+    @property
+    def is_owner(self) -> bool:
+        """Whether this cluster has claimed the store."""
+        return self._owner == self._cluster
+
+    @property
+    def yields_to(self) -> dict[str, str]:
+        """By agent type of this cluster: the other one, to which its stored work is left."""
+        return dict.fromkeys(sorted(self.hosted), self._owner) if self._owner and self._view.is_ceded else {}
+
+    @property
+    def refusal(self) -> str:
+        """Why a cluster that ``is_ceded`` may not start, or change stored work."""
+        return (
+            f"the state store is claimed by cluster {self._owner!r}: give cluster {self._cluster!r} a store of its own,"
+            f" or move the claim with {claim_command(self._cluster)}"
+        )
+
+    def observe(self, owner: str | None, others: Mapping[str, str]) -> None:
+        """The heartbeats were read. ``others`` has, by agent type, another live cluster that hosts it."""
+        was_ceded = self._view.is_ceded
+        self._owner = owner
+        self._others = others
+        self._view.is_ceded = owner is not None and not self.is_owner
+        if self._view.is_active and self._view.is_ceded and not was_ceded:
+            logger.error("this process now leaves jobs, reminders and stored events alone, since %s", self.refusal)
+        elif was_ceded and not self._view.is_ceded:
+            logger.warning("this process runs stored work again, since no other cluster claims the state store")
+        self.hosts_changed()
+
+    def hosts_changed(self) -> None:
+        """This cluster may host other types now."""
+        self.hosted = frozenset(name for name in self._view.hosted_types() if without_uuids(name) == name)
+        self._view.foreign_types = self._others.keys() - self.hosted
+        reported = set(self.shares_with.values())
+        shared = sorted(self._others.keys() & self.hosted) if self._owner is None else []
+        self.shares_with = {name: self._others[name] for name in shared}
+        for cluster in sorted(set(self.shares_with.values()) - reported):
+            logger.error(
+                "cluster %r hosts %s on the same state store, so each cluster may run the other's jobs, reminders and"
+                " stored events. Give each its own store, and run %s on this one if it is this cluster's",
+                cluster,
+                _listed([name for name in shared if self._others[name] == cluster]),
+                claim_command(self._cluster),
+            )
+
+
+def _listed(names: Collection[str]) -> str:
+    listed = ", ".join(map(repr, list(names)[:5]))
+    return listed + (f" and {len(names) - 5} more agent types" if len(names) > 5 else "")
