@@ -6,6 +6,7 @@ time, which Redis deletes after the next period.
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 import re
 from collections.abc import Sequence
@@ -36,7 +37,8 @@ from zmqagents.state.reads import (
 )
 from zmqagents.state.records import MAX_NUMBER, StoredRecord, Transaction
 from zmqagents.state.redis_scripts import SHARED_KEYS, TAG
-from zmqagents.state.redis_topology import Address, Topology
+from zmqagents.state.redis_sentinel import Address, FailoverInProgressError, ReplicaWatch
+from zmqagents.state.redis_topology import Topology
 from zmqagents.state.server import ConfirmedRow, ServerEngine, Ticket, UnavailableError, WritesLostError, within
 from zmqagents.state.store import OUTCOMES_KEPT_S, Row, check_layout
 
@@ -62,6 +64,8 @@ class RedisStore(ServerEngine):
         super().__init__(name)
         self._topology = Topology(url)
         self._connection: Any = None
+        self._watch: ReplicaWatch | None = None
+        """Set while sentinels have named the server, and this user may read its ``ROLE``."""
         self._warned = False
 
     async def open(self) -> str:
@@ -167,6 +171,8 @@ class RedisStore(ServerEngine):
         session = (str(ticket.session), ticket.number, ticket.confirmed) if ticket else False
         expires = str((self._period() + 2) * OUTCOMES_KEPT_S)
         argument = msgpack.packb((self._identity, items, session, expires), use_bin_type=False)  # Lua's has no binary
+        if self._watch is not None:
+            await self._check_primary(self._watch)
         sent_us = self.clock.uptime_us()
         try:
             response = await self._evaluate(script, [*SHARED_KEYS, *declared], argument)
@@ -179,6 +185,26 @@ class RedisStore(ServerEngine):
         if ticket and ticket.number and self._topology.replicas:
             await self._await_replicas(self._topology.replicas)
         return result
+
+    async def _check_primary(self, watch: ReplicaWatch) -> None:
+        """Raises UnavailableError if the sentinels are replacing the server, which it doesn't know for some time."""
+        now_s = asyncio.get_running_loop().time
+        if not watch.is_due(now_s()):
+            return
+        try:
+            role = await self._optional("ROLE")
+        except _FAILURES as error:
+            raise UnavailableError(str(error), committed=False) from None
+        if role is None:
+            self._watch = None
+        elif watch.must_ask(role, now_s()):
+            try:
+                is_replaced = await self._topology.discover() != watch.address
+            except _FAILURES as error:  # without its sentinels, a primary goes on
+                is_replaced = isinstance(error, FailoverInProgressError)
+            if is_replaced:
+                raise UnavailableError("the sentinels are promoting another server", committed=False)
+            watch.has_asked(now_s())
 
     async def _await_replicas(self, wanted: int) -> None:
         try:
@@ -225,7 +251,11 @@ class RedisStore(ServerEngine):
             raise _as_store_error(error) from None
 
     async def _connect_to(self, address: Address | None) -> str:
-        return await self._topology.connect(address, self._open)
+        identity = await self._topology.connect(address, self._open)
+        if address is not None and self._topology.has_sentinels:
+            self._watch = ReplicaWatch(address)
+            await self._check_primary(self._watch)  # which notes its replicas
+        return identity
 
     async def _open(self, connection: Any) -> str:
         await self._disconnect()
@@ -266,6 +296,8 @@ class RedisStore(ServerEngine):
         risks = []
         if self._topology.has_database_name:
             risks.append("Redis databases have numbers: every name means database 0, which has data; write /0")
+        if self._topology.has_sentinels and self._watch is None:
+            risks.append("SENTINEL FAILOVER loses up to ten seconds of writes; let this user run ROLE")
         if not info:
             risks.append("this user may not run INFO; check for appendonly yes and maxmemory-policy noeviction")
         elif info.get("aof_enabled") != "1":

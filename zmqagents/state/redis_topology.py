@@ -1,6 +1,6 @@
 """Finds the Redis primary that has our keys: a single server, one that Sentinel names, or a node of a cluster.
 
-redis-py's Sentinel and cluster clients discover it. Requests then use one plain connection, because WAIT counts only
+redis-py's cluster client or the sentinels name it. Requests then use one plain connection, because WAIT counts only
 the writes of its own connection, and because retries have to go through the session (server.py).
 """
 
@@ -10,13 +10,13 @@ import inspect
 import re
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeVar
 from urllib.parse import unquote, urlsplit
 
 from redis.asyncio.cluster import ClusterNode, RedisCluster
 from redis.asyncio.connection import parse_url
 from redis.asyncio.retry import Retry
-from redis.asyncio.sentinel import MasterNotFoundError, Sentinel
+from redis.asyncio.sentinel import MasterNotFoundError
 from redis.backoff import NoBackoff
 from redis.exceptions import AuthenticationError, RedisClusterException
 from redis.exceptions import ConnectionError as RedisConnectionError
@@ -25,13 +25,13 @@ from zmqagents._secret_files import SecretFile, explain
 from zmqagents._secrets import masked
 from zmqagents.state.redis_connection import TcpConnection, TlsConnection, on_private_loop
 from zmqagents.state.redis_scripts import TAG
+from zmqagents.state.redis_sentinel import Address, FailoverInProgressError, primary_of
 from zmqagents.state.urls import replica_count
 
 T = TypeVar("T")
-Address: TypeAlias = tuple[str, int]
 
 _LOGIN = ("username", "password", "password_file")
-_DISCOVERY_S = 1.0  # for one sentinel or cluster node, before the next is asked
+_DISCOVERY_S = 1.0  # for one sentinel or cluster node
 
 
 class Topology:
@@ -60,6 +60,7 @@ class Topology:
         self._sentinel_login = {name: self._options.pop(f"sentinel_{name}", None) for name in _LOGIN}
         self._options.pop("max_connections", None)  # an option of pools
         self.replicas = replica_count(self._options.pop("replicas", "0"))
+        self.has_sentinels = kind == "sentinel"
         self.is_direct = not kind
         """Whether the URL names the server itself, which may still turn out to be a cluster node."""
         self.has_database_name = scheme != "unix" and bool(path.strip("/")) and "db" not in self._options
@@ -98,23 +99,9 @@ class Topology:
         options.update(ssl=self._is_tls, socket_timeout=_DISCOVERY_S, socket_connect_timeout=_DISCOVERY_S)
         options.update(retry=Retry(NoBackoff(), 0))
         if self._service:
-            return await on_private_loop(partial(_log_in, options | self._sentinel_login, self._ask_sentinels))
+            ask = partial(primary_of, self._service, self._seeds)
+            return await on_private_loop(partial(_log_in, options | self._sentinel_login, ask))
         return await on_private_loop(partial(_log_in, self._options | options, self._ask_cluster))
-
-    async def _ask_sentinels(self, options: dict[str, Any]) -> Address:
-        sentinel = Sentinel(self._seeds, sentinel_kwargs=options)
-        try:
-            host, port = await sentinel.discover_master(self._service)
-            return host, port
-        except MasterNotFoundError as error:
-            # Its text has the repr of each client, where some releases of redis-py include the password.
-            text = str(error)
-            for client, (host, port) in zip(sentinel.sentinels, self._seeds, strict=True):
-                text = text.replace(repr(client), f"{host}:{port}")
-            raise MasterNotFoundError(text) from None
-        finally:
-            for client in sentinel.sentinels:
-                await client.aclose()
 
     async def _ask_cluster(self, options: dict[str, Any]) -> Address:
         known = inspect.signature(RedisCluster.__init__).parameters.keys() - {"host", "port", "db"}
@@ -158,6 +145,8 @@ async def _log_in(options: dict[str, Any], attempt: Callable[[dict[str, Any]], A
 
 def _may_be_refusal(error: Exception) -> bool:
     """Whether another password could succeed."""
+    if isinstance(error, FailoverInProgressError):
+        return False
     # Discovery doesn't say reliably: a cluster client reports only the error of the last node that it tried.
     if isinstance(error, (MasterNotFoundError, RedisClusterException)):
         return True

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import random
+import signal
 import time
+from contextlib import suppress
 
 import pytest
 import redis
@@ -14,6 +16,7 @@ from tests.integration.clusters import eventually, within
 from tests.integration.stores.stored import hosting, live_row, opened, values
 from tests.replication import ClusterNode, Proxy, Sentinel, Standby, TcpRedis, lost_writes, sql
 from zmqagents.errors import StateError, StoreError
+from zmqagents.state import journal, redis_sentinel
 from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
 
 pytestmark = pytest.mark.integration
@@ -152,6 +155,14 @@ async def test_redis_replica_is_refused_as_a_store_and_awaited_on_request(monkey
 FAILURES = ["kill", pytest.param("suspend", marks=pytest.mark.soak)]
 
 
+async def form_cluster(primary, replica):
+    primary.ask("CLUSTER ADDSLOTSRANGE", 0, 16_383)
+    replica.ask("CLUSTER MEET", "127.0.0.1", primary.port, primary.bus_port)
+    await eventually(lambda: all(one.ask("CLUSTER INFO")["cluster_state"] == "ok" for one in (primary, replica)))
+    replica.ask("CLUSTER REPLICATE", primary.ask("CLUSTER MYID"))
+    await eventually(replica.is_replicating)
+
+
 def fail(server, how):
     if how == "kill":
         server.kill()
@@ -176,11 +187,7 @@ async def test_calls_follow_the_primary_that_sentinel_promotes(how):
 @pytest.mark.parametrize("how", FAILURES)
 async def test_calls_follow_a_cluster_whose_named_node_fails(how):
     with running(ClusterNode()) as primary, running(ClusterNode()) as replica:
-        primary.ask("CLUSTER ADDSLOTSRANGE", 0, 16_383)
-        replica.ask("CLUSTER MEET", "127.0.0.1", primary.port, primary.bus_port)
-        await eventually(lambda: all(one.ask("CLUSTER INFO")["cluster_state"] == "ok" for one in (primary, replica)))
-        replica.ask("CLUSTER REPLICATE", primary.ask("CLUSTER MYID"))
-        await eventually(replica.is_replicating)
+        await form_cluster(primary, replica)
         async with hosting(primary.url) as add:
             await add(5)
             await eventually(lambda: replica.ask("DBSIZE"))
@@ -205,6 +212,90 @@ async def test_calls_follow_a_lagging_standby_that_was_promoted(how):
                 fail(primary, how)
                 assert await add(1) == 10
             assert await values(standby._url) == TEN
+
+
+async def written_during(failover, url, monkeypatch):
+    """The keys of the records that were written during a planned failover, and just after it."""
+    monkeypatch.setattr(
+        journal, "MAX_BYTES", 1 << 20
+    )  # a hundred of these records, so that a repair hides no long loss
+    written = []
+    async with opened(url) as store:
+        await store.start("shop")
+
+        async def write(is_enough):
+            while not is_enough():
+                record = StoredRecord(f"job/{len(written)}", 1, "jobs", 0, bytes(10_000))
+                assert await store.transact([Transaction([Write(record.key, None, record)])]) == [True]
+                written.append(record.key)
+                await asyncio.sleep(0.005)
+
+        switching = asyncio.ensure_future(failover())
+        await write(switching.done)
+        await switching
+        count = len(written)
+        await write(lambda: len(written) > count + 200)
+    return written
+
+
+async def missing(keys, url):
+    async with opened(url) as store:
+        return [key for key, record in zip(keys, await store.get_records(keys), strict=True) if record is None]
+
+
+async def test_planned_failover_of_sentinel_loses_nothing(monkeypatch):
+    def is_ordered():
+        with suppress(redis.ResponseError):  # it has yet to inspect the replica
+            return leader.ask("SENTINEL", "FAILOVER", "shop")
+        return False
+
+    async def failover():
+        await eventually(is_ordered)
+        await eventually(lambda: replica.ask("INFO")["role"] == "master")
+
+    with running(TcpRedis()) as primary, running(TcpRedis("--replicaof", "127.0.0.1", str(primary.port))) as replica:
+        await eventually(replica.is_replicating)
+        with running(Sentinel(primary)) as other, running(Sentinel(primary)) as leader:
+            url = f"redis+sentinel://127.0.0.1:{other.port},127.0.0.1:{leader.port}/shop"
+            written = await written_during(failover, url, monkeypatch)
+        assert await missing(written, replica.url) == []
+
+
+async def test_primary_that_loses_a_replica_goes_on_without_its_sentinels():
+    with running(TcpRedis()) as primary, running(TcpRedis("--replicaof", "127.0.0.1", str(primary.port))) as replica:
+        await eventually(replica.is_replicating)
+        with running(Sentinel(primary)) as sentinel:
+            async with hosting(f"redis+sentinel://127.0.0.1:{sentinel.port}/shop") as add:
+                sentinel.kill()
+                replica.ask("REPLICAOF", "NO", "ONE")
+                await eventually(lambda: primary.ask("INFO")["connected_slaves"] == 0)
+                await asyncio.sleep(2 * redis_sentinel.CHECK_S)
+                assert await add(1) == 1
+
+
+async def test_planned_failover_of_a_cluster_loses_nothing(monkeypatch):
+    async def failover():
+        replica.ask("CLUSTER FAILOVER")
+        await eventually(lambda: replica.ask("INFO")["role"] == "master")
+
+    with running(ClusterNode()) as primary, running(ClusterNode()) as replica:
+        await form_cluster(primary, replica)
+        await eventually(lambda: "slave" in str(primary.ask("CLUSTER NODES")))
+        assert await missing(await written_during(failover, primary.url, monkeypatch), replica.url) == []
+
+
+async def test_switchover_of_postgresql_loses_nothing(monkeypatch):
+    async def switchover():
+        primary.processes()[0].send_signal(signal.SIGINT)  # a fast shutdown, which sends the standby all that it has
+        await eventually(lambda: not (primary.folder / "data/postmaster.pid").exists())
+        await asyncio.to_thread(sql, standby._url, "SELECT pg_promote()")
+
+    with running(PostgresqlServer()) as primary:
+        await values(primary._url)
+        with running(Standby(primary)) as standby:
+            await eventually(lambda: sql(primary._url, "SELECT state FROM pg_stat_replication") == [("streaming",)])
+            written = await written_during(switchover, f"{primary._url},{standby.folder}", monkeypatch)
+            assert await missing(written, standby._url) == []
 
 
 @pytest.mark.soak

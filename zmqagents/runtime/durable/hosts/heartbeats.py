@@ -333,8 +333,8 @@ class Liveness:
     def start(self, on_change: Callable[[], None], on_lapse: _OnLapse) -> None:
         """This process has joined: renew the heartbeat and watch the others, until the tasks are cancelled.
 
-        ``on_change`` is called whenever ``ClusterView.is_ceded`` or ``is_split`` has changed. ``on_lapse`` is called with
-        the first few renewals after a gap, in which others may have taken this process's work over.
+        ``on_change`` is called whenever ``ClusterView.is_ceded`` or ``is_split`` has changed. ``on_lapse`` is called
+        with the first few renewals after a gap, in which others may have taken this process's work over.
         """
         self._on_change = on_change
         self._scanned_s = -math.inf  # a scan before the join can't show a split
