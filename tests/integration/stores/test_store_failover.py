@@ -255,6 +255,8 @@ async def test_planned_failover_of_sentinel_loses_nothing(monkeypatch):
 
     with running(TcpRedis()) as primary, running(TcpRedis("--replicaof", "127.0.0.1", str(primary.port))) as replica:
         await eventually(replica.is_replicating)
+        await values(primary.url)
+        await eventually(lambda: replica.ask("DBSIZE"))  # a new replica gets no writes for up to a second
         with running(Sentinel(primary)) as other, running(Sentinel(primary)) as leader:
             url = f"redis+sentinel://127.0.0.1:{other.port},127.0.0.1:{leader.port}/shop"
             written = await written_during(failover, url, monkeypatch)

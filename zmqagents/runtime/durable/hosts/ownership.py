@@ -37,8 +37,7 @@ async def set_owner(store: RecordStore, cluster: str | None) -> None:
     await store.transact([Transaction([Write(CLAIM_KEY, None, None if cluster is None else claim)])])
 
 
-def claim_command(cluster: str) -> str:
-    """For an error's advice."""
+def _claim_command(cluster: str) -> str:
     return f"`zmqagents state claim {shlex.quote(cluster)}`"
 
 
@@ -70,7 +69,7 @@ class Ownership:
         """Why a cluster that ``is_ceded`` may not start, or change stored work."""
         return (
             f"the state store is claimed by cluster {self._owner!r}: give cluster {self._cluster!r} a store of its own,"
-            f" or move the claim with {claim_command(self._cluster)}"
+            f" or move the claim with {_claim_command(self._cluster)}"
         )
 
     def observe(self, owner: str | None, others: Mapping[str, str]) -> None:
@@ -95,10 +94,10 @@ class Ownership:
         for cluster in sorted(set(self.shares_with.values()) - reported):
             logger.error(
                 "cluster %r hosts %s on the same state store, so each cluster may run the other's jobs, reminders and"
-                " stored events. Give each its own store, and run %s on this one if it is this cluster's",
+                " stored events. Give each its own store, and name the owner of this one: %s",
                 cluster,
                 _listed([name for name in shared if self._others[name] == cluster]),
-                claim_command(self._cluster),
+                _claim_command("CLUSTER"),
             )
 
 
