@@ -126,8 +126,7 @@ class PostgresqlStore(ServerEngine):
         self._replicas = replica_count("0" if replicas is None else replicas)
         self._options = _with_defaults(url)
         self._client: Client | None = None
-        self._path = SearchPath("")
-        """Set by the first connection that finds the store."""
+        self._path = SearchPath()
         self._new_outcomes = _PURGE_AFTER  # purge at once: this process may never write that many
         self._incomplete = ""
         """Why the additions to layout 1 could not be created. The store can be read without them."""
@@ -232,11 +231,12 @@ class PostgresqlStore(ServerEngine):
         queries = {kind: QUERIES[kind](some) for kind, some in by_kind.items()}
         # Without the additions to layout 1 there are no records.
         sent = [kind for kind in queries if not self._incomplete or kind in (ListRows, GetOutcomes)]
+        set_path = self._path.setting or "NULL"
         if ticket.confirmed:
             stored_number = _SESSION_NUMBER.format(self._path.qualified("zmqagents_sessions"))
-            first = Statement(_BEFORE_READS.format(self._path.setting, stored_number), [bigint(ticket.session)])
+            first = Statement(_BEFORE_READS.format(set_path, stored_number), [bigint(ticket.session)])
         else:
-            first = Statement(_BEFORE_READS.format(self._path.setting, 0))
+            first = Statement(_BEFORE_READS.format(set_path, 0))
         sent_us = self.clock.uptime_us()
         with _as_store_errors():
             responses = await self._connected().run_together([first, *(queries[kind].statement for kind in sent)])
@@ -268,8 +268,7 @@ class PostgresqlStore(ServerEngine):
 
     async def _run(self, statement: str, *parameters: Parameter) -> list[Any]:
         with _as_store_errors():
-            _, rows = await self._connected().run_together([self._path.statement, Statement(statement, parameters)])
-        return rows
+            return await self._path.run(self._connected(), Statement(statement, parameters))
 
     # -- the connection ----------------------------------------------------------------------------------------
 
@@ -284,8 +283,7 @@ class PostgresqlStore(ServerEngine):
         with _as_store_errors():
             self._client = Client(await connect(options, autocommit=True))
             close_in_children(self._client, Client.descriptors)
-            if not self._identity:
-                self._path = await SearchPath.of(self._client)
+            await self._path.connected(self._client, is_first=not self._identity)
             self._incomplete = ""
             if statements := await self._pending_migrations():
                 await self._migrate(statements)
@@ -375,10 +373,12 @@ def _synchronous_standbys(names: str) -> int:
 
 
 @cache
-def _invocation(function: str, count: int, set_path: str) -> str:
+def _invocation(function: str, count: int, set_path: str | None) -> str:
     """Its first argument sets the search path, which thus precedes the call without a statement of its own."""
     columns = "* FROM " if function.endswith("zmqagents_claim") else ""  # the others return one, which needs no scan
-    arguments = [f"CASE WHEN {set_path} IS NOT NULL THEN $1 END", *(f"${number + 1}" for number in range(1, count))]
+    arguments = [f"${number + 1}" for number in range(count)]
+    if set_path is not None:
+        arguments[0] = f"CASE WHEN {set_path} IS NOT NULL THEN $1 END"
     return f"SELECT {columns}{function}({', '.join(arguments)})"
 
 

@@ -75,6 +75,11 @@ class Client:
         self._ready: asyncio.Future[None] | None = None
         """What the latest request has waited for."""
 
+    @property
+    def process_id(self) -> int:
+        """That of the server's process, as the other end has given it when the connection began."""
+        return self._libpq.backend_pid
+
     def descriptors(self) -> list[int]:
         """The socket, unless it is closed."""
         return [] if self._connection.closed else [self._libpq.socket]

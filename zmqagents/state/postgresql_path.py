@@ -2,18 +2,20 @@
 
 A pooler in transaction mode passes on what another client has set for its session, and pg_dump leaves an empty
 ``search_path``. Qualified names alone don't help, since the released functions name their tables without a schema. So
-each transaction sets the path that the store has found when it first connected.
+behind a pooler, each transaction sets the path that the store has found when it first connected. A direct connection
+is spared that, since it would add a fifth to the server's time for a small commit.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from typing import Any
 
 from zmqagents.state.postgresql_client import Client, Statement, texts
 
 # If it is empty on this connection, the one that the role, the database or the URL have given it counts.
-_CONFIGURED = """
-SELECT quote_literal(CASE WHEN setting IN ('', '""') THEN reset_val ELSE setting END)
+_INSPECT = """
+SELECT quote_literal(setting), quote_literal(CASE WHEN setting IN ('', '""') THEN reset_val ELSE setting END),
+    pg_backend_pid()
 FROM pg_catalog.pg_settings WHERE name = 'search_path'
 """
 
@@ -28,29 +30,35 @@ FROM unnest($1) AS given, convert_from(given, 'UTF8') AS name
 _RESOLVED = [f"zmqagents_{name}" for name in ("data", "sessions", "claim", "commit", "forget", "reinstate", "transact")]
 
 
-@dataclass
 class SearchPath:
-    """That of one store."""
+    """That of one store. Its methods raise psycopg's errors."""
 
-    setting: str
-    """An expression that sets it until the transaction ends."""
-    _schemas: dict[str, str] = field(default_factory=dict)
-    _first: str = ""
+    def __init__(self) -> None:
+        self._literal = ""
+        self._schemas: dict[str, str] = {}
+        self._first = ""
+        self.setting: str | None = None
+        """An expression that sets it until the transaction ends; None if the connection has it for certain."""
 
-    @classmethod
-    async def of(cls, client: Client) -> SearchPath:
-        """Raises psycopg's errors, as ``resolve`` does."""
-        [(literal,)] = await client.run(Statement(_CONFIGURED))
-        return cls(f"set_config('search_path', {literal}, true)")
+    async def connected(self, client: Client, *, is_first: bool) -> None:
+        """Precedes all other statements of a connection."""
+        [(present, configured, process_id)] = await client.run(Statement(_INSPECT))
+        if is_first:
+            self._literal = configured
+        is_pooled = process_id != client.process_id  # a pooler makes one up
+        must_set = is_pooled or present != self._literal
+        self.setting = f"set_config('search_path', {self._literal}, true)" if must_set else None
 
-    @property
-    def statement(self) -> Statement:
-        """Precedes any other in a transaction."""
-        return Statement(f"SELECT {self.setting}")
+    async def run(self, client: Client, statement: Statement) -> list[Any]:
+        """The rows of a statement that has this path."""
+        if self.setting is None:
+            return await client.run(statement)
+        _, rows = await client.run_together([Statement(f"SELECT {self.setting}"), statement])
+        return rows
 
     async def resolve(self, client: Client) -> None:
         """Find the schemas for ``qualified``. Each release has created its part in the one that was first then."""
-        _, rows = await client.run_together([self.statement, Statement(_SCHEMAS, [texts(_RESOLVED)])])
+        rows = await self.run(client, Statement(_SCHEMAS, [texts(_RESOLVED)]))
         self._schemas = {name: schema for name, schema, _ in rows if schema is not None}
         self._first = rows[0][2]
 
