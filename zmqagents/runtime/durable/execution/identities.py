@@ -199,9 +199,10 @@ class Identities:
 
     def _is_of_another_task(self, stored: Entry | None) -> bool:
         """Whether the task that has made the entry is here again, and is not the current one. It may be behind."""
-        maker = None if stored is None or stored.origin is None else self._origins.get(stored.origin)
+        if stored is None or stored.origin not in self._origins:
+            return False
         task = asyncio.current_task()
-        return maker is not None and task is not None and maker != self._tasks.get(task)
+        return task is not None and self._origins[stored.origin] != self._tasks.get(task)
 
     def _track_rounds(self) -> Rounds:
         self._rounds = self._rounds or Rounds(self._journal, self._owner, self._names, self._warn)
