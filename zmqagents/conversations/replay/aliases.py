@@ -10,7 +10,14 @@ from collections.abc import Collection, Iterator
 from contextlib import suppress
 from typing import Any, TypeAlias
 
-from zmqagents.conversations.replay.values import MAX_ITEMS, MUTABLE_CONTAINERS, Packed, fields_of, is_record
+from zmqagents.conversations.replay.values import (
+    MAX_ITEMS,
+    MUTABLE_CONTAINERS,
+    Packed,
+    fields_of,
+    in_fixed_order,
+    is_record,
+)
 
 Place: TypeAlias = tuple[Any, ...]
 """Keys, indexes and names of attributes, from the roots inwards."""
@@ -39,16 +46,20 @@ def aliases_in(roots: dict[str, Any], changed: Collection[Place]) -> list[tuple[
 
 
 def restore_alias(roots: dict[str, Any], place: Place, first: Place) -> None:
-    """Does nothing unless both places have equal values. Then a change was lost, which has its own warning."""
+    """Does nothing if the values differ: then a change was lost, which has its own warning."""
     with suppress(LookupError, AttributeError, TypeError):
         owner, original = _at(roots, place[:-1]), _at(roots, first)
         copy = _at(owner, place[-1:])
-        if copy is original or Packed(copy, extended=True).differs_from(Packed(original, extended=True)):
+        if copy is original or _data_of(copy) != _data_of(original):
             return
         if isinstance(owner, dict | list | deque):
             owner[place[-1]] = original
         else:
             object.__setattr__(owner, place[-1], original)
+
+
+def _data_of(value: Any) -> Any:
+    return in_fixed_order(Packed(value, extended=True).data)
 
 
 def _mutable_members(value: Any, *, is_root: bool) -> Iterator[tuple[Any, Any]]:

@@ -25,6 +25,7 @@ from zmqagents.conversations.replay.values import (
     MUTABLE_CONTAINERS,
     Packed,
     fields_of,
+    in_fixed_order,
     is_record,
     is_service,
     pack,
@@ -78,7 +79,7 @@ class _Snapshot:
 
     def digest(self) -> str:
         if self.packed is not None:
-            return digest_of(_in_fixed_order(self.packed.data))
+            return digest_of(in_fixed_order(self.packed.data))
         return digest_of({name: member.digest() for name, member in (self.members or {}).items()})
 
 
@@ -246,15 +247,3 @@ def _digests_of(value: Any, level: int) -> list[str | None]:
 
 def _member(owner: Any, name: str) -> Any:
     return owner.get(name, _ABSENT) if isinstance(owner, dict) else getattr(owner, name, _ABSENT)
-
-
-def _in_fixed_order(data: Any) -> Any:
-    """A set's order differs between processes."""
-    if isinstance(data, list):
-        return list(map(_in_fixed_order, data))
-    if not isinstance(data, dict):
-        return data
-    members = {name: _in_fixed_order(member) for name, member in data.items()}
-    if members.get("sequence") in ("set", "frozenset"):
-        members["items"].sort(key=repr)
-    return members

@@ -125,6 +125,18 @@ class Packed:
         return {"opaque": type(value).__qualname__}
 
 
+def in_fixed_order(data: Any) -> Any:
+    """A set's order differs between processes."""
+    if isinstance(data, list):
+        return list(map(in_fixed_order, data))
+    if not isinstance(data, dict):
+        return data
+    members = {name: in_fixed_order(member) for name, member in data.items()}
+    if members.get("sequence") in ("set", "frozenset"):
+        members["items"].sort(key=repr)
+    return members
+
+
 def pack(value: Any) -> Any:
     """Raises TypeError if ``unpack`` could not rebuild the value."""
     packed = Packed(value, extended=True)

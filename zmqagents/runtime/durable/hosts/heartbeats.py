@@ -139,6 +139,7 @@ class Liveness:
         self._scanned_s = -math.inf
         """When the latest successful scan started."""
         self._first_ms = 0
+        """The time of this process's first heartbeat."""
         self._written_ms = 0
         self._outage_started_ms = 0
         """When this process last wrote before its latest outage."""
