@@ -41,7 +41,7 @@ from zmqagents.protocol.wire.records import STORES_EVENTS, Phase
 from zmqagents.runtime.cluster.presence import has_withdrawn
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.core.message import DurableMessage, encode
-from zmqagents.runtime.durable.hosts.ownership import Ownership, owner_in
+from zmqagents.runtime.durable.hosts.ownership import StoreOwnership, owner_in
 from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.schema import HEARTBEAT, HEARTBEATS
 from zmqagents.runtime.durable.store.storage import by_prefix
@@ -159,7 +159,7 @@ class Liveness:
         self._legacy_waits_s: dict[int, float] = {}
         """By the version of a message: until when its runner counts as alive."""
         self._cluster = view.node.record.cluster
-        self.ownership = Ownership(view)
+        self.ownership = StoreOwnership(view)
         self._hosts_version = -1
         self._unverified: set[NodeId] = set()
         """The members with our store that were declared dead since the latest scan began. They may only be cut off."""

@@ -41,7 +41,7 @@ def _claim_command(cluster: str) -> str:
     return f"`zmqagents state claim {shlex.quote(cluster)}`"
 
 
-class Ownership:
+class StoreOwnership:
     """What the claim and the other clusters mean for this one. It maintains that in the ``ClusterView``."""
 
     def __init__(self, view: ClusterView) -> None:
