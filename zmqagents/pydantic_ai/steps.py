@@ -31,7 +31,6 @@ from pydantic_ai.tool_manager import ToolManager
 from pydantic_ai.toolsets import AbstractToolset
 
 from zmqagents.conversations import TextDelta, ToolCall, ToolResult, TurnContext, current_context
-from zmqagents.conversations.context import MAX_SETTLE_S
 from zmqagents.conversations.replay.deps import DepsWatcher
 from zmqagents.conversations.replay.values import add_services, fields_of, pack, unpack
 from zmqagents.errors import ConfigError, MessageTooLargeError
@@ -40,9 +39,9 @@ from zmqagents.pydantic_ai.approvals import ask_for
 from zmqagents.pydantic_ai.models import ModelCalls, RecordedModel
 from zmqagents.pydantic_ai.outputs import can_defer, capabilities_of, handles_deferred_calls, may_reject_text
 from zmqagents.pydantic_ai.records import SIGNALS, ToolOutcome, dump_outcome, load_outcome, outcome_without_effects
+from zmqagents.pydantic_ai.threads import ThreadedCalls
 from zmqagents.pydantic_ai.waiting import WaitableCall
 from zmqagents.runtime.durable.execution.digests import add_run_contexts
-from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
 
 T = TypeVar("T")
 
@@ -77,8 +76,7 @@ class StepRecorder(AbstractCapability[Any]):
     _has_requested: bool = field(default=False, init=False)
     _undecided: set[asyncio.Future[None]] = field(default_factory=set, init=False)
     """One for each tool call that has neither begun to run nor been replayed."""
-    _in_threads: set[asyncio.Future[None]] = field(default_factory=set, init=False)
-    """One for each running call of a synchronous tool."""
+    _threads: ThreadedCalls = field(default_factory=ThreadedCalls, init=False)
 
     def capabilities(self) -> list[AbstractCapability[Any]]:
         """What to add to the run."""
@@ -162,41 +160,26 @@ class StepRecorder(AbstractCapability[Any]):
         name = f"tool {call.tool_name} {call.tool_call_id}{' of a delegate' if self.is_delegate else ''}"
         decided: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._undecided.add(decided)
-        ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        if _is_synchronous(ctx, call.tool_name):
-            self._in_threads.add(ended)
         try:
-            outcome = await self.turn.step(
-                name,
-                execute,
-                dump=dump_outcome,
-                load=load_outcome,
-                key=call.args_as_dict(),
-                placeholder=outcome_without_effects,
-            )
-            if outcome.is_replayed and isinstance(outcome.raised, ToolRetryError) and ctx.tool_manager is not None:
-                ctx.tool_manager.failed_tools.add(call.tool_name)  # this counts the tool's retries
-            return await self._end(ctx, outcome)
-        except SIGNALS:
+            with self._threads.around(ctx, call.tool_name):
+                outcome = await self.turn.step(
+                    name,
+                    execute,
+                    dump=dump_outcome,
+                    load=load_outcome,
+                    key=call.args_as_dict(),
+                    placeholder=outcome_without_effects,
+                )
+                if outcome.is_replayed and isinstance(outcome.raised, ToolRetryError) and ctx.tool_manager is not None:
+                    ctx.tool_manager.failed_tools.add(call.tool_name)  # this counts the tool's retries
+                return await self._end(ctx, outcome)
+        except Exception as error:
+            self._decide(decided)  # the calls beside it must not wait for this one
+            if self.turn.may_be_continued and not isinstance(error, SIGNALS):
+                await self._threads.settle(name)
             raise
-        except Exception as error:  # noqa: BLE001 - raised again below
-            failure = error
         finally:
             self._decide(decided)
-            self._in_threads.discard(ended)
-            ended.cancel()
-        await self._settle(name)
-        raise failure
-
-    async def _settle(self, failed: str) -> None:
-        """A failure cancels the other calls. One in a thread would finish unrecorded, and run again in a retry."""
-        if self._in_threads and self.turn.may_be_continued:
-            _, running = await asyncio.wait(self._in_threads, timeout=MAX_SETTLE_S)
-            if running:
-                warn_of_tool_change(
-                    f"a tool was still running {MAX_SETTLE_S:g} s after {failed} had failed, so a retry repeats it:"
-                    " give it an idempotency key, or sequential=True"
-                )
 
     async def _show(self, result: ToolResult) -> None:
         try:
@@ -324,13 +307,6 @@ class _ModelRecorder(AbstractCapability[Any]):
 
     def get_wrapper_model(self, model: Model) -> Model:
         return self.recorder.recorded(model)
-
-
-def _is_synchronous(ctx: RunContext[Any], name: str) -> bool:
-    tool: Any = ((ctx.tool_manager and ctx.tool_manager.tools) or {}).get(name)
-    while hasattr(tool, "source_tool"):  # of a combined toolset
-        tool = tool.source_tool
-    return not getattr(tool, "is_async", True)
 
 
 def _runs(ctx: RunContext[Any], call: ToolCallPart) -> bool:

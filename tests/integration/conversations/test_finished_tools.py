@@ -248,7 +248,8 @@ async def test_attribute_outside_a_dictionary_is_replayed_with_its_factory(there
         assert "has lost its factory" in warnings
 
 
-async def test_tool_in_a_thread_is_not_repeated_if_a_tool_beside_it_fails(there, refunds):
+@pytest.mark.parametrize("caller", ["agent", "delegate"])
+async def test_tool_in_a_thread_is_not_repeated_if_a_tool_beside_it_fails(there, refunds, caller):
     has_begun, has_failed = threading.Event(), threading.Event()
 
     def refund() -> str:
@@ -265,7 +266,10 @@ async def test_tool_in_a_thread_is_not_repeated_if_a_tool_beside_it_fails(there,
             raise ConnectionError
         return "found"
 
-    _, warnings = await retried(there, Agent("test", tools=[refund, look_up]))
+    async def delegate() -> str:
+        return (await Agent("test", tools=[refund]).run("Refund")).output
+
+    _, warnings = await retried(there, Agent("test", tools=[refund if caller == "agent" else delegate, look_up]))
     assert (refunds, warnings) == ([7], "")
 
 

@@ -10,7 +10,8 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, TypeSubscription,
 
 from tests.integration.clusters import eventually, within
 from tests.twins.records import MemoryRecordStore
-from zmqagents import ConfigError, StateError
+from tests.unit.runtime.durable.steps.scripts import reach
+from zmqagents import ConfigError, StateError, wait_for_signal
 from zmqagents.cli.checks.cluster import ClusterSurvey, check_shared_store
 from zmqagents.runtime.durable.core.message import Body, DurableMessage, Kind, encode
 from zmqagents.runtime.durable.hosts import heartbeats
@@ -23,6 +24,8 @@ ran_in = []
 class Mailer(RoutedAgent):
     @rpc
     async def on_text(self, message: str, ctx: MessageContext) -> str:
+        if message == "when signalled":
+            await wait_for_signal("go")
         ran_in.append(self.metadata["description"])
         return ran_in[-1]
 
@@ -95,10 +98,11 @@ async def test_moved_claim_moves_the_stored_work(start, claim):
     blue, green = await start("production"), await start("staging")
     await claim("production")
     await until_ceded(green)
-    await blue.submit("invoice", mailer(), in_s=1, job_id="before")
+    await reach(await blue.submit("when signalled", mailer(), job_id="before"), "waiting")
     await claim("staging")
     await green.submit("invoice", mailer(1), job_id="after")
     await until_ceded(blue)
+    await green.job(mailer(), "before").signal("go")
     results = [await within(green.job(*job).result()) for job in ((mailer(), "before"), (mailer(1), "after"))]
     assert results == ["staging", "staging"]
 

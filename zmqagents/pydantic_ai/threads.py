@@ -1,0 +1,65 @@
+"""Holds back a tool's failure until the synchronous tools beside it have ended, also those of delegates.
+
+The failure cancels the other calls of its run. One in a thread would finish unrecorded, and run again in a retry.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any
+
+from pydantic_ai import RunContext
+
+from zmqagents.conversations.context import MAX_SETTLE_S
+from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
+
+_enclosing: ContextVar[tuple[ThreadedCalls, ...]] = ContextVar("zmqagents_pydantic_ai_enclosing_runs", default=())
+
+
+class ThreadedCalls:
+    """The running calls of synchronous tools in one run, and in the runs that its tools have started."""
+
+    def __init__(self) -> None:
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._endings: set[asyncio.Future[None]] = set()
+
+    @contextmanager
+    def around(self, ctx: RunContext[Any], tool_name: str) -> Iterator[None]:
+        """Surrounds any call of a tool, and the storing of its step."""
+        loop = self._loop = asyncio.get_running_loop()
+        # A delegate that ``run_sync`` has started has another event loop. Its thread is that of an enclosing call.
+        runs = [run for run in (*_enclosing.get(), self) if run._loop is loop]  # noqa: SLF001
+        ending = loop.create_future()
+        waiting = [run._endings for run in runs] if _is_synchronous(ctx, tool_name) else []  # noqa: SLF001
+        for endings in waiting:
+            endings.add(ending)
+        previous = _enclosing.set(tuple(runs))
+        try:
+            yield
+        finally:
+            _enclosing.reset(previous)
+            for endings in waiting:
+                endings.discard(ending)
+            ending.cancel()
+
+    async def settle(self, failed: str) -> None:
+        """Wait until none is left, as a delegate may begin another meanwhile. ``failed`` names a step."""
+        now_s = asyncio.get_running_loop().time
+        deadline_s = now_s() + MAX_SETTLE_S
+        while self._endings and now_s() < deadline_s:
+            await asyncio.wait(self._endings, timeout=deadline_s - now_s())
+        if self._endings:
+            warn_of_tool_change(
+                f"a tool was still running {MAX_SETTLE_S:g} s after {failed} had failed, so a retry repeats it:"
+                " give it an idempotency key, or sequential=True"
+            )
+
+
+def _is_synchronous(ctx: RunContext[Any], name: str) -> bool:
+    tool: Any = ((ctx.tool_manager and ctx.tool_manager.tools) or {}).get(name)
+    while hasattr(tool, "source_tool"):  # of a combined toolset
+        tool = tool.source_tool
+    return not getattr(tool, "is_async", True)
