@@ -20,6 +20,7 @@ from zmqagents.state.clock import host_now_us
 from zmqagents.state.engine import Engine, GoneError, LockedError, RejectedError, measure_queues, size_of
 from zmqagents.state.reads import GetOutcomes, GetRecords, ListQueue, ListRecords, ListRows, QueueCursor, Read
 from zmqagents.state.records import MAX_NUMBER, QueueSize, RecordStore, StoredRecord, Transaction
+from zmqagents.state.recovery import POLL_S
 from zmqagents.state.server import ServerEngine
 from zmqagents.state.store import Change, Row, Store
 
@@ -52,6 +53,8 @@ class GroupCommit(Store, RecordStore):
         self._store = store
         self.engine = store if isinstance(store, Engine) else None
         """The store, if it is a built-in one."""
+        self.recovery = store.recovery if isinstance(store, ServerEngine) else None
+        """Set if the store is a server, which can fail over."""
         self.has_records = isinstance(store, RecordStore)
         """Whether the methods of ``RecordStore`` work."""
         self._now_us = host_now_us if self.engine is None else self.engine.clock.now_us
@@ -124,6 +127,20 @@ class GroupCommit(Store, RecordStore):
         else:
             await self.claim(["@probe"])
             await self.forget(["@probe"])
+
+    async def check_session(self) -> None:
+        """Return once this process has found that it has lost no writes, or has posted them; see recovery.py."""
+        if (recovery := self.recovery) is None:
+            return
+        recovery.is_suspected = True
+        request = self.submit([Transaction(())])
+        try:
+            while not request.done() and not recovery.is_waiting:  # the request itself would wait for the asker
+                await asyncio.wait([request], timeout=POLL_S)
+        finally:
+            is_unfinished = request.cancel()
+        if not is_unfinished:
+            request.result()
 
     async def claim(self, keys: Sequence[str]) -> list[Row]:
         """As in ``Store``."""

@@ -23,6 +23,7 @@ from zmqagents._logging import get_logger
 from zmqagents._platform.forking import close_in_children
 from zmqagents.errors import StoreError
 from zmqagents.state.chunked_rows import chunk_prefix
+from zmqagents.state.confirmed import ConfirmedRow
 from zmqagents.state.engine import FullError, GoneError, LockedError, RejectedError, SeveralIdentitiesError
 from zmqagents.state.postgresql_client import Client, Parameter, Statement, bigint, bigints, byteas, texts
 from zmqagents.state.postgresql_connection import connect
@@ -41,7 +42,6 @@ from zmqagents.state.reads import GetOutcomes, ListRows, Read
 from zmqagents.state.records import Transaction
 from zmqagents.state.server import (
     SESSION_RETENTION_S,
-    ConfirmedRow,
     ServerEngine,
     Ticket,
     UnavailableError,
@@ -159,7 +159,7 @@ class PostgresqlStore(ServerEngine):
 
     async def _send_claim(self, ticket: Ticket, keys: Sequence[str]) -> list[Row]:
         rows = await self._call("zmqagents_claim", ticket, texts(keys))
-        found = {key.decode(): Row(key.decode(), version, value) for key, version, value in rows}
+        found = {key.decode(): Row(key.decode(), version, value) for key, version, value, _ in rows}
         return [found[key] for key in keys]
 
     async def _send_transactions(self, ticket: Ticket, transactions: Sequence[Transaction]) -> str:
@@ -188,14 +188,14 @@ class PostgresqlStore(ServerEngine):
         # A request without a number only checks versions, and must lock nothing; or it deletes on a full disk.
         if self._can_commit_sets and ticket.number:
             required = bigint(len(rows) + len(records) - optional)
-            [(result,)] = await self._call("zmqagents_commit", ticket, *arguments, required)
+            [(result, _)] = await self._call("zmqagents_commit", ticket, *arguments, required)
         else:
-            [(result,)] = await self._call("zmqagents_transact", ticket, *arguments)
+            [(result, _)] = await self._call("zmqagents_transact", ticket, *arguments)
         return str(result)
 
     async def _send_reinstate(self, ticket: Ticket, rows: Sequence[ConfirmedRow]) -> list[bool]:
         arrays = _columns([(row.key, row.version, row.is_claim_lost) for row in rows], texts, bigints, bigints)
-        return [is_ours for (is_ours,) in await self._call("zmqagents_reinstate", ticket, *arrays)]
+        return [is_ours for is_ours, _ in await self._call("zmqagents_reinstate", ticket, *arrays)]
 
     async def _send_forget(self, ticket: Ticket, keys: Sequence[str]) -> None:
         names = texts(keys)
@@ -255,16 +255,19 @@ class PostgresqlStore(ServerEngine):
     # -- requests ----------------------------------------------------------------------------------------------
 
     async def _call(self, function: str, ticket: Ticket, *arguments: Parameter) -> list[Any]:
+        """Each row of the result ends with the server's time."""
         if self._incomplete:
             raise StoreError(self._incomplete, committed=False)
         parameters = [*map(bigint, ticket), *arguments]
         text = _invocation(self._path.qualified(function), len(parameters), self._path.setting)
         try:
             with _as_store_errors():
-                return await self._connected().run(Statement(text, parameters))
+                rows = await self._connected().run(Statement(text, parameters))
         except FullError:
             self._new_outcomes = _PURGE_AFTER
             raise
+        self._applied_us = rows[-1][-1]
+        return rows
 
     async def _run(self, statement: str, *parameters: Parameter) -> list[Any]:
         with _as_store_errors():
@@ -375,11 +378,12 @@ def _synchronous_standbys(names: str) -> int:
 @cache
 def _invocation(function: str, count: int, set_path: str | None) -> str:
     """Its first argument sets the search path, which thus precedes the call without a statement of its own."""
-    columns = "* FROM " if function.endswith("zmqagents_claim") else ""  # the others return one, which needs no scan
     arguments = [f"${number + 1}" for number in range(count)]
     if set_path is not None:
         arguments[0] = f"CASE WHEN {set_path} IS NOT NULL THEN $1 END"
-    return f"SELECT {columns}{function}({', '.join(arguments)})"
+    call = f"{function}({', '.join(arguments)})"
+    # The time is read after the call, under its locks. Only a claim returns several columns, and needs a scan.
+    return f"SELECT *, {NOW_US} FROM {call}" if function.endswith("zmqagents_claim") else f"SELECT {call}, {NOW_US}"
 
 
 def _columns(rows: Sequence[tuple[Any, ...]], *kinds: Callable[[Any], Parameter]) -> list[Parameter]:

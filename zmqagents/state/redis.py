@@ -23,6 +23,7 @@ from zmqagents._platform.forking import close_in_children
 from zmqagents.errors import ConfigError, StoreError
 from zmqagents.state import redis_scripts as scripts
 from zmqagents.state.chunked_rows import chunk_prefix
+from zmqagents.state.confirmed import ConfirmedRow
 from zmqagents.state.engine import FullError, GoneError, RejectedError, needs_space
 from zmqagents.state.reads import (
     CountQueues,
@@ -39,7 +40,7 @@ from zmqagents.state.records import MAX_NUMBER, StoredRecord, Transaction
 from zmqagents.state.redis_scripts import SHARED_KEYS, TAG
 from zmqagents.state.redis_sentinel import Address, FailoverInProgressError, ReplicaWatch
 from zmqagents.state.redis_topology import Topology
-from zmqagents.state.server import ConfirmedRow, ServerEngine, Ticket, UnavailableError, WritesLostError, within
+from zmqagents.state.server import ServerEngine, Ticket, UnavailableError, WritesLostError, within
 from zmqagents.state.store import OUTCOMES_KEPT_S, Row, check_layout
 
 logger = get_logger()
@@ -98,13 +99,14 @@ class RedisStore(ServerEngine):
         records: list[object] = []
         declared = []
         period = self._period()
+        live = self._writes.rows
         for owner, (writes, changes) in enumerate(transactions, 1):
             for key, version, value, outcomes in changes:
                 declared.append(_row_key(key))
                 if outcomes:
                     declared.append(_outcomes_key(key, period))
                 # For a live agent's row, the script tells an eviction, which is repaired, from a takeover.
-                is_live = key in self._live and self._live[key].version == version
+                is_live = key in live and live[key].version == version
                 rows += owner, key, str(version), _or_false(value), dict(outcomes) if outcomes else False, is_live
             for key, expected, record in writes:
                 names.append(key)
@@ -179,7 +181,8 @@ class RedisStore(ServerEngine):
         except _FAILURES as error:
             raise _as_store_error(error) from None
         now_us, lost_after, result = msgpack.unpackb(response, raw=True)
-        self.clock.observe(int(now_us), sent_us)
+        self._applied_us = int(now_us)
+        self.clock.observe(self._applied_us, sent_us)
         if lost_after is not False:
             raise WritesLostError(lost_after, [key.decode() for key in result])
         if ticket and ticket.number and self._topology.replicas:

@@ -10,9 +10,10 @@ that write. A request carries its own number and the last one that was confirmed
 | lower than the confirmed | the store has lost writes               | reports its number    |
 | otherwise                | a new write                             | applies it            |
 
-So any request can be retried on a new connection, and any notices a failover, even behind a proxy that hides it. The
-process then replays its journal, and rewrites the last confirmed state of each live agent that was affected. It repairs
-nothing in a backup that was restored (restores.py): there, each live agent must load its state again.
+So any request can be retried on a new connection, and any notices a failover that has lost writes of this process, even
+behind a proxy that hides it. The cluster then replays what it has lost (recovery.py), and the process rewrites the rest
+of its live agents' states (confirmed.py). It repairs nothing in a backup that was restored (restores.py): there, each
+live agent must load its state again.
 
 *Rejected:* reading a row back after a failure, which can't rule out that the write arrives later.
 """
@@ -25,21 +26,22 @@ import itertools
 import math
 import sys
 from abc import abstractmethod
-from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from zmqagents._logging import get_logger
 from zmqagents._platform import environment
 from zmqagents._platform.threads import resolve_tcp
-from zmqagents._text import printable
 from zmqagents.errors import StoreError
+from zmqagents.state.chunks import digest_of
+from zmqagents.state.confirmed import ConfirmedRow, ConfirmedWrites
 from zmqagents.state.engine import Engine, FullError, GoneError, RejectedError
-from zmqagents.state.journal import MAX_LAG_S, TransactionLog
+from zmqagents.state.journal import MAX_LAG_S
 from zmqagents.state.reads import INTERNAL, GetOutcomes, GetRecords, Read
 from zmqagents.state.records import Transaction
+from zmqagents.state.recovery import PREVENTION, Recovery, Requests, examples, stored_rows
 from zmqagents.state.restores import NOTICE_KEY, RestoreDetector, notice
 from zmqagents.state.store import Change, Row
 
@@ -77,19 +79,6 @@ class Ticket(NamedTuple):
     confirmed: int
 
 
-@dataclass(slots=True)
-class ConfirmedRow:
-    """What the store has confirmed for a live agent, and the numbers of those requests."""
-
-    key: str
-    version: int
-    value: bytes | None
-    claimed: int
-    written: int
-    is_claim_lost: bool = False
-    """Whether the store has lost the claim too. If it hasn't, a missing row was deleted on purpose."""
-
-
 class ServerEngine(Engine):
     """The base of the Redis and PostgreSQL stores. ``name`` is for the log."""
 
@@ -101,18 +90,16 @@ class ServerEngine(Engine):
         self._session = environment.current.entropy.getrandbits(63)
         self._numbers = itertools.count(1)
         self._confirmed = 0
-        self._has_reconnected = False
+        self._applied_us = 0
+        """The server's time in the latest write, which each server sets; see ``LoggedWrite``."""
+        self._reconnections = 0
         self._written_s = -math.inf
-        self._live: dict[str, ConfirmedRow] = {}
-        self._released: set[str] = set()
-        self._journal = TransactionLog()
-        self._lost_rows: dict[str, ConfirmedRow] = {}
-        self._lost_requests: deque[list[Transaction]] = deque()
-        self._diverged: set[str] = set()
-        """Rows whose replayed transaction was refused; the later ones build on it."""
+        self._writes = ConfirmedWrites(_now_s)
+        requests = Requests(self._read, self._forgotten_us, self._reinstate_claims, self._transact_unlogged)
+        self.recovery = Recovery(name, self.clock, requests)
         self._restores = RestoreDetector()
         self._outdated: set[str] = set()
-        """Rows that were claimed before a restore. The backup may have that very version, with an older state."""
+        """Rows whose agents are ahead of the store for good. It may have that very version, with an older state."""
 
     @property
     def has_recent_writes(self) -> bool:
@@ -121,13 +108,12 @@ class ServerEngine(Engine):
 
     @property
     def _is_repairing(self) -> bool:
-        return bool(self._lost_rows or self._lost_requests)
+        return self.recovery.is_merging or bool(self._writes.lost)
 
     def release(self, key: str) -> None:
-        """The row stays repairable until the next response: a failover is a common reason for an agent to end."""
+        """As in ``Engine``."""
         super().release(key)
-        if key in self._live:
-            self._released.add(key)
+        self._writes.release(key)
 
     async def open(self) -> str:
         """As in ``Store``."""
@@ -145,18 +131,16 @@ class ServerEngine(Engine):
         rows = await self._repairing(super().claim, keys)
         self._outdated.difference_update(keys)
         for row in rows:
-            if row.key in self._held:
-                self._live[row.key] = ConfirmedRow(*row, self._confirmed, self._confirmed)
+            if (confirmed := self._writes.rows.get(row.key)) is not None:
+                confirmed.value = row.value  # whole, in place of a manifest
         return rows
 
     async def transact(self, transactions: Sequence[Transaction]) -> list[bool]:
         """As in ``RecordStore``. Without transactions, it checks that no write was lost."""
         applied = await self._repairing(self._transact_unless_outdated, transactions)
         for transaction in itertools.compress(transactions, applied):
-            for key, _, value, _ in transaction.changes:
-                if value is not None and (row := self._live.get(key)) is not None:
-                    row.value = value
-                    row.written = self._confirmed
+            if transaction.changes:
+                self._writes.changed(self._confirmed, self._applied_us, transaction)
         return applied
 
     async def read(self, reads: Sequence[Read]) -> list[Any]:
@@ -166,8 +150,7 @@ class ServerEngine(Engine):
     async def forget(self, keys: Sequence[str]) -> None:
         """As in ``Store``."""
         await self._repairing(self._forget, [*keys, *map(_alias, keys)])
-        for key in keys:
-            self._live.pop(key, None)
+        self._writes.forgot(self._confirmed, self._applied_us, keys)
         try:
             await self._retrying(self._delete_outcomes, keys)
         except StoreError as error:
@@ -179,16 +162,14 @@ class ServerEngine(Engine):
 
         It stays if a request on a broken connection may still arrive, which only the session could refuse.
         """
-        if not self._confirmed or self._has_reconnected or self._is_repairing or not self._is_connected:
+        if not self._confirmed or self._reconnections or self._is_repairing or not self._is_connected:
             return
         session = self._session
         self._session = environment.current.entropy.getrandbits(63)
         self._confirmed = 0
         self._written_s = -math.inf
-        self._journal = TransactionLog()
+        self._writes.renumber()
         self._restores = RestoreDetector()
-        for row in self._live.values():
-            row.claimed = row.written = 0
         await within(SILENCE_S, self._delete_session(session))
 
     # -- requests ----------------------------------------------------------------------------------------------
@@ -202,7 +183,10 @@ class ServerEngine(Engine):
         return await super().transact(transactions)
 
     async def _claim(self, keys: Sequence[str]) -> list[Row]:
-        return await self._send(self._send_claim, self._ticket(), keys)
+        rows = await self._send(self._send_claim, self._ticket(), keys)
+        for row in rows:
+            self._writes.claimed(self._confirmed, self._applied_us, row, is_live=row.key in self._held)
+        return rows
 
     async def _read(self, reads: Sequence[Read]) -> list[Any]:
         return await self._send(self._send_reads, self._ticket(writes=False), reads)
@@ -216,6 +200,15 @@ class ServerEngine(Engine):
             await self._send(self._send_forget, self._ticket(writes=False), keys)
 
     async def _transact(self, transactions: Sequence[Transaction]) -> list[bool]:
+        reconnections = self._reconnections
+        sent_us = self.clock.now_us()
+        applied = await self._transact_unlogged(transactions)
+        if self._reconnections > reconnections:  # the result may be a repetition, and others may have built on it
+            self._applied_us = sent_us
+        self._writes.committed(self._confirmed, self._applied_us, itertools.compress(transactions, applied))
+        return applied
+
+    async def _transact_unlogged(self, transactions: Sequence[Transaction]) -> list[bool]:
         ticket = self._ticket(writes=any(map(_writes, transactions)))
         try:
             result = await self._send(self._send_transactions, ticket, transactions)
@@ -228,12 +221,7 @@ class ServerEngine(Engine):
             if not result:
                 error.committed = False
                 raise
-        applied = [flag == "1" for flag in result]
-        committed = itertools.compress(transactions, applied)
-        # States alone need no journal: they are repaired from ``ConfirmedRow``.
-        if journaled := [one for one in committed if one.writes or any(change.outcomes for change in one.changes)]:
-            self._journal.add(ticket.number, journaled, _now_s())
-        return applied
+        return [flag == "1" for flag in result]
 
     async def _settle(self, ticket: Ticket) -> str:
         """Use up the number of a request that may still be in flight. Returns its result if it came first."""
@@ -247,7 +235,7 @@ class ServerEngine(Engine):
 
     async def _send(self, request: Callable[[Ticket, Any], Awaitable[T]], ticket: Ticket, items: Sequence[Any]) -> T:
         sent_us = self.clock.now_us()
-        result = await self._retrying(request, ticket, items)
+        result = await self._retrying(request, ticket, items, awaits_repair=True)
         self._restores.was_replaced = False
         if ticket.number:
             self._confirmed = ticket.number
@@ -255,17 +243,20 @@ class ServerEngine(Engine):
             self._restores.confirmed(ticket.number, sent_us)
         return result
 
-    async def _retrying(self, request: Callable[..., Awaitable[T]], *arguments: Any) -> T:
+    async def _retrying(self, request: Callable[..., Awaitable[T]], *arguments: Any, awaits_repair: bool = False) -> T:
         """Send a request, reconnecting if necessary. Its error says whether any attempt may have been applied."""
         is_in_doubt = False
         while True:
             was_connected = self._is_connected
             try:
+                if not was_connected:
+                    self._reconnections += 1
+                    await self._reconnect()
+                if awaits_repair and self.recovery.is_suspected:
+                    await self.recovery.await_others(partial(self._read_once, is_patient=not was_connected))
                 if was_connected:
                     result = await within(SILENCE_S, request(*arguments))
                 else:  # a server that has just accepted a connection is alive, and may take its time
-                    self._has_reconnected = True
-                    await self._reconnect()
                     result = await request(*arguments)
             except StoreError as error:
                 # A failure to connect has sent nothing. But doubt remains, whatever later attempts report.
@@ -285,34 +276,68 @@ class ServerEngine(Engine):
                 self._reconnect_deadline_s = math.inf
                 return result
 
+    async def _read_once(self, reads: Sequence[Read], *, is_patient: bool) -> list[Any]:
+        """A read that precedes another request, and so leaves no doubt about that one."""
+        reading = self._send_reads(self._ticket(writes=False), reads)
+        try:
+            return await (reading if is_patient else within(SILENCE_S, reading))
+        except StoreError as error:
+            error.committed = False
+            raise
+
     async def _reconnect(self) -> None:
+        is_first = not self._identity
         try:
             self._identity = await self._connect()
         except GoneError:
             self._restores.was_replaced = True
             raise
         self._is_connected = True
+        self.recovery.connected(is_first=is_first)
 
     # -- repair ------------------------------------------------------------------------------------------------
 
     async def _repairing(self, method: Callable[[Any], Awaitable[T]], items: Sequence[Any]) -> T:
+        loss: WritesLostError | None = None
         while True:
             try:
-                if self._is_repairing:
-                    await self._repair()
+                if loss is not None or self._is_repairing:
+                    await self._repair(loss)
                 result = await method(items)
-            except WritesLostError as loss:
-                is_eviction = bool(loss.keys)
-                if not is_eviction and await self._is_restore(loss):
-                    await self._accept_restore(loss)
-                else:
-                    self._plan_repair(loss)
+            except WritesLostError as error:
+                loss = error
             else:
-                for key in self._released:
-                    if key not in self._held:
-                        self._live.pop(key, None)
-                self._released.clear()
+                self._writes.drop_released(self._held, self.clock.now_us)
                 return result
+
+    async def _repair(self, loss: WritesLostError | None) -> None:
+        """Without ``loss``, this resumes a repair that was interrupted."""
+        try:
+            if loss is not None:
+                await self._note_loss(loss)
+            if self.recovery.is_merging:
+                await self.recovery.merge()
+            for key in self._writes.lost:
+                self.chunks.invalidate(key)
+            await self._drop_diverged_rows()
+            await self._rewrite_rows()
+        except WritesLostError:
+            raise
+        except StoreError as error:  # whatever has become of the repair, the caller's request was not sent
+            if isinstance(error, RejectedError):  # nor is it at fault
+                raise StoreError(f"the repair after a failover fails: {error}", committed=False) from None
+            error.committed = False
+            raise
+
+    async def _note_loss(self, loss: WritesLostError) -> None:
+        if loss.keys:
+            self._writes.evicted(loss.keys)
+            text = "%s has lost committed writes: it has evicted the states of %s live agents%s, which are rewritten"
+            logger.warning(text, self._name, f"{len(loss.keys):,}", examples(loss.keys))
+        elif await self._is_restore(loss):
+            await self._accept_restore(loss)
+        else:
+            await self._post_lost_writes(loss)
 
     async def _is_restore(self, loss: WritesLostError) -> bool:
         await self.close()  # connecting checks that the data is this store's, and complete
@@ -322,95 +347,89 @@ class ServerEngine(Engine):
 
     async def _accept_restore(self, loss: WritesLostError) -> None:
         """Drop all that this process remembers of the data."""
-        self._outdated.update(self._held, self._live)
-        self._live.clear()
-        self._lost_rows.clear()
-        self._lost_requests.clear()
-        self._diverged.clear()
-        self._journal = TransactionLog()
-        self._rewind(loss.number)
+        self._outdated.update(self._held, self._writes.rows)
+        self._writes = ConfirmedWrites(_now_s)
+        self.recovery.abandon()
+        self._confirmed = loss.number
+        self._restores.rewind(loss.number)
         text = "%s was restored from a backup. Later commits are lost, and %s live agents load their states again"
         logger.warning(text, self._name, f"{len(self._held):,}")
         with suppress(RejectedError, WritesLostError):  # the caller's request reports them, if they concern it
             await self._transact([notice(self.clock.now_us())])
 
-    def _rewind(self, number: int) -> None:
-        self._confirmed = number
-        self._restores.rewind(number)
+    async def _post_lost_writes(self, loss: WritesLostError) -> None:
+        """Only the post advances the session. Until it is applied, every request notices the loss again."""
+        requests = f"{self._confirmed - loss.number:,}"
+        writes = self._writes.lose_after(loss.number, self.clock.now_us())
+        text = "%s has lost committed writes, as when a lagging replica takes over: the last %s of this process"
+        logger.warning(text, self._name, requests)
+        if writes is None:
+            # Without the records that belong to them, these states would include jobs and events that run again.
+            coupled = [key for key, lost in self._writes.lost.items() if lost.row.coupled > loss.number]
+            self._give_up(coupled)
+            logger.error(
+                "%s can't be repaired in full: this process no longer remembers all of its %s lost commits. %s agents"
+                " have an older state%s, jobs may run again or not at all, and retried calls may take effect twice. %s",
+                *(self._name, requests, f"{len(coupled):,}", examples(coupled), PREVENTION),
+            )
+        self._restores.rewind(loss.number)
+        post = self.recovery.posting(f"{self._session}/{loss.number}", writes or [])
+        await self._send(self._send_transactions, self._ticket()._replace(confirmed=loss.number), [post])
 
-    def _plan_repair(self, loss: WritesLostError) -> None:
-        vanished = set(loss.keys)
-        # A row needs repair if its last write is among the lost ones, or if Redis has evicted it.
-        rows = [row for row in self._live.values() if row.written > loss.number or row.key in vanished]
-        for row in rows:
-            # The flag stays set if a second failover interrupts the repair.
-            row.is_claim_lost = row.is_claim_lost or row.claimed > loss.number
-            self._lost_rows[row.key] = row
-            self.chunks.invalidate(row.key)
-        requests = self._journal.take_after(loss.number, _now_s())
-        # These are older than any that an interrupted repair has yet to replay.
-        self._lost_requests.extendleft(reversed(requests or []))
-        self._rewind(loss.number)
-        logger.warning(
-            "%s has lost committed writes, as when a lagging replica takes over or keys are evicted. Rewriting the"
-            " states of %s live agents, unless they were forgotten or replaced: %s%s",
-            self._name,
-            f"{len(rows):,}",
-            printable(", ".join(row.key for row in rows[:5])) or "none",
-            "" if requests is not None else ". The other writes can't be repeated: calls and jobs may run twice",
-        )
+    async def _drop_diverged_rows(self) -> None:
+        """Find the live agents that have had a write refused. Their memory includes it."""
+        unchecked = {key: lost for key, lost in self._writes.lost.items() if lost.expected is not None}
+        stored = await stored_rows(self._read, list(unchecked))
+        self._give_up(row.key for row in stored if digest_of(row.value or b"") != unchecked[row.key].expected)
+        for lost in unchecked.values():
+            lost.expected = None
 
-    async def _repair(self) -> None:
-        """Restore the lost rows, then replay the lost requests. If interrupted, the next call resumes there."""
-        rows = list(self._lost_rows.values())
-        ours = await self._send(self._send_reinstate, self._ticket(), rows)
-        forgotten = await self._delete_forgotten([row for row in itertools.compress(rows, ours) if row.is_claim_lost])
-        for row, is_ours in zip(rows, ours, strict=True):
-            if not is_ours or row.key in forgotten:  # another process has claimed or forgotten it since
-                del self._lost_rows[row.key], self._live[row.key]
-            elif row.is_claim_lost:
-                row.claimed = self._confirmed
-                row.is_claim_lost = False
-        while rows := list(itertools.islice(self._lost_rows.values(), _REPAIR_ROWS)):
-            await self._transact([Transaction((), [Change(row.key, row.version, row.value)]) for row in rows])
+    def _give_up(self, keys: Iterable[str]) -> None:
+        for key in keys:
+            self._writes.drop(key)
+            self.chunks.invalidate(key)
+            if key in self._held:
+                self._outdated.add(key)
+
+    async def _rewrite_rows(self) -> None:
+        """Write the states that the replay has not, unless another process has claimed or forgotten their rows."""
+        writes = self._writes
+        writes.lost = {key: lost for key, lost in writes.lost.items() if lost.must_rewrite}
+        while rows := [lost.row for lost in itertools.islice(writes.lost.values(), _REPAIR_ROWS)]:
+            ours = await self._reinstate(rows)
+            for row in rows:
+                if row.key not in ours:
+                    writes.drop(row.key)
+                elif row.is_claim_lost:
+                    row.claimed = self._confirmed
+                    row.is_claim_lost = False
+            rows = [row for row in rows if row.key in ours]
+            await self._transact_unlogged([Transaction((), [Change(row.key, row.version, row.value)]) for row in rows])
             for row in rows:
                 row.written = self._confirmed
-                del self._lost_rows[row.key]
-        while self._lost_requests:
-            await self._replay(self._lost_requests[0])
-            self._lost_requests.popleft()
-        self._diverged.clear()
+                del writes.lost[row.key]
 
-    async def _delete_forgotten(self, reinstated: list[ConfirmedRow]) -> set[str]:
-        """Delete those of the rows again that were forgotten after their claim, and return their keys.
+    async def _reinstate_claims(self, versions: Mapping[str, int]) -> None:
+        await self._reinstate([ConfirmedRow(*claim, None, 0, 0, is_claim_lost=True) for claim in versions.items()])
 
-        The check follows the reinstatement, since another process could forget a row in between.
-        """
-        if not reinstated:
+    async def _reinstate(self, rows: list[ConfirmedRow]) -> set[str]:
+        """Restore the versions of the rows that were neither claimed nor forgotten since, and return their keys."""
+        if not rows:
             return set()
-        [markers] = await self._read([GetOutcomes([(_alias(row.key), FORGOTTEN) for row in reinstated])])
-        rows = [row for row, marker in zip(reinstated, markers, strict=True) if _version_in(marker) > row.version]
-        if rows:
-            await self._transact([Transaction((), [Change(row.key, row.version, b"")]) for row in rows])
-        return {row.key for row in rows}
+        rows = list(itertools.compress(rows, await self._send(self._send_reinstate, self._ticket(), rows)))
+        # This check follows the reinstatement, since another process could forget a row in between.
+        created = [row for row in rows if row.is_claim_lost]
+        times_us = await self._forgotten_us([row.key for row in created])
+        forgotten = [row for row, time_us in zip(created, times_us, strict=True) if time_us > row.version]
+        if forgotten:
+            await self._transact_unlogged([Transaction((), [Change(row.key, row.version, b"")]) for row in forgotten])
+        return {row.key for row in rows} - {row.key for row in forgotten}
 
-    async def _replay(self, lost: list[Transaction]) -> None:
-        """Apply transactions again, under their own conditions. The states of live agents are already rewritten."""
-
-        def adapted(change: Change) -> Change:
-            row = self._live.get(change.key)
-            # A live agent's row has its latest state already, which this older one must not overwrite.
-            return change if row is None else change._replace(version=row.version, value=None)
-
-        transactions = [
-            Transaction(writes, [adapted(change) for change in changes])
-            for writes, changes in lost
-            if self._diverged.isdisjoint(change.key for change in changes)
-        ]
-        for transaction, is_applied in zip(transactions, await self._transact(transactions), strict=True):
-            if not is_applied:
-                # Its later transactions would store states that include the refused change.
-                self._diverged.update(one.key for one in transaction.changes if one.key not in self._live)
+    async def _forgotten_us(self, keys: Sequence[str]) -> list[int]:
+        if not keys:
+            return []
+        [markers] = await self._read([GetOutcomes([(_alias(key), FORGOTTEN) for key in keys])])
+        return list(map(_version_in, markers))
 
     # -- implemented by each server; these raise only StoreError -----------------------------------------------
 

@@ -22,9 +22,9 @@ from tests.integration.stores.stored import hosting, live_row, opened, values
 from tests.replication import PgBouncer, Sentinel, TcpRedis, sql
 from zmqagents.errors import ConfigError, StateError, StoreError
 from zmqagents.state import Change
+from zmqagents.state.confirmed import ConfirmedRow
 from zmqagents.state.engine import RejectedError
 from zmqagents.state.records import StoredRecord, Transaction, Write
-from zmqagents.state.server import ConfirmedRow
 
 pytestmark = pytest.mark.integration
 

@@ -123,6 +123,7 @@ class Operation(IntEnum):
     SUBSCRIBE = 40
     UNSUBSCRIBE = 41
     CHECK_STORE = 46
+    CHECK_SESSION = 47
     SIGNAL_JOB = 48
     CHECK_SIGNALS = 49
     LIST_JOBS = 50

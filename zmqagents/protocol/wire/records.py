@@ -67,6 +67,7 @@ SUSPECTS = "suspects"  # it reports before it handles an event that has seen a c
 START_PERMITS = "permits"  # it serves RESERVE_STARTS (SPEC.md section 8.2)
 STORES_EVENTS = "events:"  # followed by the identity of the store
 REACHES_STORE = "store:"  # the same; absent while the node has lost that store (SPEC.md section 8.4.6)
+REPAIRS_STORE = "repairs:"  # the same; it serves CHECK_SESSION, also while it has lost that store
 WITHDRAWN = "withdrawn:"  # followed by an agent type that it has left to the hosts that still reach the store
 
 

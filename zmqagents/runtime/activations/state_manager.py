@@ -210,6 +210,7 @@ class StateManager:
         self._optional_store = store
         self.has_store = store is not None
         self.has_records = store is not None and store.has_records
+        self.can_fail_over = store is not None and store.recovery is not None
         self.max_bytes = max_bytes
         self._ended = ended
         self._activations: dict[AgentKey, Activation] = {}

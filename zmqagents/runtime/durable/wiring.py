@@ -36,6 +36,7 @@ from zmqagents.runtime.durable.execution.record import AttemptServices
 from zmqagents.runtime.durable.execution.warning_log import WarningLog
 from zmqagents.runtime.durable.execution.withdrawal import Withdrawal
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers
+from zmqagents.runtime.durable.hosts.failovers import SessionChecks
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.housekeeping import AgentExpiry, EventUpkeep, Housekeeper, Sweeper
 from zmqagents.runtime.durable.jobs.client import JobClient
@@ -170,6 +171,7 @@ class _Wiring:
             self._served += [*refuse_reminders(instance_id), *self._executor.handlers([])]
         else:
             stored = self._store_work(core.store)
+            self._join_repairs(core.store)
             withdrawal = None if core.config.guest else self._withdrawal(core.store)
         records = None if stored is None else stored.records
         if records is None:
@@ -242,6 +244,13 @@ class _Wiring:
         self._served += ReminderServer(core.view, self._liveness, legacy, scheduler).handlers()
         self._served += self._executor.handlers(filter(None, [self._records, legacy.scheduler.storage]))
         return StoreWork(services, store, records, legacy, self._parts)
+
+    def _join_repairs(self, store: GroupCommit) -> None:
+        core = self._core
+        if store.recovery is not None:
+            checks = SessionChecks(core.view, core.operations, store, core.catalog.states.store_identity)
+            store.recovery.ask_peers = checks.ask_peers
+            self._served += checks.handlers()
 
     def _withdrawal(self, store: GroupCommit) -> Withdrawal:
         core = self._core

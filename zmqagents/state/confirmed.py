@@ -1,0 +1,157 @@
+"""What a server has confirmed to this process, and what of that a failover has lost. It does no I/O.
+
+Writes that concern others are logged (journal.py), and replayed in order with theirs (recovery.py). A live agent's
+state is also held whole: one that was written alone needs no order, so it stays out of the log, and this process
+rewrites it after the replay. That also works if the log has overflowed, or Redis has evicted the row.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+
+from zmqagents.state.chunks import LARGE_BYTES, digest_of
+from zmqagents.state.journal import MAX_LAG_S, Claimed, Committed, Forgot, LoggedWrite, TransactionLog
+from zmqagents.state.records import Transaction
+from zmqagents.state.store import Change, Row
+
+
+@dataclass(slots=True)
+class ConfirmedRow:
+    """What the store has confirmed for a live agent, and the numbers of those requests."""
+
+    key: str
+    version: int
+    value: bytes | None
+    claimed: int
+    written: int
+    is_claim_lost: bool = False
+    """Whether the store has lost the claim too. If it hasn't, a missing row was deleted on purpose."""
+    base: bytes = b""
+    """The digest of the value that the claim has found."""
+    written_us: int = 0
+    coupled: int = 0
+    """The latest request in which the state has changed together with records, such as a job's."""
+    is_logged: bool = True
+    """Whether ``value`` is in the log, or was found by the claim."""
+
+
+@dataclass(slots=True)
+class LostRow:
+    """A live agent's row that lacks a confirmed write."""
+
+    row: ConfirmedRow
+    expected: bytes | None = None
+    """The digest of its stored value once this process's log was replayed. Any other shows that a write was refused."""
+    must_rewrite: bool = True
+
+
+class ConfirmedWrites:
+    """Those of one session. ``now_s`` is a monotonic clock."""
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
+        self._log = TransactionLog()
+        self.rows: dict[str, ConfirmedRow] = {}
+        self._released: set[str] = set()
+        self.lost: dict[str, LostRow] = {}
+        """The rows that have yet to be checked or rewritten."""
+
+    # -- what the server has applied ---------------------------------------------------------------------------
+
+    def claimed(self, number: int, at_us: int, row: Row, *, is_live: bool) -> None:
+        """``row`` is as it is stored."""
+        if (former := self.rows.pop(row.key, None)) is not None:
+            self._log_state(former, at_us)
+        base = digest_of(row.value or b"")
+        self._log.add(number, Claimed(at_us, row.key, row.version, base), self._now_s())
+        if is_live:
+            self.rows[row.key] = ConfirmedRow(*row, number, number, base=base)
+
+    def committed(self, number: int, at_us: int, transactions: Iterable[Transaction]) -> None:
+        """``transactions`` are as they are stored, with the chunks of large states."""
+        if logged := list(filter(_is_logged, transactions)):
+            self._log.add(number, Committed(at_us, logged), self._now_s())
+
+    def changed(self, number: int, at_us: int, transaction: Transaction) -> None:
+        """``transaction`` has whole states."""
+        for key, _, value, _ in transaction.changes:
+            if value is not None and (row := self.rows.get(key)) is not None:
+                row.value = value
+                row.written = number
+                row.written_us = at_us
+                row.is_logged = _is_logged(transaction)
+                if transaction.writes:
+                    row.coupled = number
+
+    def forgot(self, number: int, at_us: int, keys: Sequence[str]) -> None:
+        """Rows were deleted."""
+        self._log.add(number, Forgot(at_us, keys), self._now_s())
+        for key in keys:
+            self.rows.pop(key, None)
+
+    def release(self, key: str) -> None:
+        """The row stays repairable until the next response: a failover is a common reason for an agent to end."""
+        if key in self.rows:
+            self._released.add(key)
+
+    def drop_released(self, held: set[str], now_us: Callable[[], int]) -> None:
+        """The store has responded, and has thus lost nothing."""
+        while self._released:
+            key = self._released.pop()
+            if key not in held and (row := self.rows.pop(key, None)) is not None:
+                self._log_state(row, now_us())
+
+    def _log_state(self, row: ConfirmedRow, now_us: int) -> None:
+        """The agent's next claim builds on this state. A large one is in chunks, which are logged."""
+        is_recent = now_us - row.written_us < MAX_LAG_S * 1_000_000
+        if is_recent and not row.is_logged and len(row.value or b"") < LARGE_BYTES:
+            state = Transaction((), [Change(row.key, row.version, row.value)])
+            self._log.add(row.written, Committed(row.written_us, [state]), self._now_s())
+            row.is_logged = True
+
+    def renumber(self) -> None:
+        """A new session begins, and nothing before it will be repaired."""
+        self._log = TransactionLog()
+        for row in self.rows.values():
+            row.claimed = row.written = row.coupled = 0
+
+    # -- what it has lost --------------------------------------------------------------------------------------
+
+    def evicted(self, keys: Iterable[str]) -> None:
+        """Redis has dropped these rows."""
+        self.lost.update((key, LostRow(self.rows[key])) for key in keys)
+
+    def lose_after(self, number: int, now_us: int) -> list[LoggedWrite] | None:
+        """Add the rows of later requests to ``lost``, and return the logged writes. None if the log has overflowed.
+
+        The log retains them, since a second failover may lose their repair.
+        """
+        for key in self._released & self.rows.keys():
+            self._log_state(self.rows[key], now_us)
+        writes = self._log.after(number, self._now_s())
+        values = {
+            (change.key, change.version): change.value
+            for write in writes or ()
+            if isinstance(write, Committed)
+            for transaction in write.transactions
+            for change in transaction.changes
+            if change.value is not None
+        }
+        for row in self.rows.values():
+            if row.written > number:
+                # The flag stays set if a second failover interrupts the repair.
+                row.is_claim_lost = row.is_claim_lost or row.claimed > number
+                value = values.get((row.key, row.version))
+                expected = digest_of(value) if value is not None else row.base if row.is_claim_lost else None
+                self.lost[row.key] = LostRow(row, expected, must_rewrite=writes is None or not row.is_logged)
+        return writes
+
+    def drop(self, key: str) -> None:
+        """The row can't be repaired, or is no longer this process's."""
+        self.lost.pop(key, None)
+        self.rows.pop(key, None)
+
+
+def _is_logged(transaction: Transaction) -> bool:
+    return bool(transaction.writes) or any(change.outcomes for change in transaction.changes)

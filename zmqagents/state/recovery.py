@@ -1,0 +1,233 @@
+"""How the processes of a cluster repair a lossy failover together (SPEC.md section 8.4.6).
+
+Several processes write one job's record in turn, so none can repeat its lost writes alone. And until all are repeated,
+the store shows finished jobs as unfinished, so nobody may use it:
+
+1. A process that has lost writes *posts* its log of them in the store.
+2. It asks every peer to check its own session. A peer responds once it has posted its log or has found no loss, and
+   sends no request until the logs are gone.
+3. One process replays all logs (replay.py), and commits the result together with their deletion.
+
+A process that has lost nothing can't see a failover, only a broken connection. So after each reconnection it asks its
+peers too, before it reads anything.
+
+*Rejected:* each process retrying its own writes until their conditions hold, which can't order unconditional ones.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from typing import Any, NamedTuple, TypeAlias
+
+from zmqagents._logging import get_logger
+from zmqagents._text import printable
+from zmqagents.errors import StoreError
+from zmqagents.state.clock import StoreClock
+from zmqagents.state.journal import MAX_LAG_S, LoggedWrite, decode_log, encode_log
+from zmqagents.state.reads import ALL, INTERNAL, INTERNAL_QUEUE, GetRecords, ListRecords, ListRows, Read
+from zmqagents.state.records import StoredRecord, Transaction, Write
+from zmqagents.state.replay import Replay, in_order, keys_in
+from zmqagents.state.store import Row
+
+logger = get_logger()
+
+ASK_S = 4.0  # for peers to find the new primary, and to check their sessions
+PATIENCE_S = 20.0  # for a peer that doesn't respond, once writes are known to be lost
+TAKE_OVER_S = 2.0  # for the process whose log is the first, before others repeat its work
+POLL_S = 0.05
+MAX_WAIT_S = 5.0  # of one request, as in an outage
+PREVENTION = "Add ?replicas=N to the store's URL, so that a failover loses nothing"
+_LOGS = f"{INTERNAL}lost/"
+_PAGE = 256  # rows or records in one request
+
+Reader: TypeAlias = Callable[[Sequence[Read]], Awaitable[list[Any]]]
+
+
+class Requests(NamedTuple):
+    """What a repair asks of its store. Nothing is logged: if another failover loses it, the posted logs are back."""
+
+    read: Reader
+    """Returns rows and records as they are stored."""
+    forgotten: Callable[[Sequence[str]], Awaitable[list[int]]]
+    """The time at which each row was forgotten, or 0."""
+    reinstate: Callable[[Mapping[str, int]], Awaitable[object]]
+    """Gives rows the versions of their lost claims, unless they were claimed or forgotten since."""
+    transact: Callable[[Sequence[Transaction]], Awaitable[list[bool]]]
+
+
+async def _without_peers() -> bool:
+    return True
+
+
+class Recovery:
+    """One process's part in it. ``name`` is for the log."""
+
+    def __init__(self, name: str, clock: StoreClock, requests: Requests) -> None:
+        self._name = name
+        self._clock = clock
+        self._requests = requests
+        self.ask_peers: Callable[[], Awaitable[bool]] = _without_peers
+        """Has each peer check its session within ASK_S, and returns whether all have. A runtime sets it."""
+        self.is_suspected = False
+        """Whether others may have lost writes, so that ``await_others`` must precede the next request."""
+        self._must_ask = False
+        self.is_waiting = False
+        """Whether this process has checked its session, has posted what it has lost, and waits for the others."""
+        self._merging = ""
+        """The key of the log that this process has posted or adopted, until it is gone."""
+
+    @property
+    def is_merging(self) -> bool:
+        """Whether ``merge`` must precede the next request."""
+        return bool(self._merging)
+
+    def connected(self, *, is_first: bool) -> None:
+        """The new connection may lead to another server."""
+        self.is_suspected = True
+        self._must_ask = not is_first
+
+    # -- a process that has lost nothing -----------------------------------------------------------------------
+
+    async def await_others(self, read: Reader) -> None:
+        """Wait until no log is posted. It only reads, so a write that is in doubt can still be retried afterwards.
+
+        ``read`` checks the session, and doesn't reconnect.
+        """
+        started_s = _now_s()
+        try:
+            while self.is_suspected and not self.is_merging:
+                self.is_suspected = False  # a peer may set it again during the read
+                logs = await _posted_logs(read)
+                self.is_waiting = True
+                if self._must_ask:
+                    await self.ask_peers()
+                    self._must_ask = False
+                    self.is_suspected = True
+                elif logs and self._age_s(logs) > PATIENCE_S + 2 * ASK_S:  # whoever has posted them has ended
+                    self._merging = logs[0].key
+                elif logs:
+                    self.is_suspected = True
+                    await _pause(started_s)
+        except BaseException:
+            self.is_suspected = True
+            raise
+        finally:
+            self.is_waiting = False
+
+    # -- a process that has lost writes ------------------------------------------------------------------------
+
+    def posting(self, name: str, lost: Sequence[LoggedWrite]) -> Transaction:
+        """The transaction that posts a log under a unique name. ``merge`` must follow, even if it is in doubt."""
+        key = self._merging = _LOGS + name
+        record = StoredRecord(key, 1, INTERNAL_QUEUE, self._clock.now_ms(), b"", encode_log(lost))
+        return Transaction([Write(key, None, record)])
+
+    def abandon(self) -> None:
+        """The store was restored from a backup, which must not be repaired. Peers learn that from a notice in it."""
+        self._merging = ""
+        self.is_suspected = self._must_ask = False
+
+    async def merge(self) -> None:
+        """Return once the posted logs have been replayed, here or elsewhere. If interrupted, it can be called again."""
+        try:
+            await self._merge()
+        finally:
+            self.is_waiting = False
+        self._merging = ""
+
+    async def _merge(self) -> None:
+        started_s = _now_s()
+        complete_s = None
+        while logs := await _posted_logs(self._requests.read):
+            self.is_waiting = True
+            if complete_s is None:
+                if await self.ask_peers() or self._age_s(logs) > PATIENCE_S:
+                    complete_s = _now_s()
+                    self._must_ask = False
+                    continue  # the peers have added their logs
+            elif logs[0].key == self._merging or _now_s() >= complete_s + TAKE_OVER_S:
+                is_replayed = await self._replay([log.key for log in logs])
+                if is_replayed:
+                    continue
+            await _pause(started_s if complete_s is None else complete_s)
+
+    async def _replay(self, keys: list[str]) -> bool:
+        """False if the store has changed meanwhile, as when another process was faster."""
+        requests = self._requests
+        logs = [log for key in keys if (log := (await self._records([key]))[key]) is not None]
+        if len(logs) < len(keys):
+            return False
+        recent = [log for log in logs if self._age_s([log]) <= MAX_LAG_S]
+        writes = in_order(decode_log(log.body or b"") for log in recent)
+        row_keys, record_keys = keys_in(writes)
+        rows = await stored_rows(requests.read, row_keys)
+        forgotten = dict(zip(row_keys, await requests.forgotten(row_keys), strict=True))
+        replay = Replay(writes, rows, forgotten, await self._records(record_keys))
+        await requests.reinstate(replay.claims())
+        repairs, changes = replay.transaction()
+        deletions = [Write(log.key, log.version, None) for log in logs]
+        [is_applied] = await requests.transact([Transaction([*repairs, *deletions], changes)])
+        if is_applied:
+            self._report(replay, len(recent), len(logs) - len(recent))
+        return is_applied
+
+    async def _records(self, keys: Sequence[str]) -> dict[str, StoredRecord | None]:
+        pages = [await self._requests.read([GetRecords(page)]) for page in _pages(keys)]
+        return dict(zip(keys, (record for [page] in pages for record in page), strict=True))
+
+    def _age_s(self, logs: Sequence[StoredRecord]) -> float:
+        return (self._clock.now_ms() - min(log.due_ms for log in logs)) / 1_000
+
+    def _report(self, replay: Replay, processes: int, expired: int) -> None:
+        if expired:
+            text = "%s: the lost writes of %s processes were not repeated in time, and are discarded. %s"
+            logger.error(text, self._name, expired, PREVENTION)
+        if replay.refused or replay.refused_rows:
+            logger.error(
+                "%s can't be repaired in full: %s of %s lost transactions build on writes of a process that has ended"
+                " or didn't respond, or on data that has changed since. %s agents have an older state%s, and %s jobs"
+                " or other records are older or missing, so that work may run again or not at all. %s",
+                self._name,
+                f"{replay.refused:,}",
+                f"{replay.total:,}",
+                f"{len(replay.refused_rows):,}",
+                examples(sorted(replay.refused_rows)),
+                f"{len(replay.refused_records):,}",
+                PREVENTION,
+            )
+        else:
+            text = "%s is repaired: %s lost transactions of %s processes were repeated"
+            logger.warning(text, self._name, f"{replay.total:,}", processes)
+
+
+async def stored_rows(read: Reader, keys: Sequence[str]) -> list[Row]:
+    """The rows as they are stored. A missing one has version 0."""
+    pages = [await read([ListRows(key, "", 1) for key in page]) for page in _pages(keys)]
+    found = {row.key: row for listing in itertools.chain(*pages) for row in listing}
+    return [found.get(key) or Row(key, 0, None) for key in keys]
+
+
+def examples(keys: Sequence[str]) -> str:
+    """The first few, to follow their count in the log."""
+    return f" ({printable(', '.join(keys[:5]))})" if keys else ""
+
+
+async def _posted_logs(read: Reader) -> list[StoredRecord]:
+    [logs] = await read([ListRecords(_LOGS, "", ALL)])
+    return list(logs)
+
+
+async def _pause(started_s: float) -> None:
+    if _now_s() - started_s > MAX_WAIT_S:
+        raise StoreError("it has lost writes in a failover, and the cluster is repairing them", committed=False)
+    await asyncio.sleep(POLL_S)
+
+
+def _pages(keys: Sequence[str]) -> list[Sequence[str]]:
+    return [keys[start : start + _PAGE] for start in range(0, len(keys), _PAGE)]
+
+
+def _now_s() -> float:
+    return asyncio.get_running_loop().time()
