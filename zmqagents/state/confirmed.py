@@ -130,27 +130,48 @@ class ConfirmedWrites:
         for key in self._released & self.rows.keys():
             self._log_state(self.rows[key], now_us)
         writes = self._log.after(number, self._now_s())
-        values = {
-            (change.key, change.version): change.value
-            for write in writes or ()
-            if isinstance(write, Committed)
-            for transaction in write.transactions
-            for change in transaction.changes
-            if change.value is not None
-        }
+        digests = _final_digests(writes or ())
         for row in self.rows.values():
-            if row.written > number:
-                # The flag stays set if a second failover interrupts the repair.
-                row.is_claim_lost = row.is_claim_lost or row.claimed > number
-                value = values.get((row.key, row.version))
-                expected = digest_of(value) if value is not None else row.base if row.is_claim_lost else None
-                self.lost[row.key] = LostRow(row, expected, must_rewrite=writes is None or not row.is_logged)
+            if max(row.claimed, row.written) <= number:
+                continue
+            # The flag stays set if a second failover interrupts the repair.
+            row.is_claim_lost = row.is_claim_lost or row.claimed > number
+            if writes is None:
+                self.lost[row.key] = LostRow(row, row.base if row.claimed > number else None)
+            else:
+                self.lost[row.key] = LostRow(row, digests.get((row.key, row.version)), must_rewrite=not row.is_logged)
         return writes
+
+    def reinstated(self, number: int, key: str) -> None:
+        """A lost row has its version again."""
+        row = self.rows[key]
+        row.is_logged = False  # a rewrite follows, which another failover may lose
+        if row.is_claim_lost:
+            row.claimed = number
+            row.is_claim_lost = False
+
+    def repaired(self, key: str, rewritten: int = 0) -> None:
+        """A lost row has its state again, from the replay or from the request ``rewritten``."""
+        row = self.lost.pop(key).row
+        row.written = rewritten or row.written
+        row.is_claim_lost = False
 
     def drop(self, key: str) -> None:
         """The row can't be repaired, or is no longer this process's."""
         self.lost.pop(key, None)
         self.rows.pop(key, None)
+
+
+def _final_digests(writes: Iterable[LoggedWrite]) -> dict[tuple[str, int], bytes]:
+    """By key and version: the digest of the value that the writes leave."""
+    digests = {}
+    for write in writes:
+        if isinstance(write, Claimed):
+            digests[write.key, write.version] = write.digest
+        elif isinstance(write, Committed):
+            changes = (one for transaction in write.transactions for one in transaction.changes)
+            digests.update(((one.key, one.version), digest_of(one.value)) for one in changes if one.value is not None)
+    return digests
 
 
 def _is_logged(transaction: Transaction) -> bool:

@@ -394,20 +394,19 @@ class ServerEngine(Engine):
     async def _rewrite_rows(self) -> None:
         """Write the states that the replay has not, unless another process has claimed or forgotten their rows."""
         writes = self._writes
-        writes.lost = {key: lost for key, lost in writes.lost.items() if lost.must_rewrite}
+        for key in [key for key, lost in writes.lost.items() if not lost.must_rewrite]:
+            writes.repaired(key)
         while rows := [lost.row for lost in itertools.islice(writes.lost.values(), _REPAIR_ROWS)]:
             ours = await self._reinstate(rows)
             for row in rows:
-                if row.key not in ours:
+                if row.key in ours:
+                    writes.reinstated(self._confirmed, row.key)
+                else:
                     writes.drop(row.key)
-                elif row.is_claim_lost:
-                    row.claimed = self._confirmed
-                    row.is_claim_lost = False
             rows = [row for row in rows if row.key in ours]
             await self._transact_unlogged([Transaction((), [Change(row.key, row.version, row.value)]) for row in rows])
             for row in rows:
-                row.written = self._confirmed
-                del writes.lost[row.key]
+                writes.repaired(row.key, self._confirmed)
 
     async def _reinstate_claims(self, versions: Mapping[str, int]) -> None:
         await self._reinstate([ConfirmedRow(*claim, None, 0, 0, is_claim_lost=True) for claim in versions.items()])

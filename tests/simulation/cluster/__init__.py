@@ -6,10 +6,11 @@ without. Both runs must satisfy the oracle, finish all their work, and show the 
 ===============  ====================================================================================================
 ``kernel``       The clock, and an event loop for each process. A killed process is never run again.
 ``network``      TCP and ZMTP: latency, partitions, heartbeat timeouts and refusals.
-``store``        The product's SQL in memory, behind both kinds of engine, with outages and late writes.
+``store``        The product's SQL in memory, behind both kinds of engine, with outages, late writes and a replica.
 ``plan``         What a seed stands for, and the simpler plans that shrinking tries.
 ``fleet``        Workers under a supervisor, and clients.
 ``faults``       Injects a plan's faults, mostly between a chosen write and its response.
+``failovers``    What the oracle expects after a lagging replica has taken over.
 ``agents``       The application, in two releases. ``stories/`` has its users. Both use only the public API.
 ``office``       More of it: the examples of docs/steps.md, and the textbook workflows.
 ``oracle``       The rules, and the sentences of the manual that waive them.
@@ -23,8 +24,8 @@ The product has two seams for this: ``_platform/environment.py`` and ``ZmqAgentR
 reproducible bit for bit. Each link and each process has its own random stream, so that removing one fault from a plan
 leaves the rest of its run nearly as it was.
 
-Not simulated: libzmq, Lua and PostgreSQL's statements, failovers of the store, earlier releases of zmqagents, and agent
-frameworks. ``tools/chaos`` and the integration tests cover those on real processes.
+Not simulated: libzmq, Lua and PostgreSQL's statements, earlier releases of zmqagents, and agent frameworks.
+``tools/chaos`` and the integration tests cover those on real processes.
 
 *Rejected:* existing virtual event loops. They share one loop between all nodes, so that a crash has to cancel tasks,
 which runs their clean-up, or they shuffle ready callbacks, whose order asyncio guarantees and the scheduler relies on.

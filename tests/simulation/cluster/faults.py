@@ -12,6 +12,7 @@ from tests.simulation.cluster.plan import PARTITIONS
 from tests.simulation.cluster.store import SLOWDOWN, Outage, Trouble, text_of
 from zmqagents.runtime.durable.hosts.heartbeats import BEAT_S, LEASE_S
 
+REPAIR_S = 5.0  # for idle processes to notice a failover
 AIM_S = 2.0  # then an aimed fault strikes without its write
 
 
@@ -168,6 +169,25 @@ class Injector:
             for one in self._fleet.workers if victim is None else [worker]:
                 self._excuse_silence(fault, one)
         self._outage(Trouble.SLOW, victim, fault.for_s)
+
+    def failover(self, fault, _worker):
+        """The replica lags for a while, the primary dies, and the replica takes over."""
+        database = self._world.database
+        down_s = _chosen((0, 0.5, 3, 8), fault)
+
+        def take_over():
+            self._kernel.note("the replica takes over")
+            self._world.failovers.took_place(database.fail_over())
+            self._outage(Trouble.DOWN, None, down_s)
+
+        def lag():
+            if database.replica is None:
+                database.stop_replica()
+                self._kernel.after(fault.for_s / 4, take_over)
+
+        if self._world.plan.settings.engine == "server":
+            self._world.disturb_for(fault.for_s / 4 + down_s + REPAIR_S)
+            self._kernel.after(0, lag)  # an aimed fault strikes within a request, which a replica gets whole
 
     def _outage(self, trouble, victim, duration_s):
         self._kernel.note(f"the store is {trouble.name} for {'all' if victim is None else 'that worker'}")

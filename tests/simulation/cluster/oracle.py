@@ -27,6 +27,9 @@ TRANSIENT = (DeliveryError, StoreError, UndeliverableException)
 ROLLED_BACK = ("ledger", "shop")
 """The agent types whose jobs have ``per_agent=1``, and put their id into the state."""
 
+DESPITE_LOST_WRITES = ("state differs from outcome", "two effects on ledger", "two effects on shop", "unhandled")
+"""The starts of the rules that hold even if a failover can't be repaired."""
+
 
 class PlannedError(Exception):
     """What the application raises on purpose."""
@@ -58,6 +61,7 @@ class Waiver(Enum):
     CANCELLED_LATE = "steps.md", "If it fails, or the last step had already finished, `status().last_error` says so."
     COMPENSATED = "steps.md", "it may have compensated. The job is then a dead letter that names the step."
     LATE_REPEAT = "steps.md", "a step repeats a call after ten minutes"
+    NOT_REPAIRED = "state-stores.md", "Writes are lost for good if their process has ended or can't be reached"
 
 
 class Oracle(logging.Handler):
@@ -84,6 +88,8 @@ class Oracle(logging.Handler):
         """The ids of the failed jobs that an operator continues."""
         self.compensating = set()
         """The ids of the jobs that begin a step after an outage."""
+        self.has_lost_writes = False
+        """Whether a failover couldn't be repaired, for a reason that the manual names."""
         self._claims = Counter()
         """By the recipient and body of a stored event: how often a scheduler has taken it."""
         self._starters = {}
@@ -95,6 +101,8 @@ class Oracle(logging.Handler):
     def check(self, holds, rule, example, *, unless=None):
         if holds:
             return
+        if self.has_lost_writes and not rule.startswith(DESPITE_LOST_WRITES):
+            unless = Waiver.NOT_REPAIRED
         if unless is not None:
             self.waived[f"{rule} ({unless.name})"] += 1
         elif rule not in self.violations:
@@ -182,10 +190,20 @@ class Oracle(logging.Handler):
             if (message := self.messages.get(key)) is not None and message.kind is Kind.JOB:
                 self._check_atomic(message)
 
+    def reload(self, rows, records):
+        """The store has changed by more than one transaction of the application."""
+        self.messages.clear()
+        self.messages.update((record.key, message_of(record)) for record in records)
+        self._event_bodies.update((key, one.body) for key, one in self.messages.items() if one.kind is Kind.EVENT)
+        self.effects.clear()
+        self.effects.update((key, json.loads(value).get("ids", [])) for key, _, value in rows if value)
+        for message in self.messages.values():
+            if message.kind is Kind.JOB:
+                self._check_atomic(message)
+
     def _message_written(self, process, key, record):
         before = self.messages.pop(key, None)
         if record is None:
-            self._event_bodies.pop(key, None)
             return
         after = self.messages[key] = message_of(record)
         is_compensated = after.id in self.compensating and "may have compensated" in (after.error or "")
@@ -231,7 +249,7 @@ class Oracle(logging.Handler):
 
     def _check_outbox(self, recipient, item_id):
         """The handler whose effect was just committed has published an event."""
-        bodies = (body for key, body in self._event_bodies.items() if self.messages[key].agent == recipient)
+        bodies = (self._event_bodies.get(key, b"") for key, one in self.messages.items() if one.agent == recipient)
         is_safe = item_id in self.effects[recipient] or any(f'"{item_id}"'.encode() in body for body in bodies)
         self.check(is_safe, "event of a committed handler is only in memory", item_id)
 

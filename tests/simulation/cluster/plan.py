@@ -51,7 +51,7 @@ FAULTS = (
     *("stop", "deploy", "upgrade", "scale_up", "block", "clock_step"),
     *PARTITIONS,
     "reset",
-    *("store_down", "store_lost", "store_hangs", "store_slow", "store_full"),
+    *("store_down", "store_lost", "store_hangs", "store_slow", "store_full", "failover"),
 )
 AIMS = (
     None,
@@ -164,6 +164,8 @@ def plan_of(seed, stories=STORIES, faults=FAULTS):
     story_kinds = draw.sample(stories, min(draw.randint(1, 3), len(stories)))
     fault_kinds = draw.sample(faults, min(draw.randint(1, 4), len(faults)))
     settings = _settings(draw)
+    if "failover" in fault_kinds:
+        settings = replace(settings, engine="server")
     drawn = tuple(_story(draw, draw.choice(story_kinds), number) for number in range(draw.randint(4, 9)))
     return Plan(seed, drawn, _faults(draw, fault_kinds, drawn), settings)
 

@@ -18,10 +18,12 @@ from zmqagents.runtime.durable.store.schema import HEARTBEAT, MESSAGE
 from zmqagents.runtime.durable.store.storage import message_of
 from zmqagents.state import Row, sqlite
 from zmqagents.state.engine import FullError, needs_space
-from zmqagents.state.server import ServerEngine, UnavailableError
+from zmqagents.state.reads import ALL, GetRecords, ListRecords, ListRows
+from zmqagents.state.server import ServerEngine, UnavailableError, WritesLostError
 
 IDENTITY = "51d0c0de51d0c0de"
 SLOWDOWN = 100
+_PUT_VERSION = "INSERT INTO agents VALUES (?, ?, NULL) ON CONFLICT (key) DO UPDATE SET version = excluded.version"
 
 
 class Trouble(Enum):
@@ -40,6 +42,15 @@ class Outage(NamedTuple):
     until_s: float
 
 
+class Replica(NamedTuple):
+    """One that has stopped following."""
+
+    db: sqlite3.Connection
+    sessions: dict
+    missed: dict
+    """The processes that have written since, as its keys."""
+
+
 class Database:
     def __init__(self, kernel, latency_s):
         self.kernel = kernel
@@ -49,8 +60,35 @@ class Database:
         """The number and the result of each session's latest write."""
         self.on_commit = []
         """Called with the process and each transaction but heartbeats, before the response is sent."""
+        self.generation = 0
+        """Of the server; a failover breaks the connections to an earlier one."""
+        self.replica = None
+        self.unconfirmed = {}
+        """By process: the transactions of its latest request, until it has the response."""
+        self._stamp_us = 0
         self._db = sqlite3.connect(":memory:", isolation_level=None)
         sqlite._migrate(self._db)
+
+    def stop_replica(self):
+        self.replica = Replica(sqlite3.connect(":memory:", isolation_level=None), dict(self.sessions), {})
+        self._db.backup(self.replica.db)
+
+    def fail_over(self):
+        """Returns the processes that have lost writes."""
+        self._db, self.sessions, missed = self.replica
+        self.replica = None
+        self.generation += 1
+        return list(missed)
+
+    def stamp_us(self):
+        """No two requests take place at once."""
+        self._stamp_us = max(self._stamp_us + 1, self.now_us())
+        return self._stamp_us
+
+    def contents(self):
+        """The rows, and the records of durable messages."""
+        rows, headers = self.read([ListRows("", "", ALL), ListRecords(MESSAGE.prefix, "", ALL)])
+        return rows, *self.read([GetRecords([one.key for one in headers])])
 
     def now_us(self):
         return EPOCH_S * 1_000_000 + int(self.kernel.now_s * 1e6)
@@ -67,7 +105,7 @@ class Database:
         applied = sqlite._apply(transactions, self.now_us() // 1_000_000, self._db)
         self.kernel.record(repr((transactions, applied)).encode())
         for transaction, is_applied in zip(transactions, applied, strict=True):
-            if any(write.key.startswith(HEARTBEAT.prefix) for write in transaction.writes) or not any(transaction):
+            if not transaction.changes and all(write.key.startswith(HEARTBEAT.prefix) for write in transaction.writes):
                 continue
             if self.kernel.trace is not None:
                 self.kernel.show(f"{process.name} {'writes' if is_applied else 'IS REFUSED'} {text_of(transaction)}")
@@ -81,10 +119,17 @@ class Database:
             self._require_space(process)
         stored = [Row(*(row or (key, 0, None))) for key, row in zip(keys, found, strict=True)]
         rows = [row._replace(version=max(row.version + 1, self.now_us())) for row in stored]
-        put = "INSERT INTO agents VALUES (?, ?, NULL) ON CONFLICT (key) DO UPDATE SET version = excluded.version"
-        self._db.executemany(put, [row[:2] for row in rows])
+        self._db.executemany(_PUT_VERSION, [row[:2] for row in rows])
         self.kernel.note(f"{process.name} claims {', '.join(keys)}")
         return rows
+
+    def reinstate(self, row):
+        """As the servers do, except that nothing is forgotten during a failover."""
+        _, version, _ = self._db.execute(sqlite._GET_ROW, (row.key,)).fetchone() or (None, 0, None)
+        is_ours = version <= row.version if version else row.is_claim_lost
+        if is_ours:
+            self._db.execute(_PUT_VERSION, (row.key, row.version))
+        return is_ours
 
     def forget(self, keys):
         for table in ("agents", "outcomes"):
@@ -186,32 +231,45 @@ class ServerStore(_Connected, ServerEngine):
     def __init__(self, database):
         super().__init__("simulated server")
         self._connect_to(database, UnavailableError)
+        self._generation = None
 
     async def _connect(self):
         await self.measure_clock()
+        self._generation = self._database.generation
         return IDENTITY
 
     async def _in_session(self, ticket, work, *, repeats_result=False):
-        """The table in ``state/server.py``, without failovers."""
+        """The table in ``state/server.py``."""
+        database, generation = self._database, self._generation
 
         def checked():
-            latest, result = self._database.sessions.get(ticket.session, (0, ""))
+            if generation != database.generation:
+                raise UnavailableError("the server has gone")
+            latest, result = database.sessions.get(ticket.session, (0, ""))
+            if latest < ticket.confirmed:
+                raise WritesLostError(latest)
             if 0 < ticket.number < latest:
                 raise StoreError("the request was abandoned")
             if ticket.number and ticket.number == latest and repeats_result:
-                return result
+                return result, database.stamp_us()
             result = work()
             if ticket.number:
-                self._database.sessions[ticket.session] = ticket.number, result if repeats_result else ""
-            return result
+                database.sessions[ticket.session] = ticket.number, result if repeats_result else ""
+            if ticket.number and database.replica is not None:
+                database.replica.missed[self._process] = None
+            return result, database.stamp_us()
 
-        return await self._connection.request(checked)
+        result, self._applied_us = await self._connection.request(checked)
+        return result
 
     async def _send_transactions(self, ticket, transactions):
         def apply():
+            self._database.unconfirmed[self._process] = transactions
             return "".join("01"[is_applied] for is_applied in self._database.apply(self._process, transactions))
 
-        return await self._in_session(ticket, apply, repeats_result=True)
+        result = await self._in_session(ticket, apply, repeats_result=True)
+        self._database.unconfirmed.pop(self._process, None)
+        return result
 
     async def _send_reads(self, ticket, reads):
         return await self._in_session(ticket, lambda: self._database.read(reads))
@@ -222,10 +280,13 @@ class ServerStore(_Connected, ServerEngine):
     async def _send_forget(self, ticket, keys):
         await self._in_session(ticket, lambda: self._database.forget(keys))
 
+    async def _send_reinstate(self, ticket, rows):
+        return await self._in_session(ticket, lambda: list(map(self._database.reinstate, rows)))
+
     async def _nothing(self, *_):
         pass
 
-    _disconnect = _last_used_us = _delete_session = _delete_outcomes = _send_reinstate = _nothing
+    _disconnect = _last_used_us = _delete_session = _delete_outcomes = _nothing
 
 
 ENGINES = {"file": FileStore, "server": ServerStore}

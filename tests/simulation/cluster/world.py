@@ -9,6 +9,7 @@ from collections import defaultdict
 
 from msgspec.structs import replace
 
+from tests.simulation.cluster.failovers import Failovers
 from tests.simulation.cluster.faults import AIM_S, Injector
 from tests.simulation.cluster.fleet import Fleet
 from tests.simulation.cluster.kernel import Kernel
@@ -65,7 +66,8 @@ class World:
         self.applied = {}
         """By idempotency key: the effects of ``office.py`` on the outside world."""
         self._calm_s = WARM_S + max((fault.at_s + AIM_S for fault in plan.faults), default=0)
-        self.database.on_commit.append(self.oracle.committed)
+        self.failovers = Failovers(self)
+        self.database.on_commit.append(self.failovers.committed)
         logging.root.handlers = [self.oracle]
         logging.getLogger("zmqagents").setLevel(logging.INFO)
         scheduler.LIMITS = SMALL_QUEUES if settings.small_queues else SchedulerLimits()
