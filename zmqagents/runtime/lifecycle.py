@@ -18,6 +18,7 @@ from zmqagents.errors import ForkedProcessError, RuntimeNotStartedError
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.cluster.process import LoopEnd, enter, require_native_threads, stop_conflicting, this_process
 from zmqagents.runtime.context import caller_of, until
+from zmqagents.runtime.durable.hosts.ownership import require_unclaimed
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.inspection.statistics import StatsCollector
 from zmqagents.runtime.operations.flow_control import StartupQueue
@@ -219,7 +220,10 @@ class Lifecycle:
         try:
             await stop_conflicting(self)
             config = replace(self.config, advertise=await resolved(self.config.advertise))
-            await self._registry.catalog.states.open(config.cluster, self._hosts_read_chunks, self._wait_until_free)
+            states = self._registry.catalog.states
+            if states.has_records and not config.guest:
+                await require_unclaimed(states.store, config.cluster)
+            await states.open(config.cluster, self._hosts_read_chunks, self._wait_until_free)
             self._registry.catalog.invalidate()
             running = self.running = Services(
                 config, self._registry, self.startup_queue, ignore_unhandled=self._ignore_unhandled

@@ -39,10 +39,15 @@ TAKE_OVER_S = 2.0  # for the process whose log is the first, before others repea
 POLL_S = 0.05
 MAX_WAIT_S = 5.0  # of one request, as in an outage
 PREVENTION = "Add ?replicas=N to the store's URL, so that a failover loses nothing"
+_REPAIRING = "it has lost writes in a failover, and the cluster is repairing them"
 _LOGS = f"{INTERNAL}lost/"
 _PAGE = 256  # rows or records in one request
 
 Reader: TypeAlias = Callable[[Sequence[Read]], Awaitable[list[Any]]]
+
+
+class LogsAdoptedError(StoreError):
+    """The processes that have posted logs have ended, and this one must ``merge`` before it sends the request."""
 
 
 class Requests(NamedTuple):
@@ -105,8 +110,9 @@ class Recovery:
                     await self.ask_peers()
                     self._must_ask = False
                     self.is_suspected = True
-                elif logs and self._age_s(logs) > PATIENCE_S + 2 * ASK_S:  # whoever has posted them has ended
+                elif logs and self._age_s(logs) > PATIENCE_S + 2 * ASK_S:
                     self._merging = logs[0].key
+                    raise LogsAdoptedError(_REPAIRING, committed=False)
                 elif logs:
                     self.is_suspected = True
                     await _pause(started_s)
@@ -184,9 +190,9 @@ class Recovery:
         if expired:
             text = "%s: the lost writes of %s processes were not repeated in time, and are discarded. %s"
             logger.error(text, self._name, expired, PREVENTION)
-        if replay.refused or replay.refused_rows:
+        if replay.refused:
             logger.error(
-                "%s can't be repaired in full: %s of %s lost transactions build on writes of a process that has ended"
+                "%s can't be repaired in full: %s of %s lost writes build on those of a process that has ended"
                 " or didn't respond, or on data that has changed since. %s agents have an older state%s, and %s jobs"
                 " or other records are older or missing, so that work may run again or not at all. %s",
                 self._name,
@@ -198,7 +204,7 @@ class Recovery:
                 PREVENTION,
             )
         else:
-            text = "%s is repaired: %s lost transactions of %s processes were repeated"
+            text = "%s: repeated %s lost writes of %s processes"
             logger.warning(text, self._name, f"{replay.total:,}", processes)
 
 
@@ -221,7 +227,7 @@ async def _posted_logs(read: Reader) -> list[StoredRecord]:
 
 async def _pause(started_s: float) -> None:
     if _now_s() - started_s > MAX_WAIT_S:
-        raise StoreError("it has lost writes in a failover, and the cluster is repairing them", committed=False)
+        raise StoreError(_REPAIRING, committed=False)
     await asyncio.sleep(POLL_S)
 
 

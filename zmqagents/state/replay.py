@@ -100,7 +100,7 @@ class Replay:
         """Those that were written."""
         self.total = 0
         self.refused = 0
-        """How many transactions there were, and how many of them were not applied."""
+        """How many transactions and claims there were, and how many of them were not applied."""
         self.refused_rows: set[str] = set()
         self.refused_records: set[str] = set()
         for write in writes:
@@ -142,7 +142,9 @@ class Replay:
 
     def _claim(self, claim: Claimed) -> None:
         row = self._rows[claim.key]
+        self.total += 1
         if row.is_outranked(claim.version) or digest_of(row.value or b"") != claim.digest:
+            self.refused += 1
             self.refused_rows.add(claim.key)
         else:
             row.claimed = claim.version

@@ -41,7 +41,7 @@ from zmqagents.state.engine import Engine, FullError, GoneError, RejectedError
 from zmqagents.state.journal import MAX_LAG_S
 from zmqagents.state.reads import INTERNAL, GetOutcomes, GetRecords, Read
 from zmqagents.state.records import Transaction
-from zmqagents.state.recovery import PREVENTION, Recovery, Requests, examples, stored_rows
+from zmqagents.state.recovery import PREVENTION, LogsAdoptedError, Recovery, Requests, examples, stored_rows
 from zmqagents.state.restores import NOTICE_KEY, RestoreDetector, notice
 from zmqagents.state.store import Change, Row
 
@@ -306,6 +306,10 @@ class ServerEngine(Engine):
                 result = await method(items)
             except WritesLostError as error:
                 loss = error
+            except LogsAdoptedError as error:
+                if error.committed is None:  # an earlier attempt may have been applied, so it can't be sent anew
+                    raise
+                loss = None
             else:
                 self._writes.drop_released(self._held, self.clock.now_us)
                 return result
@@ -321,7 +325,7 @@ class ServerEngine(Engine):
                 self.chunks.invalidate(key)
             await self._drop_diverged_rows()
             await self._rewrite_rows()
-        except WritesLostError:
+        except (WritesLostError, LogsAdoptedError):
             raise
         except StoreError as error:  # whatever has become of the repair, the caller's request was not sent
             if isinstance(error, RejectedError):  # nor is it at fault

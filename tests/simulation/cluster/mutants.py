@@ -23,6 +23,7 @@ from zmqagents.runtime.durable.execution.agent_state import AgentState
 from zmqagents.runtime.durable.execution.executor import Executor
 from zmqagents.runtime.durable.execution.journal import Journal
 from zmqagents.runtime.durable.execution.scopes import Scope
+from zmqagents.runtime.durable.hosts.failovers import SessionChecks
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.store import storage
 from zmqagents.state.records import Transaction
@@ -149,6 +150,7 @@ MUTANTS = {
     "receipts_are_not_read": Mutant(Receipts, "find", resolving_to(set()), seeds("events", "kill", 11)),
     "outbox_is_not_committed": Mutant(StateManager, "attach", returning(None), seeds("events", "kill")),
     "holders_are_not_asked": Mutant(HolderAudit, "check", returning(None), saved("late_write_of_a_peer")),
+    "each_process_repairs_alone": Mutant(SessionChecks, "ask_peers", resolving_to(True), seeds("saga", "failover")),
     "entry_follows_state": Mutant(AgentState, "commit", commit_entry_afterwards, killed("order", "invoice")),
     "submit_is_not_journaled": Mutant(operations.JobOperations, "_once", draw_id, killed("window", "written")),
     "call_gets_a_random_id": Mutant(Scope, "new_call", draw_name, killed("call", "reserve")),

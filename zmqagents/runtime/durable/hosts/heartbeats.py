@@ -34,7 +34,7 @@ from msgspec.structs import replace
 from zmqagents._platform import environment
 from zmqagents._text import printable
 from zmqagents.endpoints import parse_address, parse_numeric
-from zmqagents.errors import ConfigError, StateError, StoreError
+from zmqagents.errors import StateError, StoreError
 from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, short
 from zmqagents.protocol.wire.records import STORES_EVENTS, Phase
@@ -315,11 +315,9 @@ class Liveness:
     # -- this process's heartbeat ------------------------------------------------------------------------------
 
     async def open(self) -> None:
-        """Precedes the join, after which this process can run work. Raises ConfigError if the store is another's."""
+        """Precedes the join, after which this process can run work."""
         self.ownership.hosts_changed()
         await self._exchange()
-        if self._view.is_ceded:
-            raise ConfigError(self.ownership.refusal)
 
     async def _exchange(self) -> None:
         """Write a heartbeat now, then read the others: of two clusters that start together, one sees the other."""

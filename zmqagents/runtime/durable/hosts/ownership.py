@@ -15,6 +15,7 @@ from collections.abc import Collection, Iterable, Mapping
 
 import msgspec
 
+from zmqagents.errors import ConfigError
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.store.schema import HEARTBEAT, HEARTBEATS
 from zmqagents.runtime.identities import without_uuids
@@ -35,6 +36,20 @@ async def set_owner(store: RecordStore, cluster: str | None) -> None:
     """Make or move the claim; None releases it. It is never due, so no release deletes it as an expired heartbeat."""
     claim = StoredRecord(CLAIM_KEY, 1, HEARTBEATS.name, MAX_NUMBER, msgspec.msgpack.encode(cluster))
     await store.transact([Transaction([Write(CLAIM_KEY, None, None if cluster is None else claim)])])
+
+
+async def require_unclaimed(store: RecordStore, cluster: str) -> None:
+    """Precedes a runtime's first write. Raises ConfigError if another cluster has the claim, or StoreError."""
+    owner = owner_in(await store.get_records([CLAIM_KEY]))
+    if owner not in (None, cluster):
+        raise ConfigError(_refusal(owner, cluster))
+
+
+def _refusal(owner: str | None, cluster: str) -> str:
+    return (
+        f"the state store is claimed by cluster {owner!r}: give cluster {cluster!r} a store of its own, or move the"
+        f" claim with {_claim_command(cluster)}"
+    )
 
 
 def _claim_command(cluster: str) -> str:
@@ -66,11 +81,8 @@ class StoreOwnership:
 
     @property
     def refusal(self) -> str:
-        """Why a cluster that ``is_ceded`` may not start, or change stored work."""
-        return (
-            f"the state store is claimed by cluster {self._owner!r}: give cluster {self._cluster!r} a store of its own,"
-            f" or move the claim with {_claim_command(self._cluster)}"
-        )
+        """Why a cluster that ``is_ceded`` may not change stored work."""
+        return _refusal(self._owner, self._cluster)
 
     def observe(self, owner: str | None, others: Mapping[str, str]) -> None:
         """The heartbeats were read. ``others`` has, by agent type, another live cluster that hosts it."""
@@ -78,7 +90,7 @@ class StoreOwnership:
         self._owner = owner
         self._others = others
         self._view.is_ceded = owner is not None and not self.is_owner
-        if self._view.is_active and self._view.is_ceded and not was_ceded:
+        if self._view.is_ceded and not was_ceded:
             logger.error("this process now leaves jobs, reminders and stored events alone, since %s", self.refusal)
         elif was_ceded and not self._view.is_ceded:
             logger.warning("this process runs stored work again, since no other cluster claims the state store")
