@@ -411,6 +411,8 @@ class GroupCommit(Store, RecordStore):
         return waited_s < self._timeout_s
 
     def _count_down(self, batch: list[StoreRequest], ticks: int) -> None:
+        if self.recovery is not None and self.recovery.is_replaying:
+            ticks = _TICKS
         if ticks:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(self._timeout_s / _TICKS, self._count_down, batch, ticks - 1)

@@ -36,6 +36,7 @@ logger = get_logger()
 ASK_S = 4.0  # for peers to find the new primary, and to check their sessions
 PATIENCE_S = 20.0  # for a peer that doesn't respond, once writes are known to be lost
 TAKE_OVER_S = 2.0  # for the process whose log is the first, before others repeat its work
+REPLAY_BYTES_PER_S = 1 << 20  # several times slower than a replay is; large logs extend the timeouts by this
 POLL_S = 0.05
 MAX_WAIT_S = 5.0  # of one request, as in an outage
 PREVENTION = "Add ?replicas=N to the store's URL, so that a failover loses nothing"
@@ -82,11 +83,19 @@ class Recovery:
         """Whether this process has checked its session, has posted what it has lost, and waits for the others."""
         self._merging = ""
         """The key of the log that this process has posted or adopted, until it is gone."""
+        self._complete_s: float | None = None
+        """Since when no peer is expected to post."""
+        self._replays_until_s = 0.0
 
     @property
     def is_merging(self) -> bool:
         """Whether ``merge`` must precede the next request."""
         return bool(self._merging)
+
+    @property
+    def is_replaying(self) -> bool:
+        """Whether a request is late only because this process replays large logs, which can't be done in parts."""
+        return self.is_merging and _now_s() < self._replays_until_s
 
     def connected(self, *, is_first: bool) -> None:
         """The new connection may lead to another server."""
@@ -110,7 +119,7 @@ class Recovery:
                     await self.ask_peers()
                     self._must_ask = False
                     self.is_suspected = True
-                elif logs and self._age_s(logs) > PATIENCE_S + 2 * ASK_S:
+                elif logs and self._age_s(logs) > PATIENCE_S + 2 * ASK_S + _replay_s(logs):
                     self._merging = logs[0].key
                     raise LogsAdoptedError(_REPAIRING, committed=False)
                 elif logs:
@@ -127,7 +136,9 @@ class Recovery:
     def posting(self, name: str, lost: Sequence[LoggedWrite]) -> Transaction:
         """The transaction that posts a log under a unique name. ``merge`` must follow, even if it is in doubt."""
         key = self._merging = _LOGS + name
-        record = StoredRecord(key, 1, INTERNAL_QUEUE, self._clock.now_ms(), b"", encode_log(lost))
+        self._complete_s = None
+        body = encode_log(lost)
+        record = StoredRecord(key, 1, INTERNAL_QUEUE, self._clock.now_ms(), b"%d" % len(body), body)
         return Transaction([Write(key, None, record)])
 
     def abandon(self) -> None:
@@ -142,22 +153,25 @@ class Recovery:
         finally:
             self.is_waiting = False
         self._merging = ""
+        self._complete_s = None
 
     async def _merge(self) -> None:
         started_s = _now_s()
-        complete_s = None
         while logs := await _posted_logs(self._requests.read):
+            if self._merging not in (log.key for log in logs):  # it was replayed, and these came later
+                self.is_suspected = True
+                return
             self.is_waiting = True
-            if complete_s is None:
+            if self._complete_s is None:
                 if await self.ask_peers() or self._age_s(logs) > PATIENCE_S:
-                    complete_s = _now_s()
+                    self._complete_s = started_s = _now_s()
                     self._must_ask = False
                     continue  # the peers have added their logs
-            elif logs[0].key == self._merging or _now_s() >= complete_s + TAKE_OVER_S:
-                is_replayed = await self._replay([log.key for log in logs])
-                if is_replayed:
+            elif logs[0].key == self._merging or _now_s() >= self._complete_s + TAKE_OVER_S + _replay_s(logs):
+                self._replays_until_s = _now_s() + _replay_s(logs)
+                if await self._replay([log.key for log in logs]):
                     continue
-            await _pause(started_s if complete_s is None else complete_s)
+            await _pause(started_s)
 
     async def _replay(self, keys: list[str]) -> bool:
         """False if the store has changed meanwhile, as when another process was faster."""
@@ -223,6 +237,11 @@ def examples(keys: Sequence[str]) -> str:
 async def _posted_logs(read: Reader) -> list[StoredRecord]:
     [logs] = await read([ListRecords(_LOGS, "", ALL)])
     return list(logs)
+
+
+def _replay_s(logs: Sequence[StoredRecord]) -> float:
+    """A listing lacks the bodies, so each header has the size."""
+    return sum(int(log.header) for log in logs) / REPLAY_BYTES_PER_S
 
 
 async def _pause(started_s: float) -> None:

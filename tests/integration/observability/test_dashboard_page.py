@@ -201,8 +201,8 @@ async def test_draining_lagging_withdrawn_and_split_hosts_are_reported(show):
         "a is draining: 0 handlers running, 1 agent left.",
         "a and b lag behind: browser (state version 1 of 2).",
         "c has lost the store: withdrawn from browser",
-        "d leaves stored work alone: cluster prod has claimed the store.",
-        "c shares its store: cluster stage hosts browser on it too.",
+        "d leaves stored work alone: see zmqagents state claim. Cluster prod owns the store.",
+        "c shares its store: name the owner with zmqagents state claim. Cluster stage hosts browser too",
         "d sees a split cluster: no connection with e",
     ):
         await expect(page.get_by_role("status")).to_contain_text(text)

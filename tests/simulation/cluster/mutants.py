@@ -26,6 +26,7 @@ from zmqagents.runtime.durable.execution.scopes import Scope
 from zmqagents.runtime.durable.hosts.failovers import SessionChecks
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.store import storage
+from zmqagents.state import recovery
 from zmqagents.state.records import Transaction
 
 HUNTED_SEEDS = 60
@@ -134,6 +135,10 @@ def draw_name(original):
     return lambda self, step, recipient, _message: original(self, step, recipient, operations.new_id())
 
 
+def one_log_after_another(_original):
+    return lambda logs: [write for log in logs for write in log]
+
+
 MUTANTS = {
     "outcome_follows_state": Mutant(StateManager, "commit", commit_records_afterwards, seeds("jobs", "kill")),
     "swap_ignores_version": Mutant(storage, "replacement", ignore_version, seeds("jobs", "freeze", 2)),
@@ -150,7 +155,8 @@ MUTANTS = {
     "receipts_are_not_read": Mutant(Receipts, "find", resolving_to(set()), seeds("events", "kill", 11)),
     "outbox_is_not_committed": Mutant(StateManager, "attach", returning(None), seeds("events", "kill")),
     "holders_are_not_asked": Mutant(HolderAudit, "check", returning(None), saved("late_write_of_a_peer")),
-    "each_process_repairs_alone": Mutant(SessionChecks, "ask_peers", resolving_to(True), seeds("saga", "failover")),
+    "each_process_repairs_alone": Mutant(SessionChecks, "ask_peers", resolving_to(True), seeds("saga", "failover", 12)),
+    "logs_are_not_interleaved": Mutant(recovery, "in_order", one_log_after_another, saved("lossy_failover")),
     "entry_follows_state": Mutant(AgentState, "commit", commit_entry_afterwards, killed("order", "invoice")),
     "submit_is_not_journaled": Mutant(operations.JobOperations, "_once", draw_id, killed("window", "written")),
     "call_gets_a_random_id": Mutant(Scope, "new_call", draw_name, killed("call", "reserve")),

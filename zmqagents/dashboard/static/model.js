@@ -361,10 +361,10 @@ export class Cluster {
       if (withdrawn.length) report(process, "bad", "store", ["has lost the store", "have lost the store"], `withdrawn from ${withdrawn.join(", ")} until it is reachable again.`);
       else if (stats?.store_reachable === false) report(process, "bad", "store", ["has lost the store", "have lost the store"], "persisted agents and jobs wait until it is reachable again.");
       for (const other of new Set(Object.values(stats?.yields_to ?? {}))) {
-        report(process, "bad", "ceded", ["leaves stored work alone", "leave stored work alone"], `cluster ${other} has claimed the store. Give each cluster its own, or move the claim with zmqagents state claim.`);
+        report(process, "bad", "ceded", ["leaves stored work alone", "leave stored work alone"], `see zmqagents state claim. Cluster ${other} owns the store.`);
       }
       for (const [type, other] of Object.entries(stats?.shares_with ?? {})) {
-        report(process, "bad", "shared", ["shares its store", "share their store"], `cluster ${other} hosts ${type} on it too. Give each cluster its own, and name the owner with zmqagents state claim.`);
+        report(process, "bad", "shared", ["shares its store", "share their store"], `name the owner with zmqagents state claim. Cluster ${other} hosts ${type} too, and needs a store of its own.`);
       }
       if (behind.length) report(process, "info", "behind", ["lags behind", "lag behind"], `${behind.join(", ")}.`);
     }
