@@ -142,6 +142,10 @@ class ConfirmedWrites:
                 self.lost[row.key] = LostRow(row, digests.get((row.key, row.version)), must_rewrite=not row.is_logged)
         return writes
 
+    def replicated_us(self, number: int) -> int:
+        """A store that has this request has the writes of all processes until this time."""
+        return self._log.time_of(number)
+
     def reinstated(self, number: int, key: str) -> None:
         """A lost row has its version again."""
         row = self.rows[key]

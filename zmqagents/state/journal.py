@@ -85,6 +85,11 @@ class TransactionLog:
         later = sorted((entry for entry in self._entries if entry[0] > number), key=itemgetter(0))
         return [_decode_write(encoded) for _, _, encoded in later]
 
+    def time_of(self, number: int) -> int:
+        """A time of the server's by which it had not applied any later request; 0 if unknown."""
+        earlier = [entry for entry in self._entries if entry[0] <= number]
+        return _decode_write(max(earlier)[2]).at_us if earlier else 0
+
     def _trim(self, now_s: float) -> None:
         while self._entries and (self._size_bytes > MAX_BYTES or now_s - self._entries[0][1] > MAX_LAG_S):
             number, _, encoded = self._entries.popleft()

@@ -18,8 +18,11 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections import deque
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
+
+from msgspec import msgpack
 
 from zmqagents._logging import get_logger
 from zmqagents._text import printable
@@ -42,6 +45,7 @@ MAX_WAIT_S = 5.0  # of one request, as in an outage
 PREVENTION = "Add ?replicas=N to the store's URL, so that a failover loses nothing"
 _REPAIRING = "it has lost writes in a failover, and the cluster is repairing them"
 _LOGS = f"{INTERNAL}lost/"
+_MAX_DEPARTURES = 256
 _PAGE = 256  # rows or records in one request
 
 Reader: TypeAlias = Callable[[Sequence[Read]], Awaitable[list[Any]]]
@@ -49,6 +53,14 @@ Reader: TypeAlias = Callable[[Sequence[Read]], Awaitable[list[Any]]]
 
 class LogsAdoptedError(StoreError):
     """The processes that have posted logs have ended, and this one must ``merge`` before it sends the request."""
+
+
+class _Header(NamedTuple):
+    """That of a posted log."""
+
+    size_bytes: int
+    replicated_us: int
+    """The store has lost no write from before this time."""
 
 
 class Requests(NamedTuple):
@@ -86,6 +98,8 @@ class Recovery:
         self._complete_s: float | None = None
         """Since when no peer is expected to post."""
         self._replays_until_s = 0.0
+        self._departures: deque[tuple[int, str]] = deque(maxlen=_MAX_DEPARTURES)
+        """The latest peers that have ended, with the store's time."""
 
     @property
     def is_merging(self) -> bool:
@@ -101,6 +115,10 @@ class Recovery:
         """The new connection may lead to another server."""
         self.is_suspected = True
         self._must_ask = not is_first
+
+    def peer_ended(self, label: str) -> None:
+        """Nobody can repeat its writes, or even tell whether some are lost."""
+        self._departures.append((self._clock.now_us(), label))
 
     # -- a process that has lost nothing -----------------------------------------------------------------------
 
@@ -133,12 +151,13 @@ class Recovery:
 
     # -- a process that has lost writes ------------------------------------------------------------------------
 
-    def posting(self, name: str, lost: Sequence[LoggedWrite]) -> Transaction:
+    def posting(self, name: str, lost: Sequence[LoggedWrite], replicated_us: int) -> Transaction:
         """The transaction that posts a log under a unique name. ``merge`` must follow, even if it is in doubt."""
         key = self._merging = _LOGS + name
         self._complete_s = None
         body = encode_log(lost)
-        record = StoredRecord(key, 1, INTERNAL_QUEUE, self._clock.now_ms(), b"%d" % len(body), body)
+        header = msgpack.encode(_Header(len(body), replicated_us))
+        record = StoredRecord(key, 1, INTERNAL_QUEUE, self._clock.now_ms(), header, body)
         return Transaction([Write(key, None, record)])
 
     def abandon(self) -> None:
@@ -191,6 +210,7 @@ class Recovery:
         [is_applied] = await requests.transact([Transaction([*repairs, *deletions], changes)])
         if is_applied:
             self._report(replay, len(recent), len(logs) - len(recent))
+            self._report_departures(max(_header_of(log).replicated_us for log in logs))
         return is_applied
 
     async def _records(self, keys: Sequence[str]) -> dict[str, StoredRecord | None]:
@@ -221,6 +241,15 @@ class Recovery:
             text = "%s: repeated %s lost writes of %s processes"
             logger.warning(text, self._name, f"{replay.total:,}", processes)
 
+    def _report_departures(self, replicated_us: int) -> None:
+        since_us = max(replicated_us, self._clock.now_us() - int(MAX_LAG_S * 1_000_000))
+        if ended := [label for at_us, label in self._departures if at_us > since_us]:
+            logger.error(
+                "%s may still lack writes: %s processes%s have ended since about the last write that it has, and theirs"
+                " can't be repeated. Their latest calls, jobs and events may be missing, or run again. %s",
+                *(self._name, len(ended), examples(ended), PREVENTION),
+            )
+
 
 async def stored_rows(read: Reader, keys: Sequence[str]) -> list[Row]:
     """The rows as they are stored. A missing one has version 0."""
@@ -240,8 +269,11 @@ async def _posted_logs(read: Reader) -> list[StoredRecord]:
 
 
 def _replay_s(logs: Sequence[StoredRecord]) -> float:
-    """A listing lacks the bodies, so each header has the size."""
-    return sum(int(log.header) for log in logs) / REPLAY_BYTES_PER_S
+    return sum(_header_of(log).size_bytes for log in logs) / REPLAY_BYTES_PER_S
+
+
+def _header_of(log: StoredRecord) -> _Header:
+    return msgpack.decode(log.header, type=_Header)
 
 
 async def _pause(started_s: float) -> None:

@@ -365,7 +365,7 @@ class ServerEngine(Engine):
         """Only the post advances the session. Until it is applied, every request notices the loss again."""
         requests = f"{self._confirmed - loss.number:,}"
         writes = self._writes.lose_after(loss.number, self.clock.now_us())
-        text = "%s has lost committed writes, as when a lagging replica takes over: the last %s of this process"
+        text = "%s has lost committed writes, as when a lagging replica takes over: this process's last %s requests"
         logger.warning(text, self._name, requests)
         if writes is None:
             # Without the records that belong to them, these states would include jobs and events that run again.
@@ -377,7 +377,8 @@ class ServerEngine(Engine):
                 *(self._name, requests, f"{len(coupled):,}", examples(coupled), PREVENTION),
             )
         self._restores.rewind(loss.number)
-        post = self.recovery.posting(f"{self._session}/{loss.number}", writes or [])
+        replicated_us = self._writes.replicated_us(loss.number)
+        post = self.recovery.posting(f"{self._session}/{loss.number}", writes or [], replicated_us)
         await self._send(self._send_transactions, self._ticket()._replace(confirmed=loss.number), [post])
 
     async def _drop_diverged_rows(self) -> None:

@@ -66,7 +66,7 @@ async def shop_and_warehouse(url, parcels):
         async with warehouse:
             await shop.wait_for_agents("packer")
             await warehouse.wait_for_agents("customer")
-            yield shop
+            yield shop, warehouse
 
 
 def errors_in(caplog):
@@ -76,7 +76,7 @@ def errors_in(caplog):
 async def test_jobs_that_two_workers_have_written_stay_ended(url, caplog):
     parcels = []
     customers = [AgentId("customer", key) for key in "abc"]
-    async with shop_and_warehouse(url, parcels) as shop:
+    async with shop_and_warehouse(url, parcels) as (shop, _):
         with lost_writes(url):
             cancelled = await shop.submit("sold out", customers[0])
             jobs = [await shop.submit("tea", customer) for customer in customers]
@@ -88,6 +88,17 @@ async def test_jobs_that_two_workers_have_written_stay_ended(url, caplog):
     assert sorted(parcels) == ["a", "b", "c"]
     assert await values(url) == {str(customer): b'{"orders": 1}' for customer in customers}
     assert errors_in(caplog) == []
+
+
+async def test_worker_that_has_ended_with_its_lost_writes_is_reported(redis_server, caplog):
+    url = redis_server.fresh_url()
+    async with shop_and_warehouse(url, []) as (shop, warehouse):
+        with lost_writes(url):
+            await shop.send_message("", AgentId("customer", "a"))
+            await warehouse.stop()
+        await eventually(lambda: errors_in(caplog))
+    [error] = errors_in(caplog)
+    assert f"1 processes ({warehouse.config.instance_id}) have ended" in error
 
 
 def job(version, state):

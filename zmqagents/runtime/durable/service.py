@@ -20,6 +20,7 @@ from zmqagents.runtime.durable.execution.executor import Executor
 from zmqagents.runtime.durable.execution.handler import current_attempt
 from zmqagents.runtime.durable.execution.parts import PartBuffers
 from zmqagents.runtime.durable.execution.withdrawal import Withdrawal
+from zmqagents.runtime.durable.hosts.failovers import SessionChecks
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.housekeeping import AgentExpiry, EventUpkeep, Housekeeper, Sweeper
 from zmqagents.runtime.durable.jobs.client import JobClient
@@ -216,6 +217,8 @@ class DurableService:
     """None without a store."""
     withdrawal: Withdrawal | None
     """None without a store, and in a guest."""
+    session_checks: SessionChecks | None
+    """None unless the store is a server."""
     served: list[Handler]
     """The operation handlers of its parts."""
     delete_instance: Callable[[AgentKey], Awaitable[None]]
@@ -253,8 +256,10 @@ class DurableService:
             self.withdrawal.start()
 
     def hosts_changed(self) -> None:
-        """Our registrations or the hosts have changed."""
+        """Our registrations or the hosts have changed, or the store's owner."""
         self.liveness.hosts_changed()
+        if self.view.is_ceded:
+            self.executor.return_unstarted()
         if self.stored is not None:
             self.stored.hosts_changed()
         self.expiry.poll()
@@ -263,6 +268,8 @@ class DurableService:
         """A member has joined, changed or gone."""
         self.events.member_changed(change)
         self.liveness.member_changed(change)
+        if self.session_checks is not None:
+            self.session_checks.member_changed(change)
 
     def close(self) -> None:
         """The runtime begins to stop: start nothing more."""

@@ -167,11 +167,12 @@ class _Wiring:
         instance_id = core.view.node.record.instance_id
         stored = None
         withdrawal = None
+        session_checks = None
         if core.store is None:
             self._served += [*refuse_reminders(instance_id), *self._executor.handlers([])]
         else:
             stored = self._store_work(core.store)
-            self._join_repairs(core.store)
+            session_checks = self._session_checks(core.store)
             withdrawal = None if core.config.guest else self._withdrawal(core.store)
         records = None if stored is None else stored.records
         if records is None:
@@ -191,6 +192,7 @@ class _Wiring:
             expiry=AgentExpiry(self._housekeeper, core.view, core.catalog, core.drop),
             stored=stored,
             withdrawal=withdrawal,
+            session_checks=session_checks,
             served=self._served,
             delete_instance=core.delete_instance,
         )
@@ -245,12 +247,14 @@ class _Wiring:
         self._served += self._executor.handlers(filter(None, [self._records, legacy.scheduler.storage]))
         return StoreWork(services, store, records, legacy, self._parts)
 
-    def _join_repairs(self, store: GroupCommit) -> None:
+    def _session_checks(self, store: GroupCommit) -> SessionChecks | None:
         core = self._core
-        if store.recovery is not None:
-            checks = SessionChecks(core.view, core.operations, store, core.catalog.states.store_identity)
-            store.recovery.ask_peers = checks.ask_peers
-            self._served += checks.handlers()
+        if store.recovery is None:
+            return None
+        checks = SessionChecks(core.view, core.operations, store, store.recovery, core.catalog.states.store_identity)
+        store.recovery.ask_peers = checks.ask_peers
+        self._served += checks.handlers()
+        return checks
 
     def _withdrawal(self, store: GroupCommit) -> Withdrawal:
         core = self._core

@@ -11,7 +11,7 @@ from autogen_core import AgentId, MessageContext, RoutedAgent, TypeSubscription,
 from tests.integration.clusters import eventually, within
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.steps.scripts import reach
-from zmqagents import ConfigError, StateError, wait_for_signal
+from zmqagents import ConfigError, StateError, concurrency, step, wait_for_signal
 from zmqagents.cli.checks.cluster import ClusterSurvey, check_shared_store
 from zmqagents.runtime.durable.core.message import Body, DurableMessage, Kind, encode
 from zmqagents.runtime.durable.hosts import heartbeats
@@ -28,6 +28,23 @@ class Mailer(RoutedAgent):
             await wait_for_signal("go")
         ran_in.append(self.metadata["description"])
         return ran_in[-1]
+
+
+@concurrency(per_agent=1)
+class Shop(RoutedAgent):
+    def __init__(self, name, may_go):
+        super().__init__(name)
+        self.may_go = may_go
+
+    async def charge(self):
+        ran_in.append(self.metadata["description"])
+
+    @rpc
+    async def on_order(self, message: int, ctx: MessageContext) -> str:
+        await step("charge", self.charge)
+        await self.may_go.wait()
+        await self.runtime.remind(self.id, 0, in_s=3_600, name="review")
+        return self.metadata["description"]
 
 
 @pytest.fixture
@@ -105,6 +122,26 @@ async def test_moved_claim_moves_the_stored_work(start, claim):
     await green.job(mailer(), "before").signal("go")
     results = [await within(green.job(*job).result()) for job in ((mailer(), "before"), (mailer(1), "after"))]
     assert results == ["staging", "staging"]
+
+
+async def test_owner_continues_the_jobs_that_were_running_and_in_line_when_it_claimed(data, start, claim, clusters):
+    async def start_shop(name):
+        runtime = clusters[name].runtime(state=MemoryRecordStore(data))
+        await Shop.register(runtime, "shop", lambda: Shop(name, may_go))
+        await runtime.start()
+        return runtime
+
+    may_go, shop = asyncio.Event(), AgentId("shop", "a")
+    blue = await start_shop("staging")
+    jobs = [await blue.submit(number, shop) for number in range(3)]
+    await eventually(lambda: ran_in)
+    await claim("production")
+    await until_ceded(blue)
+    may_go.set()
+    await reach(jobs[0], "queued")
+    green = await start_shop("production")
+    assert [await within(green.job(shop, job.id).result()) for job in jobs] == ["production"] * 3
+    assert ran_in == ["staging", "production", "production"]
 
 
 async def test_clusters_on_an_unclaimed_store_both_work_and_report_it(start, caplog):

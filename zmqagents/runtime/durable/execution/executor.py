@@ -133,7 +133,7 @@ class Executor:
                 await asyncio.wait([under_way])
                 return await storage.get(key)
             is_void = storage.has_rejected and not message.version
-            if self._closed or is_void or not self._returned.admit(message):
+            if self._closed or self._view.is_ceded or is_void or not self._returned.admit(message):
                 return message
             attempt = Attempt(self._services, storage, message, dispatch)
             self._asked[key] = message
@@ -344,6 +344,10 @@ class Executor:
         if not self._closed and self._attempts:
             self._tasks.spawn(self._release_stalled_parents(), self._tasks.context)
         self._closed = True
+        self.return_unstarted()
+
+    def return_unstarted(self) -> None:
+        """Leave the messages that wait for their turn to whoever schedules them next."""
         for attempt, _ in list(self._attempts.values()):
             if not attempt.has_started:
                 self._return(attempt)

@@ -5,13 +5,14 @@ from __future__ import annotations
 import asyncio
 from types import NoneType
 
+from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import REPAIRS_STORE
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec
 from zmqagents.state.group_commit import GroupCommit
-from zmqagents.state.recovery import ASK_S
+from zmqagents.state.recovery import ASK_S, Recovery
 
 CHECK_SESSION = OperationSpec[None, None](Operation.CHECK_SESSION, NoneType, NoneType, background=True, detached=True)
 
@@ -19,10 +20,13 @@ CHECK_SESSION = OperationSpec[None, None](Operation.CHECK_SESSION, NoneType, Non
 class SessionChecks:
     """Has the members that share the store with this ``identity`` check whether it has lost writes of theirs."""
 
-    def __init__(self, view: ClusterView, operations: Operations, store: GroupCommit, identity: str) -> None:
+    def __init__(
+        self, view: ClusterView, operations: Operations, store: GroupCommit, recovery: Recovery, identity: str
+    ) -> None:
         self._view = view
         self._operations = operations
         self._store = store
+        self._recovery = recovery
         self._feature = REPAIRS_STORE + identity
 
     def handlers(self) -> list[Handler]:
@@ -31,6 +35,11 @@ class SessionChecks:
 
     async def _check(self, _: None) -> None:
         await self._store.check_session()
+
+    def member_changed(self, change: MemberChange) -> None:
+        """A peer that has gone can't be asked."""
+        if change.change in (MemberEvent.LEFT, MemberEvent.DIED) and self._feature in change.record.features:
+            self._recovery.peer_ended(change.record.instance_id)
 
     async def ask_peers(self) -> bool:
         """Whether all have checked. After a stop, this process has no peers."""

@@ -45,7 +45,7 @@ from zmqagents.runtime.durable.hosts.ownership import StoreOwnership, owner_in
 from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.schema import HEARTBEAT, HEARTBEATS
 from zmqagents.runtime.durable.store.storage import by_prefix
-from zmqagents.runtime.serialization.exceptions import A_PEER, mark_unavailable
+from zmqagents.runtime.serialization.exceptions import A_PEER, THE_STORE, mark_unavailable
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import StoredRecord, Transaction, Write
@@ -296,7 +296,8 @@ class Liveness:
         if self._view.is_ceded:
             await self._scan(max_age_s=0)  # the claim may just have been moved here
         if self._view.is_ceded:
-            raise StateError(self.ownership.refusal, executed=False)
+            # A job that was running when the claim moved must not fail: the owner continues it, as after an outage.
+            raise mark_unavailable(StateError(self.ownership.refusal, executed=False), THE_STORE)
 
     def hosts_changed(self) -> None:
         """Show new types to other clusters at once."""
