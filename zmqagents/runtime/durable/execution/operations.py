@@ -159,7 +159,7 @@ class JobOperations:
         entry = journal.entries.find("job", ((key, 0),))
         child = Entry("job", ((key, 0),), journal.now_ms(), seen=scope.seen[:1] or (control.order.seen,))
         scope.note_beginning(child, self._steps.inside(scope)[0].seen)
-        if entry is not None and await self._has_ended_earlier(entry):
+        if entry is not None and await self._was_submitted_earlier(entry):
             return
         if control.is_recording and entry is None:
             if journal.entries.count < MAX_STEPS:
@@ -176,15 +176,21 @@ class JobOperations:
             await request()
         finally:
             control.submitting -= 1
-        if entry is not None:
+        if entry is not None and not entry.is_accepted:
             entry.is_accepted = True
+            if control.is_recording:
+                journal.amend(entry)
 
-    async def _has_ended_earlier(self, child: Entry) -> bool:
-        """Whether an earlier attempt has seen the child finish. Its record may be gone by now."""
-        if not child.outcome or child.index >= self._journal.loaded_count:
+    async def _was_submitted_earlier(self, child: Entry) -> bool:
+        """Whether an earlier attempt has submitted the child, so that another request would only cost a write."""
+        if child.index >= self._journal.loaded_count or not (child.outcome or child.is_accepted):
             return False
-        # If the request was refused, as for an id that another message has, it must be refused again.
-        return child.is_accepted or await self._journal.read_jobs([child.path[0][0]]) == [None]
+        if child.outcome and child.is_accepted:  # its record may be gone by now
+            return True
+        [stored] = await self._journal.read_jobs([child.path[0][0]])
+        if child.outcome:  # if the request was refused, as for an id that another message has, it must be refused again
+            return stored is None
+        return stored is not None and self._journal.job.reference.matches(stored.parent)  # else it was deleted
 
     async def _admit(self) -> None:
         control = self._control
