@@ -84,6 +84,8 @@ class RunningHandler(Struct, eq=False):
     """The exception that it raised, if any; to be set before ``end``."""
     tally: Tally | None = None
     """The counters of its row in the statistics."""
+    paused_tally: Tally | None = None
+    """Takes its place between ``pause`` and ``resume``."""
     runs: RunRecorder | None = None
     """The recorder of individual runs, for viewers."""
     began_s: float = 0.0
@@ -123,6 +125,20 @@ class RunningHandler(Struct, eq=False):
             counts.watchdog.wake()
         self.runs = counts.runs
         self.began_s = counts.runs.start(self, self.key, message, context)
+
+    def pause(self) -> None:
+        """A job's handler has become dormant. The statistics count that as its end."""
+        if self.tally is not None and self.runs is not None:
+            self.paused_tally, self.tally = self.tally, None
+            self.paused_tally.add(monotonic() - self.began_s)
+            self.runs.end(self, None, self.own_chain)
+
+    def resume(self) -> None:
+        """It continues, which they count as another start."""
+        if self.paused_tally is not None and self.runs is not None and self.context is not None:
+            self.tally, self.paused_tally = self.paused_tally, None
+            self.tally.started += 1
+            self.began_s = self.runs.start(self, self.key, self.message, self.context)
 
     def call(self) -> ChainId | None:
         """The chain for a call that the handler makes now; None once it has ended."""

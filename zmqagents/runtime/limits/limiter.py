@@ -84,8 +84,9 @@ class Limiter:
         if contender.granted is None:
             return
         max_queued = pool.limits.max_queued
-        # Under ``per_minute`` every message is queued for its permit, also in an idle process.
-        is_full = max_queued is not None and len(pool.queued) - min(pool.startable, 1) > max_queued
+        # Under ``per_minute`` every message is queued for its permit, also in an idle process. One that takes the place
+        # of a dormant handler doesn't count either.
+        is_full = max_queued is not None and len(pool.queued) - min(pool.startable, 1) - len(pool.evicted) > max_queued
         if is_full and refusable and not contender.may_borrow and not contender.granted.done():
             pool.refused += 1
             label = self._node.label(self._node.node_id)

@@ -14,6 +14,9 @@ children from blocking each other:
 - A handler that awaits a job gives its slot up, because jobs carry no lineage of their submitters.
 
 A handler that has lent its slot, or given it up, gets the next free one. Other cycles are left to ``contenders.py``.
+
+A job's *dormant* handler (``durable/execution/dormancy.py``) keeps its lock and its slot, so the limits also bound what
+such handlers hold. Each message that would have to wait for either evicts one.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ import asyncio
 import math
 import zlib
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from itertools import count
 from time import monotonic
 from typing import TypeAlias
@@ -230,6 +233,10 @@ class Pool:
         """The messages that have a slot, in the order in which they got it."""
         self._active: set[Contender] = set()
         """The holders that use their slot, rather than await a call."""
+        self._dormant: dict[Contender, Callable[[], object]] = {}
+        """The holders that are dormant, each with the function that evicts it."""
+        self.evicted: set[Contender] = set()
+        """Those that are about to end, for a queued message."""
         self._resuming: _Queue = OrderedDict()
         self._borrowing: _Queue = OrderedDict()
         self._waiting = _FairQueue(group_of)
@@ -249,9 +256,13 @@ class Pool:
         return len(self._holders)
 
     @property
+    def _awake(self) -> int:
+        return len(self._holders) - len(self._dormant) - len(self.evicted)
+
+    @property
     def demand(self) -> int:
         """How many slots this process could use now."""
-        demand = len(self._holders) + len(self._waiting) + len(self._borrowing) + len(self._resuming)
+        demand = self._awake + len(self._waiting) + len(self._borrowing) + len(self._resuming)
         return min(demand, self.limits.per_process or demand)
 
     @property
@@ -305,6 +316,8 @@ class Pool:
             del self._agents[contender.key]
         self._holders.pop(contender, None)
         self._active.discard(contender)
+        if self._dormant or self.evicted:
+            self.end_dormancy(contender)
         if contender.granted is not None:
             _grant(contender)  # a background task of the handler may wait to resume
             self.queued.pop(contender, None)
@@ -331,6 +344,8 @@ class Pool:
     def resize(self) -> None:
         """Apply this process's share of ``per_cluster``. Running handlers continue."""
         self._slots = min(self.share.slots, self.limits.per_process or math.inf)
+        while self._dormant and len(self._holders) - len(self.evicted) > self._slots:
+            self._evict_one(self._dormant)
         self._serve_slots()
 
     def use_permits(self, count: int) -> None:
@@ -358,6 +373,7 @@ class Pool:
             self._give_lock(agent, contender)
         else:
             agent.queue[contender] = None
+            self._evict_one(agent.holders)
 
     def _give_lock(self, agent: _Agent, contender: Contender) -> None:
         agent.holders.append(contender)
@@ -386,6 +402,8 @@ class Pool:
             self._waiting.add(contender)
         if has_slot:
             self.needs_permits.set()
+        else:
+            self._evict_one(self._dormant)
 
     def _give_slot(self, contender: Contender) -> None:
         self._holders[contender] = None
@@ -437,7 +455,30 @@ class Pool:
             return
         contender.granted = asyncio.get_running_loop().create_future()
         self._resuming[contender] = None
+        self._evict_one(self._dormant)
         await contender.granted
+
+    # -- dormant handlers --------------------------------------------------------------------------------------
+
+    def allows_dormancy(self, contender: Contender) -> bool:
+        """Whether it has a slot, and nothing wants that or its agent. With ``per_minute``, it has to queue again."""
+        is_slot_wanted = self._waiting or self._borrowing or self._resuming or len(self._holders) > self._slots
+        is_alone = self._agents[contender.key].contenders == 1
+        return self.limits.per_minute is None and contender in self._active and is_alone and not is_slot_wanted
+
+    def begin_dormancy(self, contender: Contender, evict: Callable[[], object]) -> None:
+        """``evict`` makes its handler end soon."""
+        self._dormant[contender] = evict
+
+    def end_dormancy(self, contender: Contender) -> None:
+        """Its handler continues, or has ended."""
+        self._dormant.pop(contender, None)
+        self.evicted.discard(contender)
+
+    def _evict_one(self, holders: Iterable[Contender]) -> None:
+        if self._dormant and (dormant := next((one for one in holders if one in self._dormant), None)) is not None:
+            self.evicted.add(dormant)
+            self._dormant.pop(dormant)()
 
     # -- for deadlock detection and statistics -----------------------------------------------------------------
 
@@ -469,7 +510,7 @@ class Pool:
         return Queue(
             to=self.agent_type,
             depth=len(self.queued),
-            running=len(self._holders),
+            running=self._awake,
             limit=0 if self._slots == math.inf else int(self._slots),
             oldest_s=0.0 if oldest is None else monotonic() - oldest.queued_s,
             refused=self.refused,

@@ -1,7 +1,8 @@
 """Decides when a job's handler may go on, and when it is suspended, handed over or cancelled.
 
 A job that only waits is suspended by cancelling its attempt. *Rejected:* raising from the wait, because agent
-frameworks swallow an ``Exception`` from a tool, and hang on anything else.
+frameworks swallow an ``Exception`` from a tool, and hang on anything else. If its replay would be costly, that
+cancellation is put off, in the hope that the wait ends first (``dormancy.py``).
 
 The cancellation of a job is an outcome like those of its steps. It reaches the handler after the ones that precede it
 in the journal, so the handler cleans up exactly what it has done, and a replay of the clean-up sees the same.
@@ -19,8 +20,9 @@ from functools import cached_property
 from typing import Any, NoReturn, Protocol
 
 from zmqagents._tasks import create_task
+from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.core.entries import Entry, Path, label_of
-from zmqagents.runtime.durable.core.message import MAX_LISTED_WAITS, Wait
+from zmqagents.runtime.durable.core.message import MAX_LISTED_WAITS, DurableMessage, Wait
 from zmqagents.runtime.durable.core.warnings import Doubt
 from zmqagents.runtime.durable.execution.agent_state import AgentState
 from zmqagents.runtime.durable.execution.identities import Identities
@@ -35,6 +37,19 @@ IDLE_AFTER_S = 1.0  # then the header says that the job only waits, although it 
 _CANCELLATION: Path = (("cancel", 0),)
 
 
+class Staying(Protocol):
+    """What suspends a job and keeps its handler in memory; see ``Dormancy``."""
+
+    def is_possible(self) -> bool:
+        """Whether that is worth it, and hinders nobody."""
+
+    def begin(self) -> None:
+        """Suspend the job. ``Control.resume`` follows, or the handler's cancellation."""
+
+    async def end(self) -> DurableMessage | None:
+        """The dormant handler has ended, and was rolled back. Returns the job as it was last seen."""
+
+
 class Suspendable(Protocol):
     """The attempt, as its steps see it."""
 
@@ -42,6 +57,13 @@ class Suspendable(Protocol):
     """None unless the agent is persisted."""
     is_turn: bool
     replays_always: bool
+    view: ClusterView
+    dormancy: Staying | None
+    """None in an attempt that doesn't follow a suspension."""
+    is_dormant: bool
+
+    def evict_if_dormant(self) -> None:
+        """A dormant handler may do nothing, so it is cancelled now, as it would have been by the suspension."""
 
     def is_interrupted(self) -> bool:
         """Whether it has been asked to end at once."""
@@ -102,7 +124,7 @@ class Control:
         self.order = Order(journal, (), handler_task, self.on_lost)
         self.identities = Identities(journal, (), handler_task, attempt.warn)
         """These two are for the code outside all steps."""
-        self.waits = Waits(journal, self.order, self._on_change, self.on_lost)
+        self.waits = Waits(journal, self.order, attempt.view, self._on_change, self.on_lost)
         self.phase = HandlerPhase.RUNNING
         self.is_closed = self.has_handler_ended = False
         self.running_steps = self.submitting = 0
@@ -313,6 +335,8 @@ class Control:
 
     def _on_change(self) -> None:
         """Any change restarts the timer for idleness."""
+        if self._attempt.is_dormant:
+            self._attempt.evict_if_dormant()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -344,6 +368,13 @@ class Control:
         tasks = [self._handler_task, *self.asking.values()]
         timers = [Timer(wait.timeout_s, is_timeout=True) for task in tasks if (wait := TimedWait.of(task)) is not None]
         timers += self._attempt.timers()
+        dormancy = self._attempt.dormancy
+        if dormancy is not None and not timers and not self.running_steps and dormancy.is_possible():
+            if self.waits.try_pausing():
+                dormancy.begin()
+            else:  # one of them may be about to end
+                self._on_change()
+            return True
         if any(one.is_timeout and one.remaining_s <= MAX_PAUSE_S for one in timers) or not self._attempt.suspend():
             return False
         if timers and self.suspended_on:
@@ -352,6 +383,11 @@ class Control:
             label = label_of(Entry("result" if first.kind == "job" else "sleep", ((first.name, 0),), 0))
             self._attempt.warn(Doubt.TIMER, label, Site.of(frames))
         return True
+
+    def resume(self) -> None:
+        """The job's next attempt has started, with this handler."""
+        self.waits.resume()
+        self._on_change()
 
     def _record_idleness(self) -> None:
         if not self._journal.waits:

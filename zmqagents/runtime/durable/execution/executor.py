@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from types import NoneType
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec import Struct
 
@@ -27,6 +27,7 @@ from zmqagents.runtime.durable.core.transitions import (
 )
 from zmqagents.runtime.durable.execution.attempt import Attempt, Dispatch
 from zmqagents.runtime.durable.execution.control import HandlerPhase
+from zmqagents.runtime.durable.execution.dormancy import Dormancy, DormantJobs
 from zmqagents.runtime.durable.execution.order import ReturnedMessages
 from zmqagents.runtime.durable.execution.parts import JOB_PARTS
 from zmqagents.runtime.durable.execution.record import AttemptServices
@@ -63,7 +64,20 @@ RUN_MESSAGE = OperationSpec[RunRequest, RunResponse](
 )
 INTERRUPT_JOB = OperationSpec[str, None](Operation.INTERRUPT_JOB, str, NoneType, background=True)
 CHECK_SIGNALS = OperationSpec[str, None](Operation.CHECK_SIGNALS, str, NoneType, background=True)
+CHILD_FINISHED = OperationSpec[tuple[str, str], None](
+    Operation.CHILD_FINISHED, tuple[str, str], NoneType, background=True
+)
+"""Its argument is the keys of a parent and of its child."""
 IS_SUBMITTING = OperationSpec[str, bool](Operation.IS_SUBMITTING, str, bool, background=True)
+
+
+class _Admission(NamedTuple):
+    message: DurableMessage | None
+    """The latest record."""
+    is_reserved: bool = False
+    """Whether its agent is reserved, so that the attempt can begin."""
+    dormancy: Dormancy | None = None
+    """Set if it has begun, since the job has waited before."""
 
 
 class Executor:
@@ -91,6 +105,7 @@ class Executor:
         self._attempts: dict[str, tuple[Attempt, asyncio.Future[DurableMessage | None]]] = {}
         self._asked: dict[str, DurableMessage] = {}
         """By key: the message of each attempt, as its home sent it."""
+        self._dormant = DormantJobs(services, catalog, tasks)
         self._order = Lanes()
         self._returned = ReturnedMessages()
         self._last_spawned: Attempt | None = None
@@ -104,12 +119,13 @@ class Executor:
             RUN_MESSAGE.served_by(partial(self._serve_run, by_name)),
             INTERRUPT_JOB.served_by(self._cancel),
             CHECK_SIGNALS.served_by(self._check_signals),
+            CHILD_FINISHED.served_by(self._child_finished),
             IS_SUBMITTING.served_by(self._is_submitting),
             JOB_PARTS.served_by(self._services.parts.read),
         ]
 
     def __len__(self) -> int:
-        return len(self._attempts)
+        return len(self._attempts) + len(self._dormant)
 
     def awaiting_store(self) -> int:
         """How many attempts are reading or writing their record."""
@@ -168,10 +184,14 @@ class Executor:
         try:
             message: DurableMessage | None = asked
             has_nothing_to_await = asked.body is not None and asked.is_idle and agent not in self._order.busy
-            is_reserved = has_nothing_to_await and self._liveness.try_reserve(agent)
+            is_reserved = has_nothing_to_await and not asked.was_suspended and self._liveness.try_reserve(agent)
+            dormancy = None
             if not is_reserved:
-                is_reserved, message = await self._admit_in_order(attempt, storage, asked)
-            latest = await attempt.run(message) if is_reserved and message is not None else message
+                message, is_reserved, dormancy = await self._admit_in_order(attempt, storage, asked)
+            if dormancy is not None:
+                latest = await dormancy.run()
+            else:
+                latest = await attempt.run(message) if is_reserved and message is not None else message
             is_void = storage.has_rejected and latest is not None and not latest.version  # it won't come again
             if latest is not None and latest.is_pending and latest.rank == asked.rank and not is_void:
                 is_retried = message is not None and latest.outages > message.outages
@@ -191,20 +211,32 @@ class Executor:
             if holds_agent:
                 self._client.left(agent)
 
-    async def _admit_in_order(self, attempt: Attempt, storage: MessageStore, asked: DurableMessage) -> Swap:
+    async def _admit_in_order(self, attempt: Attempt, storage: MessageStore, asked: DurableMessage) -> _Admission:
         """As ``_admit``. No message overtakes one that waits for the store."""
         with self._order.enter(asked.agent) as is_first:
             message = asked if asked.body is not None else await self._read(attempt, storage)
             if message is None or not _has_same_place(message, asked):
-                return Swap(applied=False, latest=message)
+                return _Admission(message)
             if not (message.version or is_first.is_set()):
                 await storage.await_insertion()
                 if storage.has_rejected:  # if it stayed in line, its resubmission would wait for it, and be overtaken
-                    return Swap(applied=False, latest=message)
+                    return _Admission(message)
             await is_first.wait()
+            if message.waits and (postponed := await self._dormant.recheck(message)) is not None:
+                return _Admission(postponed.latest)
             is_reserved, message = await self._admit(attempt, storage, message)
+            if is_reserved and message is not None and message.was_suspended:
+                return _Admission(message, is_reserved, await self._continue(attempt, message))
         # Without its body, it is read again next time.
-        return Swap(is_reserved, message if is_reserved or message is None else message.header())
+        return _Admission(message if is_reserved or message is None else message.header(), is_reserved)
+
+    async def _continue(self, attempt: Attempt, job: DurableMessage) -> Dormancy:
+        """Begin the attempt at a job that has waited. If it has a dormant handler, that takes the attempt's place."""
+        dormancy = self._dormant.continuation(attempt, job)
+        self._attempts[job.key] = dormancy.attempt, self._attempts[job.key][1]
+        if dormancy.attempt is attempt:
+            await asyncio.sleep(0)  # its task must queue for the agent's lock before the next message does
+        return dormancy
 
     async def _read(self, attempt: Attempt, storage: MessageStore) -> DurableMessage | None:
         """If a failed read ended the attempt, the agent's next message would overtake this one."""
@@ -284,6 +316,13 @@ class Executor:
         if key in self._attempts and (steps := self._attempts[key][0].handler.steps) is not None:
             steps.control.waits.notify()
 
+    async def _child_finished(self, keys: tuple[str, str]) -> None:
+        key, child = keys
+        # While a dormant job's next attempt is being admitted, it has both.
+        for attempt in (self._attempts.get(key, (None, None))[0], self._dormant.attempt_at(key)):
+            if attempt is not None and attempt.handler.steps is not None:
+                attempt.handler.steps.control.waits.child_finished(child)
+
     async def _is_submitting(self, key: str) -> bool:
         steps = self._attempts[key][0].handler.steps if key in self._attempts else None
         return steps is not None and steps.control.phase is HandlerPhase.CANCELLING and steps.control.submitting > 0
@@ -344,6 +383,7 @@ class Executor:
         if not self._closed and self._attempts:
             self._tasks.spawn(self._release_stalled_parents(), self._tasks.context)
         self._closed = True
+        self._dormant.close()
         for attempt, _ in list(self._attempts.values()):
             if not attempt.has_started:
                 self._return(attempt)

@@ -2,6 +2,11 @@
 
 Several may be able to end at once, above all after a restart. They then end one at a time, in the order in which their
 causes occurred, so that the job decides as it would have if it had been running.
+
+If each end of a child made its parent read all the others, a fan-out would cost the square of its width. So a child's
+home names the child (CHILD_FINISHED), and in a wide fan-out only that one is read. A notice can be lost, so all are
+still read before a signal or a deadline wins, when hosts have changed, when the job is woken without a notice, and once
+for as many notices as there are children.
 """
 
 from __future__ import annotations
@@ -14,12 +19,16 @@ from msgspec import Struct
 
 from zmqagents._tasks import create_task
 from zmqagents.errors import StoreError
+from zmqagents.protocol.wire.ids import agent_type_of
+from zmqagents.protocol.wire.records import CHILD_NOTICES
+from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.core.message import DurableMessage, Wait
 from zmqagents.runtime.durable.execution.journal import Journal
 from zmqagents.runtime.durable.execution.replay import Order
 
 POLL_S = 5.0  # while the job can't suspend, for a notification that was lost
+MAX_NARROW = 16  # open waits; with so few, a notice makes the job read all the jobs that it awaits
 
 
 class WaitEnd(NamedTuple):
@@ -40,6 +49,10 @@ class _OpenWait(Struct, eq=False):
     is_checked: bool = False
     """Whether it was found unable to end yet."""
     job_end: WaitEnd | None = None
+    must_read: bool = True
+    """Whether its job may have finished since it was last read."""
+    is_child: bool = False
+    expects_notice: bool = False
 
 
 class Waits:
@@ -51,16 +64,26 @@ class Waits:
     """
 
     def __init__(
-        self, journal: Journal, order: Order, on_change: Callable[[], None], on_lost: Callable[[], None]
+        self,
+        journal: Journal,
+        order: Order,
+        view: ClusterView,
+        on_change: Callable[[], None],
+        on_lost: Callable[[], None],
     ) -> None:
         self._journal = journal
         self._order = order
+        self._view = view
         self._now_ms = journal.now_ms
         self._on_change = on_change
         self._on_lost = on_lost
         self._open: dict[_OpenWait, None] = {}
         self._changed = asyncio.Event()
-        self._is_stale = False
+        self._is_asleep = False
+        self._is_mailbox_stale = False
+        self._partial_reads = 0
+        self._hosts_version = view.version
+        """These two date from when all jobs were last read."""
         self._known_until_ms = 0
         """The time up to which all signals and finished jobs are known."""
         self._task: asyncio.Task[None] | None = None
@@ -94,9 +117,46 @@ class Waits:
             self._on_change()
 
     def notify(self) -> None:
-        """A signal has been stored, or a job has finished."""
-        self._is_stale = True
+        """A signal may have been stored, or any job may have finished."""
+        self._is_mailbox_stale = True
+        self._doubt_all_jobs()
         self._changed.set()
+
+    def child_finished(self, key: str) -> None:
+        """The notice from its home."""
+        if awaiting := [one for one in self._unfinished_jobs() if one.wait.name == key]:
+            for one in awaiting:
+                one.must_read = True
+            self._doubt_some_jobs()
+            self._changed.set()
+
+    def try_pausing(self) -> bool:
+        """End no wait until ``resume``. Returns False if they are being checked just now."""
+        if not self._is_asleep or self._changed.is_set() or self._task is None:
+            return False
+        self._task.cancel()
+        return True
+
+    async def has_finished_job(self) -> bool:
+        """While they are paused: whether a job that is waited for has finished. Raises StoreError."""
+        self._doubt_some_jobs()
+        await self._read_jobs(self._unfinished_jobs())
+        return any(one.job_end is not None for one in self._open)
+
+    @property
+    def are_all_for_children(self) -> bool:
+        """Whether the job has submitted all the jobs that it waits for."""
+        return all(one.is_child for one in self._unfinished_jobs())
+
+    def resume(self) -> None:
+        """The job was woken."""
+        has_notice = any(one.wait.kind == "job" and (one.must_read or one.job_end) for one in self._open)
+        if not has_notice:
+            self._doubt_all_jobs()
+        self._is_mailbox_stale = True
+        for one in self._open:
+            one.is_checked = False
+        self._task = create_task(self._run())
 
     def close(self) -> None:
         """Cancel the waits in tasks that the handler has left behind."""
@@ -129,9 +189,8 @@ class Waits:
     async def _refresh(self, waits: list[_OpenWait]) -> None:
         """Read the signals and the jobs, unless what is known of them is recent enough to decide."""
         journal, now_ms = self._journal, self._now_ms()
-        is_stale = self._is_stale
-        self._is_stale = False
-        if is_stale:
+        if self._is_mailbox_stale:
+            self._is_mailbox_stale = False
             journal.mailbox_read_ms = -1
         # Whatever came before a deadline wins against it.
         passed_ms = max((one.wait.deadline_ms for one in waits if one.wait.deadline_ms <= now_ms), default=-1)
@@ -140,12 +199,40 @@ class Waits:
         # A signal that is known precedes all that are not.
         if for_signals and is_outdated and not any(map(journal.next_signal, for_signals)):
             await journal.read_mailbox()
-        unknown = [one for one in waits if one.wait.kind == "job" and one.job_end is None]
-        unknown = [one for one in unknown if is_stale or passed_ms >= 0 or not one.is_checked]
-        for one, job in zip(unknown, await journal.read_jobs([one.wait.name for one in unknown]), strict=True):
+        if passed_ms >= 0 or any(map(journal.next_signal, for_signals)):
+            self._doubt_all_jobs()
+        await self._read_jobs(self._unfinished_jobs())
+        self._known_until_ms = now_ms
+
+    def _unfinished_jobs(self) -> list[_OpenWait]:
+        return [one for one in self._open if one.wait.kind == "job" and one.job_end is None]
+
+    def _doubt_all_jobs(self) -> None:
+        self._partial_reads = 0
+        self._hosts_version = self._view.version
+        for one in self._open:
+            one.must_read = True
+
+    def _doubt_some_jobs(self) -> None:
+        """Those that may have finished without a notice."""
+        self._partial_reads += 1
+        is_affordable = len(self._open) <= max(MAX_NARROW, self._partial_reads)
+        if is_affordable or self._hosts_version != self._view.version:
+            self._doubt_all_jobs()
+        for one in self._open:
+            one.must_read |= not one.expects_notice
+
+    async def _read_jobs(self, waits: list[_OpenWait]) -> None:
+        waits = [one for one in waits if one.must_read]
+        for one in waits:  # first, since a notice may come during the read
+            one.must_read = False
+        for one, job in zip(waits, await self._journal.read_jobs([one.wait.name for one in waits]), strict=True):
             if job is None or job.has_outcome:
                 one.job_end = WaitEnd(0 if job is None else job.changed_ms, job=job)
-        self._known_until_ms = now_ms
+            else:
+                hosts = self._view.hosts(agent_type_of(job.agent))
+                one.is_child = self._journal.job.reference.matches(job.parent)
+                one.expects_notice = one.is_child and all(self._view.supports(host, CHILD_NOTICES) for host in hosts)
 
     def _end_first(self, waits: list[_OpenWait]) -> bool:
         """End the wait whose cause came first. Returns False if none can end."""
@@ -171,7 +258,9 @@ class Waits:
             self._on_change()
         remaining_s = min((one.wait.deadline_ms - self._now_ms() for one in waits), default=0) / 1_000
         timer = asyncio.get_running_loop().call_later(min(remaining_s, POLL_S), self.notify)
+        self._is_asleep = True
         try:
             await self._changed.wait()
         finally:
+            self._is_asleep = False
             timer.cancel()

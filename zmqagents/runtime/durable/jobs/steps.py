@@ -122,7 +122,7 @@ step = cast("_Step", _step)
 async def wait_for_signal(
     name: str, timeout_s: float | None = None, *, approvers: str | None = None, text: str = "", arguments: Any = None
 ) -> Any:
-    """Wait for the job's next signal with this name. The job is suspended meanwhile, and then runs from the top.
+    """Wait for the job's next signal with this name. The job is suspended meanwhile, and may run from the top.
 
     Args:
         name: The name that is passed to ``Job.signal``.
@@ -167,7 +167,7 @@ def _asked(group: str, name: str, text: str, arguments: Any) -> ApprovalAsked:
 
 
 async def durable_sleep(name: str, duration_s: float) -> None:
-    """Sleep across restarts. The job is suspended meanwhile, and then runs from the top.
+    """Sleep across restarts. The job is suspended meanwhile, and may run from the top.
 
     Args:
         name: Identifies the sleep, as with ``step``.

@@ -1,0 +1,330 @@
+"""Keeps the handler of a waiting job in memory for a while, so that a job which waits often is not replayed each time.
+
+The job is suspended in the store as any other, and its attempt ends for the scheduler. So its status, signals,
+deadlines, cancellation and order, a crash, and earlier releases see no difference. Only the cancellation of its handler
+is put off. Such a *dormant* handler is a cache of the replay: if the job's next attempt comes to this process, and
+nothing but a wake-up has changed the record, the handler continues.
+
+Whatever wants its agent (``Catalog``), its lock or its slot (``Pool``) *evicts* it first. It is then cancelled and
+rolled back, as it would have been at the suspension. A handler stays only if its agent's state is the committed one, so
+the result doesn't depend on whether that rollback happens.
+
+A handler stays for a time in proportion to its journal's length and its job's starts. Their product bounds the entries
+that all of the job's replays have read. So before it outlasts its pauses, a job replays one entry for each ``STAY_S``
+of its longest pause at most, however many steps it has. It is also replayed each time that its age has doubled, which
+at a steady pace reads each entry twice: one that polls inside ``async with lock`` must not starve others for ever.
+
+*Rejected:* delaying the suspension itself. The record would say ``running``, and everything that treats a waiting job
+differently would need a third case, which earlier releases lack.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import cast
+
+from msgspec.structs import replace
+
+from zmqagents.errors import StateError, StoreError
+from zmqagents.runtime.activations.catalog import Catalog
+from zmqagents.runtime.durable.core.message import DurableMessage
+from zmqagents.runtime.durable.core.transitions import Interrupted, Rechecked
+from zmqagents.runtime.durable.execution.attempt import Attempt
+from zmqagents.runtime.durable.execution.parts import lifetime_s
+from zmqagents.runtime.durable.execution.record import AttemptServices
+from zmqagents.runtime.durable.execution.steps import StepRunner
+from zmqagents.runtime.durable.store.storage import Swap
+from zmqagents.runtime.limits.pool import Contender
+from zmqagents.runtime.tasks import Tasks
+
+MIN_ENTRIES = 20  # a shorter journal is replayed for about the cost of starting an attempt
+STAY_S = 0.01  # for each entry and start: about a hundred times the CPU time of replaying an entry
+MAX_STAY_S = 300.0  # the handler holds on to whatever its ``with`` blocks have acquired
+MAX_EVICTION_S = 1.0  # that others wait for its ``finally`` blocks, which may be waiting for them
+MAX_BYTES = 128 << 20  # of all dormant handlers, by the two estimates below and the sizes of their payloads
+HANDLER_BYTES = 64 << 10
+ENTRY_BYTES = 1 << 10
+
+
+class DormantJobs:
+    """The dormant handlers of one process, including those that are being evicted."""
+
+    def __init__(self, services: AttemptServices, catalog: Catalog, tasks: Tasks) -> None:
+        self.services = services
+        self.catalog = catalog
+        self.tasks = tasks
+        self._by_key: dict[str, Dormancy] = {}
+        self._sizes: dict[Dormancy, int] = {}
+        self._free_bytes = MAX_BYTES
+        self._is_closed = False
+
+    def __len__(self) -> int:
+        return len(self._sizes)
+
+    def attempt_at(self, key: str) -> Attempt | None:
+        """That of the job's dormant handler."""
+        return self._by_key[key].attempt if key in self._by_key else None
+
+    async def recheck(self, job: DurableMessage) -> Swap | None:
+        """As ``journal_records.recheck``, but a dormant handler needs to read neither its journal nor all children."""
+        dormancy = self._by_key.get(job.key)
+        return await dormancy.recheck(job) if dormancy is not None and dormancy.can_continue(job) else None
+
+    def continuation(self, attempt: Attempt, job: DurableMessage) -> Dormancy:
+        """Claim the job's dormant handler, or else start ``attempt``. Await ``run`` of the result next."""
+        dormancy = self._by_key.get(job.key)
+        if dormancy is not None and dormancy.can_continue(job) and not attempt.handler.is_interrupted():
+            dormancy.claim(job)
+            return dormancy
+        if dormancy is not None:
+            dormancy.evict()
+        return Dormancy(self, attempt, job)
+
+    def has_room(self, size_bytes: int) -> bool:
+        """If there is none, the newcomer is replayed. Evicting the oldest would hit each job just before it is due."""
+        return not self._is_closed and size_bytes <= self._free_bytes
+
+    def add(self, dormancy: Dormancy, size_bytes: int) -> None:
+        """Its handler has become dormant."""
+        self._by_key[dormancy.attempt.key] = dormancy
+        self._sizes[dormancy] = size_bytes
+        self._free_bytes -= size_bytes
+
+    def discard(self, dormancy: Dormancy) -> None:
+        """Its handler continues, or has ended."""
+        self._free_bytes += self._sizes.pop(dormancy, 0)
+        if self._by_key.get(dormancy.attempt.key) is dormancy:  # else a slow eviction has outlasted a later attempt
+            del self._by_key[dormancy.attempt.key]
+
+    def close(self) -> None:
+        """The runtime begins to stop."""
+        self._is_closed = True
+        for dormancy in list(self._sizes):
+            dormancy.evict()
+
+
+class Dormancy:
+    """Runs an attempt in a task of its own, so that its handler can outlast it, and serve the job's next attempts."""
+
+    def __init__(self, jobs: DormantJobs, attempt: Attempt, job: DurableMessage) -> None:
+        self._jobs = jobs
+        self._services = jobs.services
+        self.attempt = attempt
+        self._handler = attempt.handler
+        self._record = attempt.record
+        self._handler.dormancy = self
+        self._has_stopped = asyncio.Event()
+        """Set when the handler has become dormant, or the task has ended."""
+        self._is_stored = asyncio.Event()
+        """Cleared while the job's suspension or its next start is written, which needs the journal and the lock."""
+        self._is_out_of_the_way = asyncio.Event()
+        now_ms = attempt.record.storage.clock.now_ms()
+        self._replay_due_ms = now_ms + max(now_ms - job.created_us // 1_000, MAX_STAY_S * 1_000)
+        self._is_evicted = False
+        self._timer: asyncio.TimerHandle | None = None
+        """Set while the catalog lists the handler. It ends the stay, or else the wait for its eviction."""
+        self._steps: StepRunner
+        """Set by ``is_possible``. The handler drops its own reference at its end, which a write may outlast."""
+        self._task = jobs.tasks.spawn(self._run_attempt(job), jobs.tasks.context)
+
+    @property
+    def _contender(self) -> Contender | None:
+        return cast("Contender | None", self._handler.running.contender)
+
+    async def _run_attempt(self, job: DurableMessage) -> DurableMessage | None:
+        try:
+            return await self.attempt.run(job)
+        except StoreError:
+            if not self._handler.is_dormant:  # else nobody awaits this task, and the store has the job
+                raise
+            return None
+        finally:
+            self._release_agent()
+            self._jobs.discard(self)
+            self._has_stopped.set()
+
+    async def run(self) -> DurableMessage | None:
+        """As ``Attempt.run``, but this also returns once the handler is dormant."""
+        try:
+            if self._handler.is_dormant and not (start := await self._resume()).applied:
+                await self._has_stopped.wait()  # for its eviction, which nobody else waits for
+                return start.latest
+            await self._has_stopped.wait()
+            return await self._store_suspension() if self._handler.is_dormant else self._task.result()
+        finally:
+            self._is_stored.set()
+
+    # -- becoming dormant --------------------------------------------------------------------------------------
+
+    def is_possible(self) -> bool:
+        """See ``Staying``."""
+        handler = self._handler
+        self._steps = cast("StepRunner", handler.steps)
+        job = self._steps.journal.job
+        if job.entries < MIN_ENTRIES or self._sleeps_too_long() or self._steps.journal.now_ms() >= self._replay_due_ms:
+            return False
+        # The next attempt of a suspect of a crash has to pass the quarantine, and a closing one to reopen its mailbox.
+        if handler.replays_always or handler.is_turn or handler.must_halt() or job.crashes or job.is_closing:
+            return False
+        return self._jobs.has_room(self._size_bytes()) and self._is_alone() and self._has_no_changes()
+
+    def _is_alone(self) -> bool:
+        """Whether nothing else uses its agent, or waits for that or for a slot."""
+        agent, runs = self._handler.agent, self._handler.running.runs
+        if (contender := self._contender) is not None and not contender.pool.allows_dormancy(contender):
+            return False
+        if agent in self._jobs.catalog.dormant or self._jobs.catalog.is_activating(agent):
+            return False
+        return runs is not None and len(runs.running(agent)) == 1
+
+    def _has_no_changes(self) -> bool:
+        """A replay would lose or repeat them, or warn of a step that has made one."""
+        state = self._handler.state
+        is_unchanged = state is None or state.is_unchanged()
+        return is_unchanged and self._steps.audit.changing_step is None and self._handler.can_roll_back_alone()
+
+    def _stay_s(self) -> float:
+        job = self._steps.journal.job
+        return min(STAY_S * job.entries * job.starts, MAX_STAY_S)
+
+    def _sleeps_too_long(self) -> bool:
+        until_ms = self._steps.journal.now_ms() + self._stay_s() * 1_000
+        return all(wait.kind == "sleep" and wait.deadline_ms > until_ms for wait in self._steps.control.suspended_on)
+
+    def _size_bytes(self) -> int:
+        journal, parts = self._steps.journal, self._handler.parts
+        signals = () if journal.mailbox is None else journal.mailbox.signals
+        payloads = journal.job.size_bytes + journal.entries.size_bytes + sum(len(one.value[2]) for one in signals)
+        return HANDLER_BYTES + ENTRY_BYTES * journal.job.entries + payloads + (0 if parts is None else parts.size_bytes)
+
+    def begin(self) -> None:
+        """See ``Staying``."""
+        handler = self._handler
+        handler.is_dormant = True
+        handler.stop_timeout()
+        handler.leave_quarantine()
+        handler.running.pause()
+        self._jobs.add(self, self._size_bytes())
+        self._jobs.catalog.usage.mark(handler.agent)
+        self._jobs.catalog.dormant[handler.agent] = self.evict
+        self._is_out_of_the_way.clear()
+        if (contender := self._contender) is not None:
+            contender.pool.begin_dormancy(contender, self.evict)
+        self._timer = asyncio.get_running_loop().call_later(self._stay_s(), self.evict)
+        self._is_stored.clear()
+        self._has_stopped.set()
+
+    async def _store_suspension(self) -> DurableMessage | None:
+        journal, control = self._steps.journal, self._steps.control
+        latest: DurableMessage | None = None
+        try:
+            await journal.settle()
+            self._record.message = journal.job
+            latest = await journal.suspend(control.suspended_on, self._has_finished_job)
+        except StoreError as error:
+            if not error.is_permanent:
+                raise
+            latest = await self._record.give_up(error)
+        finally:
+            self._services.parts.close(self.attempt.key, lifetime_s(latest, journal.now_ms()))
+            if latest is None or not self.can_continue(latest):
+                self.evict()
+        return latest
+
+    async def _has_finished_job(self) -> bool:
+        steps = self._steps
+        if not self._handler.is_interrupted() and await steps.control.waits.has_finished_job():
+            return True
+        # An eviction closes the waits, and with them their notices.
+        return self._handler.is_interrupted() and await steps.journal.has_finished_job(steps.control.suspended_on)
+
+    # -- continuing --------------------------------------------------------------------------------------------
+
+    def can_continue(self, job: DurableMessage) -> bool:
+        """Whether the handler is still dormant, and the stored job at most has been woken since its suspension."""
+        is_dormant = self._handler.is_dormant and not self._handler.is_interrupted()
+        return is_dormant and job.is_idle and _without_wake_up(job) == _without_wake_up(self._steps.journal.job)
+
+    async def recheck(self, job: DurableMessage) -> Swap | None:
+        """Postpone the job if it is due only for a look at other jobs, and those are unfinished. Raises StoreError."""
+        journal, waits = self._steps.journal, self._steps.control.waits
+        is_for_jobs = any(wait.kind == "job" for wait in waits.open) and job.waits[0].deadline_ms > journal.now_ms()
+        if not is_for_jobs or await waits.has_finished_job() or not self.can_continue(job):
+            return None
+        return await self._record.storage.apply(job, Rechecked(is_parent=waits.are_all_for_children))
+
+    def claim(self, job: DurableMessage) -> None:
+        """From now on, others find a running handler."""
+        self._record.message = self._steps.journal.job = job
+        self._jobs.discard(self)
+        self._release_agent()
+        if (contender := self._contender) is not None:
+            contender.pool.end_dormancy(contender)
+        self._has_stopped.clear()
+        self._is_stored.clear()
+
+    async def _resume(self) -> Swap:
+        """Record the start of the next attempt, and let the handler go on. Unless that is applied, it is evicted."""
+        handler, record = self._handler, self._record
+        try:
+            if not await self._has_latest_state():
+                return Swap(applied=False, latest=record.message)
+            is_applied, latest = await record.write_start(
+                record.message, 0, is_exclusive=handler.running.is_exclusive, is_interrupted=handler.is_interrupted
+            )
+            if not is_applied or latest is None:
+                return Swap(applied=False, latest=latest)
+            if handler.is_interrupted():  # during the write
+                return Swap(applied=False, latest=(await record.storage.apply(latest, Interrupted())).latest)
+            record.message = self._steps.journal.job = latest
+            handler.is_dormant = False
+            handler.prepare()
+            handler.running.resume()
+            self._jobs.catalog.usage.mark(handler.agent)
+            self._steps.control.resume()
+            return Swap(applied=True, latest=latest)
+        finally:
+            self._is_stored.set()
+            handler.evict_if_dormant()
+
+    async def _has_latest_state(self) -> bool:
+        """Another process may have had the agent meanwhile, as during a split."""
+        if (activation := self._handler.activation) is None:
+            return True
+        try:
+            await self._services.states.check(activation)
+        except StateError:  # a new attempt deals with the outage
+            return False
+        return not activation.ended
+
+    # -- eviction ----------------------------------------------------------------------------------------------
+
+    def evict(self) -> asyncio.Event:
+        """Cancel the dormant handler. The event is set once others may use its agent."""
+        if self._timer is not None and not self._is_evicted:
+            self._is_evicted = True
+            self._timer.cancel()
+            self._timer = asyncio.get_running_loop().call_later(MAX_EVICTION_S, self._release_agent)
+        self._handler.evict_if_dormant()
+        return self._is_out_of_the_way
+
+    def _release_agent(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+            del self._jobs.catalog.dormant[self._handler.agent]
+        self._is_out_of_the_way.set()
+
+    async def end(self) -> DurableMessage | None:
+        """See ``Staying``."""
+        await self._is_stored.wait()
+        journal = self._steps.journal
+        if journal.warnings != journal.job.warnings and journal.job.is_idle:  # of its ``finally`` blocks
+            with suppress(StoreError):
+                await journal.write(journal.job)
+        return journal.job
+
+
+def _without_wake_up(job: DurableMessage) -> DurableMessage:
+    return replace(job, waits=(), due_ms=0, changed_ms=0, version=0, body=None)
