@@ -380,6 +380,11 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         was_requeued = self.planned_ms > self.started_ms
         return not (self.was_suspended or is_backing_off or was_requeued)
 
+    def was_at_most_woken_since(self, earlier: DurableMessage) -> bool:
+        """Whether it differs from that version only in what ``Woken`` and ``Rechecked`` change."""
+        woken = replace(earlier, waits=self.waits, due_ms=self.due_ms, changed_ms=self.changed_ms)
+        return replace(woken, version=self.version, body=self.body) == self
+
     def was_lost_since(self, time_ms: int) -> bool:
         """Whether one of its attempts has ended without committing its agent's state since then."""
         return self.lost_commits > 0 or any(one.outcome == LOST and one.ended_ms >= time_ms for one in self.history)

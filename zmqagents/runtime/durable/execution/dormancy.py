@@ -24,8 +24,6 @@ import asyncio
 from contextlib import suppress
 from typing import cast
 
-from msgspec.structs import replace
-
 from zmqagents.errors import StateError, StoreError
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.durable.core.message import DurableMessage
@@ -242,9 +240,9 @@ class Dormancy:
     # -- continuing --------------------------------------------------------------------------------------------
 
     def can_continue(self, job: DurableMessage) -> bool:
-        """Whether the handler is still dormant, and the stored job at most has been woken since its suspension."""
+        """Whether the handler is still dormant, and nothing has happened to the stored job that it would miss."""
         is_dormant = self._handler.is_dormant and not self._handler.is_interrupted()
-        return is_dormant and job.is_idle and _without_wake_up(job) == _without_wake_up(self._steps.journal.job)
+        return is_dormant and job.is_idle and job.was_at_most_woken_since(self._steps.journal.job)
 
     async def recheck(self, job: DurableMessage) -> Swap | None:
         """Postpone the job if it is due only for a look at other jobs, and those are unfinished. Raises StoreError."""
@@ -324,7 +322,3 @@ class Dormancy:
             with suppress(StoreError):
                 await journal.write(journal.job)
         return journal.job
-
-
-def _without_wake_up(job: DurableMessage) -> DurableMessage:
-    return replace(job, waits=(), due_ms=0, changed_ms=0, version=0, body=None)
