@@ -42,7 +42,7 @@ MAX_STAY_S = 300.0  # the handler holds on to whatever its ``with`` blocks have 
 MAX_EVICTION_S = 1.0  # that others wait for its ``finally`` blocks, which may be waiting for them
 MAX_BYTES = 128 << 20  # of all dormant handlers, by the two estimates below and the sizes of their payloads
 HANDLER_BYTES = 64 << 10
-ENTRY_BYTES = 1 << 10
+ENTRY_BYTES = 2 << 10
 
 
 class DormantJobs:
