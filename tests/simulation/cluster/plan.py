@@ -87,6 +87,8 @@ class Settings(_Data):
     limit: str | None = None
     small_queues: bool = False
     """Whether a few jobs suffice for several pages and a backlog."""
+    dormancy: bool = False
+    """Whether a short journal suffices for a waiting job's handler to stay in memory."""
 
 
 class Story(_Data):
@@ -165,7 +167,8 @@ def plan_of(seed, stories=STORIES, faults=FAULTS):
     fault_kinds = draw.sample(faults, min(draw.randint(1, 4), len(faults)))
     settings = _settings(draw)
     drawn = tuple(_story(draw, draw.choice(story_kinds), number) for number in range(draw.randint(4, 9)))
-    return Plan(seed, drawn, _faults(draw, fault_kinds, drawn), settings)
+    drawn_faults = _faults(draw, fault_kinds, drawn)
+    return Plan(seed, drawn, drawn_faults, replace(settings, dormancy=draw.random() < 0.5))
 
 
 def _settings(draw):

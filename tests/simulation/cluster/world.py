@@ -18,6 +18,7 @@ from tests.simulation.cluster.plan import Report
 from tests.simulation.cluster.store import Database
 from tests.simulation.cluster.stories import PLAYS
 from tests.simulation.cluster.stories.user import Visitor
+from zmqagents.runtime.durable.execution import dormancy
 from zmqagents.runtime.durable.scheduler import scheduler
 from zmqagents.runtime.durable.scheduler.reader import SchedulerLimits
 
@@ -69,6 +70,8 @@ class World:
         logging.root.handlers = [self.oracle]
         logging.getLogger("zmqagents").setLevel(logging.INFO)
         scheduler.LIMITS = SMALL_QUEUES if settings.small_queues else SchedulerLimits()
+        if settings.dormancy:
+            dormancy.MIN_ENTRIES, dormancy.STAY_S = 0, 1.0
         ids = self.kernel.random("ids of subscriptions")  # AutoGen draws them from the operating system
         uuid.uuid4 = lambda: uuid.UUID(int=ids.getrandbits(128), version=4)
 

@@ -132,6 +132,7 @@ class Operation(IntEnum):
     JOB_CHILDREN = 54
     IS_SUBMITTING = 55
     INSPECT = 56
+    CHILD_FINISHED = 57
     LIST_APPROVALS = 60
     DECIDE = 61
     DESCRIBE = 65

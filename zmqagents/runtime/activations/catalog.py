@@ -198,6 +198,8 @@ class Catalog:
         """Those of the persisted instances."""
         self.vacated: set[AgentKey] = set()
         """The agents whose activations have ended here, until the ``Evictor`` has removed them from the node."""
+        self.dormant: dict[AgentKey, Callable[[], asyncio.Event]] = {}
+        """By agent: evicts its dormant handler (``durable/execution/dormancy.py``), and returns an event to await."""
         self._in_memory: dict[AgentKey, Agent] = {}
         """The instances that are not persisted."""
         self._pending: dict[AgentKey, _PendingActivation] = {}
@@ -233,7 +235,7 @@ class Catalog:
 
     def ready(self, key: AgentKey) -> Agent | None:
         """The instance, if it can handle a message at once: it exists, is up to date, and no message waits for it."""
-        if key in self._pending:
+        if key in self._pending or key in self.dormant:
             return None
         activation = self.states.get(key)
         is_stale = key in self._unloaded if activation is None else not self.states.is_fresh(activation)
@@ -241,7 +243,7 @@ class Catalog:
 
     def ready_in_memory(self, key: AgentKey) -> Agent | None:
         """As ``ready``, for the common case of an agent that is not persisted."""
-        return None if key in self._pending else self._in_memory.get(key)
+        return None if key in self._pending or key in self.dormant else self._in_memory.get(key)
 
     def _is_persisted(self, agent: Agent, key: AgentKey) -> bool:
         is_keyed = agent_type_of(key) not in self.factories.keyless
@@ -309,6 +311,11 @@ class Catalog:
             await asyncio.sleep(0)
         return await self.get(key)
 
+    async def evict_dormant(self, key: AgentKey) -> None:
+        """End the agent's dormant handler, if it has one. That may discard the instance."""
+        if key in self.dormant:
+            await self.dormant[key]().wait()
+
     def _may_have_state(self, key: AgentKey, agent: Agent) -> bool:
         return key in self.arrived or self._is_persisted(agent, key)
 
@@ -323,6 +330,7 @@ class Catalog:
         return activation is None or self.states.is_fresh(activation, arrived_s)
 
     async def _activate(self, key: AgentKey, identity: AgentId, started: Agent | Awaitable[Agent] | None) -> Agent:
+        await self.evict_dormant(key)
         if key in self.usage.deleting:  # it has expired: loading it now would race with the deletion of its row
             await self.usage.deleting[key].wait()
         activation = self.states.get(key)
@@ -384,6 +392,8 @@ class Catalog:
 
     def remove(self, key: AgentKey) -> Agent | None:
         """Drop the agent from memory, and return its instance if it had one."""
+        if key in self.dormant:
+            self.dormant[key]()
         self._abandon(key)
         self.arrived.pop(key, None)
         self.states.deactivate(key)

@@ -101,6 +101,7 @@ class Handoff:
 
     async def _saved(self, key: AgentKey) -> bytes | None:
         """The agent's state as JSON. None if it has none, or if the store has it. Raises what ``save_state`` raises."""
+        await self._catalog.evict_dormant(key)
         arrived = self._catalog.arrived
         if key in arrived and self._catalog.is_activating(key):
             try:

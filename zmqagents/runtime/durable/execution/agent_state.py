@@ -164,6 +164,13 @@ class AgentState:
         state = self._snapshots.take()
         return state is None or hash(state) != self._base
 
+    def is_unchanged(self) -> bool:
+        """Whether the state is certainly the committed one, so that neither a rollback nor a commit would matter."""
+        others = self._activation.other_changes if self.is_exclusive else None
+        if others is None or others.base is None:
+            return not self.may_have_changed()
+        return others.state is None and self._snapshots.take() == others.base
+
     def has_changed(self) -> bool:
         """Whether it certainly has. Ask once it has ended."""
         was_alone = self._solitude is not None and self._solitude == self._activation.handlers_begun

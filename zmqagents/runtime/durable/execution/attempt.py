@@ -119,7 +119,8 @@ class Attempt:
                 handler.activation.other_changes = None  # it refers to this attempt
             handler.close()
             has_parts = handler.parts is not None and handler.parts.size_bytes > 0
-            self._services.parts.close(self.key, lifetime_s(latest, self._now_ms()) if has_parts else 0)
+            if not handler.is_dormant:  # else its buffer is closed, and the job's next attempt may have opened one
+                self._services.parts.close(self.key, lifetime_s(latest, self._now_ms()) if has_parts else 0)
             current_attempt.set(None)
             timer_owner.set(None)
         return latest
@@ -404,6 +405,8 @@ class Attempt:
                 await steps.journal.retrying(lambda: states.discard_holder(activation, _ROLLED_BACK))
         elif activation is not None:
             await self._commit_shared(steps, activation)
+        if self.handler.dormancy is not None and self.handler.is_dormant:
+            return await self.handler.dormancy.end()
         if (halted := self._halted()) is not None:
             return await record.write(halted)
         if self.handler.interruption is Interruption.HAND_OVER:

@@ -25,7 +25,7 @@ from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import CancellationSeen
 from zmqagents.runtime.durable.core.warnings import Doubt, with_warning
 from zmqagents.runtime.durable.execution.agent_state import AgentState
-from zmqagents.runtime.durable.execution.control import HandlerPhase
+from zmqagents.runtime.durable.execution.control import HandlerPhase, Staying
 from zmqagents.runtime.durable.execution.journal import Journal
 from zmqagents.runtime.durable.execution.parts import PartBuffer
 from zmqagents.runtime.durable.execution.record import AttemptRecord, AttemptServices
@@ -69,6 +69,10 @@ class AttemptHandler:
         self.shows_message = True
         """Whether approvers see the job's message, if a wait shows them nothing else."""
         self.leave_quarantine: Callable[[], object] = bool
+        self.view = services.view
+        self.dormancy: Staying | None = None
+        self.is_dormant = False
+        """Whether the job's suspension is stored, or about to be, without the handler's end; see ``dormancy.py``."""
 
     @property
     def stored(self) -> DurableMessage:
@@ -89,7 +93,13 @@ class AttemptHandler:
         if message.attempt_timeout_ms:
             self._time_out_in(message.attempt_timeout_ms / 1_000)
         if message.kind is Kind.JOB:
-            self.running.parts = self.parts = self._services.parts.open(self.key, message.starts)
+            self.parts = self._services.parts.open(self.key, message.starts, self.parts)
+            self.running.parts = self.steps or self.parts  # a handler that was dormant already has both
+
+    def stop_timeout(self) -> None:
+        """The handler has ended, or is dormant."""
+        if self._timer is not None:
+            self._timer.cancel()
 
     async def load_journal(self) -> None:
         """Before the handler runs, since waiting for it later would change the order in which its tasks run."""
@@ -121,6 +131,7 @@ class AttemptHandler:
     async def end(self, *, has_raised: bool) -> None:
         """The handler has returned or raised. Afterwards its other tasks can't change the job's record any more."""
         self._has_raised = has_raised
+        self.evict_if_dormant()
         steps = self.steps
         is_cancelled = steps is not None and steps.control.phase is not HandlerPhase.RUNNING
         if steps is not None and (has_raised or is_cancelled) and not self.is_interrupted():
@@ -129,8 +140,7 @@ class AttemptHandler:
         elif steps is not None and not self.is_interrupted():
             steps.audit.check_skipped((), steps.control.order, steps.control.identities)
         self._has_ended = True
-        if self._timer is not None:
-            self._timer.cancel()
+        self.stop_timeout()
         if self.published_tokens and has_raised:  # a retry will publish these events again
             steps = self._create_steps()
         if steps is None:
@@ -147,7 +157,7 @@ class AttemptHandler:
 
     def close(self) -> None:
         """Break reference cycles, or a burst of suspensions would hold its memory until a full collection."""
-        self.delivery = self.state = None
+        self.delivery = self.state = self.dormancy = None
         if self.steps is not None:
             self.steps.control.close()
             self.steps.journal.abort()
@@ -163,6 +173,8 @@ class AttemptHandler:
 
     def interrupt(self, reason: Interruption) -> None:
         """Cancel the handler's task and token, or prevent it from running."""
+        if self.is_dormant:  # the job's record is not this attempt's to change
+            reason = Interruption.SUSPEND
         if self.interruption is reason:  # the handler may be in its ``finally`` blocks
             return
         if reason is Interruption.CANCEL and self._record.message.is_cleaning_up:  # a late notice of the same
@@ -178,6 +190,11 @@ class AttemptHandler:
             self.cancel_handler()
         elif self.steps is not None:
             self.steps.control.abort_drain()
+
+    def evict_if_dormant(self) -> None:
+        """See ``Suspendable``."""
+        if self.is_dormant:
+            self.interrupt(Interruption.SUSPEND)
 
     def _begin_cleanup(self, steps: StepRunner, *, is_replay: bool) -> None:
         if steps.control.phase is HandlerPhase.RUNNING:
@@ -274,11 +291,15 @@ class AttemptHandler:
 
     def will_continue(self) -> bool:
         """Whether the caller is being cancelled only so that a later attempt continues its job."""
+        if self.is_dormant and self.runs_this_code():
+            self.evict_if_dormant()
         is_pausing = self.interruption in (Interruption.SUSPEND, Interruption.HAND_OVER, Interruption.STOP)
         return is_pausing and self.runs_this_code()
 
     def step_runner(self) -> StepRunner | None:
         """That of this attempt, if the caller belongs to it."""
+        if self.is_dormant and self.runs_this_code():
+            self.evict_if_dormant()
         return self._create_steps() if self.runs_this_code() else None
 
     def all_hosts_run_steps(self) -> bool:

@@ -378,8 +378,13 @@ class Journal:
             if self._requests.get(key) is request:  # likewise
                 del self._requests[key]
 
-    async def suspend(self, waits: Sequence[Wait]) -> DurableMessage | None:
-        """End the attempt with the job waiting, or due if a wait has just ended. Returns what the store holds."""
+    async def suspend(
+        self, waits: Sequence[Wait], has_finished_job: Callable[[], Awaitable[bool]] | None = None
+    ) -> DurableMessage | None:
+        """End the attempt with the job waiting, or due if a wait has just ended. Returns what the store holds.
+
+        ``has_finished_job`` is a cheaper form of the method with that name.
+        """
         applied, latest = False, None
         while not applied:
             mailbox = await self.read_mailbox()
@@ -390,10 +395,14 @@ class Journal:
             if latest is None or latest.version != self.job.version:
                 return latest
         # A child that finished just now has found its parent still running, and has not woken it.
-        awaited = await self.read_jobs([wait.name for wait in waits if wait.kind == "job"])
-        if any(job is not None and job.has_outcome for job in awaited):
+        if await (self.has_finished_job(waits) if has_finished_job is None else has_finished_job()):
             _, latest = await self.write(self._after(self.job, Woken()))
         return latest
+
+    async def has_finished_job(self, waits: Sequence[Wait]) -> bool:
+        """Read all the jobs that these wait for. Raises StoreError if the attempt is abandoned."""
+        awaited = await self.read_jobs([wait.name for wait in waits if wait.kind == "job"])
+        return any(job is not None and job.has_outcome for job in awaited)
 
     async def close_mailbox(self, timeouts: Sequence[Entry]) -> bool:
         """Keep signals out until the job's commit. If these waits have missed one, undo them and return False."""

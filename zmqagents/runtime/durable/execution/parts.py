@@ -127,6 +127,11 @@ class PartBuffer:
         self._wake_readers()
         self._stop_lingering()
 
+    def restart(self) -> None:
+        """The next attempt continues the same handler. Readers get the parts again, as a replay would send them."""
+        self._first += NUMBERS_PER_ATTEMPT
+        self._ended = False
+
     async def read(self, after: int, max_bytes: int) -> PartsBatch:
         """The next parts; waits if there are none yet."""
         if not self._ended and max(after + 1 - self._first, 0) >= len(self._parts):
@@ -190,11 +195,13 @@ class PartBuffers:
         if (readers := self._queued.pop(key, None)) is not None:
             readers.set()
 
-    def open(self, key: str, start: int) -> PartBuffer:
-        """The buffer for the job's attempt with this number."""
+    def open(self, key: str, start: int, earlier: PartBuffer | None = None) -> PartBuffer:
+        """The buffer for the job's attempt with this number. ``earlier`` is that of the handler which it continues."""
         self.drop(key)
         self._wake(key)
-        buffer = self._running[key] = PartBuffer(start, self._encode)
+        if earlier is not None:
+            earlier.restart()
+        buffer = self._running[key] = earlier or PartBuffer(start, self._encode)
         return buffer
 
     def close(self, key: str, retention_s: float) -> None:

@@ -23,10 +23,12 @@ from msgspec.structs import replace
 from zmqagents.errors import StoreError, ZmqAgentsError
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.protocol.wire.records import CHILD_NOTICES
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.core.message import DurableMessage, JobPhase, Kind
 from zmqagents.runtime.durable.execution.executor import (
     CHECK_SIGNALS,
+    CHILD_FINISHED,
     INTERRUPT_JOB,
 )
 from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
@@ -293,11 +295,21 @@ class Scheduler:
 
     async def _wake_parent(self, child: DurableMessage) -> None:
         with suppress(StoreError):  # a waiting parent also checks its children now and then
+            # In this order, a parent that is being suspended either has the notice by then, or is found waiting.
+            is_notified = await self._notify_runner_of_parent(child)
             parent = await wake_parent(self.storage, child)
-            if parent is not None and parent.is_running:
-                self._notify_peer(parent.runner, CHECK_SIGNALS, parent.key)
-            elif parent is not None:
+            if parent is not None and not parent.is_running:
                 await self.announce(parent)
+            elif parent is not None and not is_notified:
+                self._notify_peer(parent.runner, CHECK_SIGNALS, parent.key)
+
+    async def _notify_runner_of_parent(self, child: DurableMessage) -> bool:
+        """Name the child to its parent's handler, which may be dormant, so that it need not read all the others."""
+        parent = None if child.parent is None else await self.storage.get(child.parent.key)
+        if parent is None or not parent.is_pending or not self._view.supports(parent.runner, CHILD_NOTICES):
+            return False
+        keys = parent.key, child.key
+        return await self._operations.try_ask(parent.runner, CHILD_FINISHED, keys, timeout_s=NOTICE_S) is None
 
     def _withdraw(self, message: DurableMessage) -> None:
         """An attempt that still waits to start would find out only then that its job has ended."""
