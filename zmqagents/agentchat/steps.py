@@ -23,7 +23,7 @@ from autogen_core.tools import FunctionTool, StaticWorkbench
 from zmqagents.agentchat import gaps, models
 from zmqagents.agentchat.compat import Participant, inner_agents, is_shipped, lease
 from zmqagents.agentchat.remote import RemoteAgent
-from zmqagents.agentchat.wire import read, write
+from zmqagents.agentchat.tool_events import dump_events, load_events
 from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.objects import copied, referenced_by
 from zmqagents.conversations.private_names import require_names
@@ -121,8 +121,7 @@ async def _tool_step(turn: TurnContext, execute: Callable[..., Any], options: di
         return record
 
     def dump(record: dict[str, Any]) -> dict[str, Any]:
-        events = [list(write(event)) for event in tee.events]
-        return {**record, "events": events} if events else record
+        return record | dump_events(tee.events)
 
     def placeholder(text: str) -> dict[str, Any]:
         return FunctionExecutionResult(content=text, name=call.name, call_id=call.id, is_error=False).model_dump()
@@ -133,8 +132,8 @@ async def _tool_step(turn: TurnContext, execute: Callable[..., Any], options: di
     )
     if results:
         return results[0]
-    for event in record.get("events", ()):
-        await tee.put(read(event))
+    for event in load_events(record):
+        await tee.put(event)
     if "agents" in record and inner is not None:
         await inner.load(record["agents"])
     for control, state in zip(controls, record.get("controls", ()), strict=False):

@@ -29,6 +29,7 @@ from zmqagents.conversations.messages import (
     FrontendTool,
     InputRequest,
     TextDelta,
+    ToolCall,
     ToolResult,
     TurnInput,
     TurnPart,
@@ -182,27 +183,31 @@ class TurnContext:
         """Stream a part to the caller. Within a step, it is stored with the step, and sent again on replay."""
         if not self._is_on_loop():
             return await _run_on(self._loop, lambda: self.emit(part))
-        if isinstance(part, TextDelta) and (source := self._recording.own_source(part.source)) != part.source:
-            part = replace(part, source=source)
-        elif isinstance(part, ToolResult) and part.is_error:
-            self.tool_errors.add(part.result)
-        is_repeat = self._is_repeat(part)
-        if isinstance(part, ToolResult) and not part.is_error:
-            self._recording.add_tool(is_repeat=is_repeat)
+        if isinstance(part, TextDelta):
+            if (source := self._recording.own_source(part.source)) != part.source:
+                part = replace(part, source=source)
+            is_repeat = self._recording.is_catching_up
+        elif isinstance(part, CustomEvent):
+            is_repeat = self._recording.is_catching_up
+        else:
+            is_repeat = self._note_tool_part(part)
         if not is_repeat and self._send is not None:
             await self._send(part)
         return None
 
-    def _is_repeat(self, part: TurnPart) -> bool:
-        """Whether the paused turn that this one continues has streamed the part."""
-        if isinstance(part, TextDelta | CustomEvent):
-            return self.is_catching_up
+    def _note_tool_part(self, part: ToolCall | ToolResult) -> bool:
+        """Returns whether the paused turn that this one continues has streamed the part."""
         name = f"{type(part).__name__} {part.name} {part.id}"
-        if self._sent_earlier[name] > 0:
+        is_repeat = self._sent_earlier[name] > 0
+        if is_repeat:
             self._sent_earlier[name] -= 1
-            return True
-        self.notes.sent.append(name)
-        return False
+        else:
+            self.notes.sent.append(name)
+        if isinstance(part, ToolResult) and part.is_error:
+            self.tool_errors.add(part.result)
+        elif isinstance(part, ToolResult):
+            self._recording.add_tool(is_repeat=is_repeat)
+        return is_repeat
 
     # -- steps -------------------------------------------------------------------------------------------------
 

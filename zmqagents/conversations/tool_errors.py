@@ -36,7 +36,9 @@ class ToolErrors:
 
     def within(self, data: Any) -> list[str]:
         """The noted texts that this JSON data contains."""
-        strings = list(_strings(data)) if self._texts else []
+        if not self._texts:
+            return []
+        strings = list(_strings(data))
         return sorted(text for text in self._texts if any(text in one for one in strings))
 
     def noted(self, response: dict[str, Any]) -> dict[str, Any]:

@@ -69,7 +69,7 @@ def recording(root: Graph, turn: TurnContext, saver: TurnSaver) -> Iterator[None
         current_scope.reset(previous)
 
 
-def put(part: TurnPart) -> None:
+def put(part: TurnPart, _model_call: object = None) -> None:
     """Stream a part within the step of the running node."""
     if (scope := current_scope.get()) is not None:
         scope.put(part)

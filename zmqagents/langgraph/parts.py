@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from itertools import count
-from typing import Any
+from typing import Any, Protocol
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
@@ -23,6 +23,12 @@ from zmqagents.conversations.model_streams import hint_at_stream
 from zmqagents.langgraph.tasks import current_task
 
 
+class PutPart(Protocol):
+    """As ``Recorder.put``."""
+
+    def __call__(self, part: TurnPart, model_call: UUID | None = None, /) -> None: ...
+
+
 @dataclass
 class _ModelCall:
     source: str
@@ -36,7 +42,7 @@ class PartCollector(BaseCallbackHandler):
     run_inline = True
     ignore_chain = True
 
-    def __init__(self, put: Callable[[TurnPart], None]) -> None:
+    def __init__(self, put: PutPart) -> None:
         self._put = put
         self._models: dict[UUID, _ModelCall] = {}
         self._tools: dict[UUID, tuple[ToolCall, bool]] = {}
@@ -62,7 +68,7 @@ class PartCollector(BaseCallbackHandler):
         call = self._models.get(run_id)
         if call is not None and (text := token if chunk is None else chunk.text):
             call.has_streamed = True
-            self._put(TextDelta(str(text), call.source))
+            self._put(TextDelta(str(text), call.source), run_id)
 
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
         if (call := self._models.pop(run_id, None)) is None:

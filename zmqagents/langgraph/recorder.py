@@ -14,7 +14,7 @@ import threading
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 from uuid import UUID
@@ -22,12 +22,12 @@ from uuid import UUID
 from langchain_core.callbacks import AsyncCallbackHandler
 
 from zmqagents._tasks import create_task
-from zmqagents.conversations import TextDelta, ToolCall, ToolResult, TurnContext
+from zmqagents.conversations import ToolCall, ToolResult, TurnContext
 from zmqagents.conversations.messages import ConversationPart, TurnPart
 from zmqagents.errors import MessageTooLargeError
 from zmqagents.langgraph.context import ContextLog, paths_in
 from zmqagents.langgraph.memos import Kind, Memo, Memos
-from zmqagents.langgraph.tasks import Task, current_prefix, current_task, digest_of_tool
+from zmqagents.langgraph.tasks import Task, TaskParts, current_prefix, current_task, digest_of_tool
 from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
 from zmqagents.runtime.events.storage import step_prefix
 
@@ -368,9 +368,10 @@ class Recorder:
         if task.id not in self._tasks:
             return
         self.report(f"the finished calls of {task.node!r}", "LangGraph persists a node or a task only as a whole")
-        calls = {part.id: part for part in task.parts if isinstance(part, ToolCall) and part.source == task.source}
+        parts = task.parts.joined()
+        calls = {part.id: part for part in parts if isinstance(part, ToolCall) and part.source == task.source}
         known = self.finished_tools.setdefault(task.name, {})
-        for result in task.parts[:]:
+        for result in parts:
             if isinstance(result, ToolResult) and result.id in calls and result.id not in known:
                 known[result.id] = calls[result.id], result
                 self.log({"task": task.name, "tool": [_stored_part(calls[result.id]), _stored_part(result)]})
@@ -378,11 +379,12 @@ class Recorder:
 
     # -- parts -------------------------------------------------------------------------------------------------
 
-    def put(self, part: TurnPart) -> None:
-        """Stream a part of the running task."""
-        if (task := current_task()) is not None:
-            for one in task.and_outer():
-                one.parts.append(part)
+    def put(self, part: TurnPart, model_call: UUID | None = None) -> None:
+        """Stream a part of the running task. A token comes with the id of its model call."""
+        task = current_task()
+        while task is not None:
+            task.parts.add(part, model_call)
+            task = task.outer
         self._submit(partial(self._turn.emit, part))
 
     def _replay_parts(self, namespace: str | None) -> None:
@@ -391,8 +393,8 @@ class Recorder:
             self.put(part)
 
     def _description_of(self, task: Task) -> dict[str, Any]:
-        parts = [_stored_part(part) for part in _joined(task.parts)]
-        task.parts = []
+        parts = [_stored_part(part) for part in task.parts.joined()]
+        task.parts = TaskParts()
         where = {"task": task.name, "node": task.node, "outer": _name_of(task.outer), "graph": task.namespace}
         return {**where, "turn": self._turn.log_id, "calls": sorted(task.running_calls), "parts": parts}
 
@@ -441,18 +443,6 @@ def _running_loop() -> asyncio.AbstractEventLoop | None:
 
 def _name_of(task: Task | None) -> str:
     return "" if task is None else task.name
-
-
-def _joined(parts: Iterable[TurnPart]) -> list[TurnPart]:
-    """With one part for each run of a source's text."""
-    joined: list[TurnPart] = []
-    for part in parts:
-        last = joined[-1] if joined else None
-        if isinstance(part, TextDelta) and isinstance(last, TextDelta) and part.source == last.source:
-            joined[-1] = replace(last, text=last.text + part.text)
-        else:
-            joined.append(part)
-    return joined
 
 
 def _stored_part(part: TurnPart) -> dict[str, Any]:

@@ -12,13 +12,13 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.pregel import Pregel
 
-from zmqagents.conversations.messages import TurnPart
+from zmqagents.conversations.messages import TextDelta, TurnPart
 from zmqagents.conversations.turn import digest_of
 from zmqagents.langgraph.branches import RunTree, is_spawned_by_application
 from zmqagents.langgraph.memos import Memo, text_of
@@ -33,6 +33,37 @@ def graphs_in(graph: Graph) -> Iterator[Graph]:
         for subgraph in node.subgraphs:
             if isinstance(subgraph, Pregel):
                 yield from graphs_in(subgraph)
+
+
+class _Text(NamedTuple):
+    tokens: list[str]
+    source: str
+
+
+class TaskParts:
+    """What a task has streamed, as its log entry stores it. Any thread may add to it.
+
+    The tokens of a model call make one part, also if those of concurrent calls have come in between.
+    """
+
+    def __init__(self) -> None:
+        self._parts: list[TurnPart | _Text] = []
+        self._open: dict[UUID, _Text] = {}
+
+    def add(self, part: TurnPart, model_call: UUID | None) -> None:
+        """See ``Recorder.put``."""
+        if model_call is None or not isinstance(part, TextDelta):  # no text may overtake it
+            self._open.clear()
+            self._parts.append(part)
+        elif (text := self._open.get(model_call)) is not None:
+            text.tokens.append(part.text)
+        else:
+            text = self._open[model_call] = _Text([part.text], part.source)
+            self._parts.append(text)
+
+    def joined(self) -> list[TurnPart]:
+        """The parts so far."""
+        return [TextDelta("".join(one.tokens), one.source) if isinstance(one, _Text) else one for one in self._parts]
 
 
 @dataclass(eq=False)
@@ -66,7 +97,7 @@ class Task:
     run_id: UUID | None = None
     """None unless a try is running."""
     output: Any = None
-    parts: list[TurnPart] = field(default_factory=list)
+    parts: TaskParts = field(default_factory=TaskParts)
     """Including those of the tasks within it."""
     busy_sources: set[str] = field(default_factory=set)
     running_calls: Counter[str] = field(default_factory=Counter)
@@ -121,8 +152,10 @@ def current_task() -> Task | None:
     LangGraph runs a superstep's only task in the context of the graph's caller, and reports its end in a copy. So the
     variable can't be reset, and may still have a task that has ended.
     """
-    latest = _task.get()
-    return None if latest is None else next((task for task in latest.and_outer() if task.run_id), None)
+    task = _task.get()
+    while task is not None and task.run_id is None:
+        task = task.outer
+    return task
 
 
 def current_prefix() -> str:

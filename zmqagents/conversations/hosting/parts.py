@@ -1,0 +1,67 @@
+"""Sends the parts of a turn to its caller. All of this runs for each token."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, TypeGuard
+
+from msgspec import Struct, json
+
+from zmqagents.conversations.messages import ConversationPart, TextDelta, TurnPart
+from zmqagents.conversations.tool_errors import ToolErrors
+from zmqagents.runtime.calls.streaming import send_part
+from zmqagents.runtime.context import running_handler
+from zmqagents.runtime.durable.core.message import Payload
+from zmqagents.runtime.durable.execution.step_parts import TextPiece
+from zmqagents.runtime.durable.execution.steps import StepRunner
+from zmqagents.runtime.durable.store.storage import Codec
+from zmqagents.runtime.serialization.content_types import JSON
+
+
+class _TextFrom(Struct, frozen=True, gc=False):
+    """Wraps the texts of one source."""
+
+    source: str
+
+    def __call__(self, text: str) -> ConversationPart:
+        return ConversationPart("text", {"text": text}, self.source)
+
+
+def send_turn_part(tool_errors: ToolErrors, part: TurnPart) -> Awaitable[None]:
+    """Stream a part to a ``Conversation``."""
+    if _is_plain_text(part) and not tool_errors.within(part.text):  # a note is for one part, so that isn't joined
+        return _send_piece(part.text, _TextFrom(part.source))
+    message = ConversationPart.of(part)
+    message.tool_errors = tool_errors.within([message.part, message.custom]) or None
+    return send_part(message)
+
+
+def _is_plain_text(part: TurnPart) -> TypeGuard[TextDelta]:
+    """Nothing enforces the annotations."""
+    return isinstance(part, TextDelta) and isinstance(part.text, str) and type(part.source) is str  # type: ignore[redundant-expr]
+
+
+async def send_text(_: ToolErrors, part: TurnPart) -> None:
+    """Stream a part to a caller that has sent a plain string, and takes only text."""
+    if isinstance(part, TextDelta):
+        await (_send_piece(part.text, str) if _is_plain_text(part) else send_part(part.text))
+
+
+def _send_piece(text: str, wrap: Callable[[str], Any]) -> Awaitable[None]:
+    """As ``send_part(wrap(text))``, but a step stores its pieces joined."""
+    handler = running_handler()
+    if handler is None or handler.has_ended or not isinstance(steps := handler.parts, StepRunner):
+        return send_part(wrap(text))
+    return steps.send_encoded(_encode(wrap(text), steps.codec), TextPiece(text, wrap))
+
+
+def _encode(message: ConversationPart | str, codec: Codec) -> Payload:
+    """As ``codec.encode``, which spends most of its time on proving that plain JSON loses nothing."""
+    if isinstance(message, ConversationPart):
+        try:
+            data = json.encode(message)
+        except (UnicodeEncodeError, TypeError):  # a lone surrogate, or a subclass of str
+            return codec.encode(message)
+        if len(data) <= codec.max_bytes:
+            return ConversationPart.__name__, JSON, data
+    return codec.encode(message)
