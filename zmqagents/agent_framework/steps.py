@@ -112,13 +112,10 @@ class _ModelCall:
         self._turn = turn
         self._call = call
         self._name = f"model{executors.path.get()}"
-        self._format = options.get("response_format")
-        self._how: dict[str, Any] = {"dump": to_dict, "load": self._load, "usage": _usage_of}
+        load = partial(_load_response, options.get("response_format"))
+        self._how: dict[str, Any] = {"dump": to_dict, "load": load, "usage": _usage_of}
         self._how["key"] = _key_of(options.get("instructions"), arguments["messages"])
         self._response: ChatResponse[Any] | None = None
-
-    def _load(self, record: dict[str, Any]) -> ChatResponse[Any]:
-        return ChatResponse.from_dict({**record, **({"response_format": self._format} if self._format else {})})
 
     async def run(self) -> ChatResponse[Any]:
         response: ChatResponse[Any] = await self._turn.step(self._name, self._request, **self._how)
@@ -162,6 +159,10 @@ class _ModelCall:
 
     def finalize(self, updates: Any) -> ChatResponse[Any]:
         return self._response or ChatResponse.from_updates(updates)
+
+
+def _load_response(response_format: Any, record: dict[str, Any]) -> ChatResponse[Any]:
+    return ChatResponse.from_dict({**record, **({"response_format": response_format} if response_format else {})})
 
 
 def _usage_of(response: ChatResponse[Any]) -> Usage:

@@ -155,11 +155,12 @@ class TurnToken(CancellationToken):
         """The current task works on the turn during the block."""
         if self.is_cancelled():
             raise asyncio.CancelledError
-        if _turn.get() is not self._turn:  # a runtime has started this task, in a context of its own
+        has_own_context = _turn.get() is not self._turn  # a runtime has started this task
+        if has_own_context:
             _turn.set(self._turn)
             for variable, value in self._shared.items():
                 variable.set(value)
-        if self.user is not None:
+        if self.user is not None or (has_own_context and self._outcome is not None):
             current_actor.set(self)
         task = asyncio.current_task()
         if task is None or task in self._tasks:
@@ -176,7 +177,6 @@ class TurnToken(CancellationToken):
         tasks = self._tasks  # noqa: F841 - `zmqagents inspect` follows this to the newest, such as a tool's
         self._turn = turn
         self.user = turn.user
-        self._shared[current_actor] = self
         self._outcome = caller.link_future(self._start(work))
         try:
             result: T = result_or_exit(await self._outcome)
@@ -187,7 +187,7 @@ class TurnToken(CancellationToken):
         finally:
             self.user = None
             if not self._tasks:  # a model client may retain the token, which must not retain the agent
-                self._shared = {current_actor: self}
+                self._shared = {}
         return result
 
     async def run_apart(self, work: Callable[[], Awaitable[T]]) -> T:

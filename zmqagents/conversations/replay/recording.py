@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
 from typing import Any, Generic, TypeVar
 
@@ -38,7 +39,8 @@ LOST_RESULT = "The tool has finished, but its result is no longer available."
 class StepScope:
     """A turn, or a running step."""
 
-    recording: Recording
+    attempt: object
+    """Stands for its ``Recording``. A reference to that would leave each finished turn to the garbage collector."""
     outer: StepScope | None = None
     names: Path = ()
     kind: Kind = "other"
@@ -112,6 +114,11 @@ class StepArguments(Generic[T]):
         return "tool" if self.is_tool else "other"
 
 
+def _remember_key(notes: TurnNotes, ledger: Ledger, entry: Any) -> None:
+    notes.keys.append(entry)
+    ledger.add_key(entry)
+
+
 class Recording:
     """The steps of one attempt. All its methods belong in the turn's event loop."""
 
@@ -120,8 +127,8 @@ class Recording:
         self._notes = notes
         self._ledger = ledger
         self._token = token
-        self._names = StepNames(self._remember_key)
-        self._root = StepScope(self)
+        self._names = StepNames(partial(_remember_key, notes, ledger))
+        self._root = StepScope(object())
         self.running: set[StepScope] = set()
         self.is_catching_up = bool(notes.steps)
 
@@ -147,16 +154,12 @@ class Recording:
         survivors.release()
         return result
 
-    def _remember_key(self, entry: Any) -> None:
-        self._notes.keys.append(entry)
-        self._ledger.add_key(entry)
-
     # -- the caller's place --------------------------------------------------------------------------------------
 
     def scope(self) -> StepScope:
         """The step that the caller runs in, or the turn."""
         current = _scope.get()
-        return current if current is not None and current.recording is self else self._root
+        return current if current is not None and current.attempt is self._root.attempt else self._root
 
     def _outer_names(self) -> Path:
         return self.scope().names or (step_prefix.get()(),)
@@ -201,7 +204,7 @@ class Recording:
         """Return the call's result, and the scope, which says whether it was recorded."""
         outer, outer_names = self.scope(), self._outer_names()
         async with self._names.using(text_of(outer_names), call.name, call.key) as numbered:
-            scope = StepScope(self, outer, (*outer_names, numbered), call.kind)
+            scope = StepScope(outer.attempt, outer, (*outer_names, numbered), call.kind)
             earlier = self._ledger.unsettled()
             is_noted = self._notes.has_outcome(scope.names)
             if not is_noted and (placeholder := self._meet_unrecorded(scope, call)) is not None:
