@@ -11,6 +11,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from typing import Any
 
 from zmqagents._logging import get_logger, log_to_stderr
+from zmqagents._platform.collector import has_default_collector, postpone_full_collections
 from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
 from zmqagents._tasks import create_task
 from zmqagents.errors import ConfigError, StoreError
@@ -51,6 +52,8 @@ async def serve(
             recorder.finish(_inventory_of(runtime))
             if not launch.application.verbose:
                 fold_logged_tracebacks()
+        if has_default_collector():
+            postpone_full_collections()
         await _Worker(runtime, send, monitored=launch.application.monitored).run(stop_requested)
 
 
