@@ -41,15 +41,9 @@ from zmqagents.conversations.history.stored_turns import StateFiles
 from zmqagents.conversations.history.transcript import Transcript
 from zmqagents.conversations.hosting import answering
 from zmqagents.conversations.hosting.approvers import Approvers
-from zmqagents.conversations.hosting.base import (
-    Hosting,
-    TurnOutcome,
-    has_reader,
-    is_job,
-    send_text,
-    send_turn_part,
-)
+from zmqagents.conversations.hosting.base import Hosting, TurnOutcome, has_reader, is_job
 from zmqagents.conversations.hosting.loaded import LoadedConversation
+from zmqagents.conversations.hosting.parts import send_text, send_turn_part
 from zmqagents.conversations.hosting.repeats import WatchedTurn
 from zmqagents.conversations.hosting.replacing import check_replaceable
 from zmqagents.conversations.hosting.source import AgentSource

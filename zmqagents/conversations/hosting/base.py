@@ -1,4 +1,4 @@
-"""What the Core agents that host a framework's agent share: their settings, their base class, and their parts."""
+"""What the Core agents that host a framework's agent share: their settings and their base class."""
 
 from __future__ import annotations
 
@@ -11,10 +11,7 @@ from autogen_core.exceptions import CantHandleException
 
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.hosting.stopping import StoppedTurns
-from zmqagents.conversations.messages import ConversationPart, TextDelta, TurnPart
-from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.errors import JobFinishedError
-from zmqagents.runtime.calls.streaming import send_part
 from zmqagents.runtime.context import running_handler
 
 OptionsOf: TypeAlias = Callable[[TurnContext], Mapping[str, Any] | Awaitable[Mapping[str, Any]]]
@@ -77,16 +74,3 @@ def has_reader() -> bool:
     """Whether the running handler's parts go anywhere. Those of a job do, since a reader may come later."""
     handler = running_handler()
     return handler is not None and handler.parts is not None
-
-
-async def send_turn_part(tool_errors: ToolErrors, part: TurnPart) -> None:
-    """Stream a part to a ``Conversation``."""
-    message = ConversationPart.of(part)
-    message.tool_errors = tool_errors.within([message.part, message.custom]) or None
-    await send_part(message)
-
-
-async def send_text(_: ToolErrors, part: TurnPart) -> None:
-    """Stream a part to a caller that has sent a plain string, and takes only text."""
-    if isinstance(part, TextDelta):
-        await send_part(part.text)

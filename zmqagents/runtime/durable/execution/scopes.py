@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import sys
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Callable, Iterator
 from traceback import walk_tb
 from types import FrameType
@@ -23,7 +23,6 @@ from uuid import UUID
 from msgspec import Struct, field
 
 from zmqagents.runtime.durable.core.entries import CallRound, Entry, Path, label_of
-from zmqagents.runtime.durable.core.message import Payload
 from zmqagents.runtime.durable.execution.control import Control
 from zmqagents.runtime.durable.execution.digests import digest_of_value
 from zmqagents.runtime.durable.execution.identities import Identities
@@ -31,6 +30,7 @@ from zmqagents.runtime.durable.execution.journal import Journal
 from zmqagents.runtime.durable.execution.outcomes import raised_from
 from zmqagents.runtime.durable.execution.replay import Order
 from zmqagents.runtime.durable.execution.stacks import may_be_older, outermost_frame
+from zmqagents.runtime.durable.execution.step_parts import StepParts
 from zmqagents.runtime.serialization.failures import is_failure, members_of
 
 
@@ -93,8 +93,7 @@ class Scope(Struct, eq=False):
     is_discarded: bool = False
     on_wait: Callable[[], None] | None = None
     """Set if a wait may leave the step, which is then discarded."""
-    parts: deque[Payload] | None = None
-    parts_bytes: int = 0
+    parts: StepParts | None = None
 
     def begin_awaiting(self, control: Control) -> None:
         """An inner step begins, or a wait for a child."""

@@ -7,7 +7,6 @@ order (``replay.py``). A failure stands until an attempt fails and *releases* it
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
@@ -38,9 +37,10 @@ from zmqagents.runtime.durable.execution.identities import Identities
 from zmqagents.runtime.durable.execution.journal import MAX_JOURNAL_BYTES, Journal
 from zmqagents.runtime.durable.execution.notes import AdapterNotes
 from zmqagents.runtime.durable.execution.outcomes import NO_POLICY, OutcomeCodec, StepPolicy
-from zmqagents.runtime.durable.execution.parts import MAX_JOB_BYTES, PartBuffer, size_of
+from zmqagents.runtime.durable.execution.parts import PartBuffer
 from zmqagents.runtime.durable.execution.replay import Order
 from zmqagents.runtime.durable.execution.scopes import Scope
+from zmqagents.runtime.durable.execution.step_parts import StepParts, TextPiece
 from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
 from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.runtime.events.storage import current_step, step_prefix
@@ -358,18 +358,20 @@ class StepRunner:
 
     async def send(self, part: Any) -> None:
         """See ``send_part``."""
-        self._send_encoded(self.codec.encode(part))
-        is_replayed = self.current_scope() is self.root
-        await (asyncio.sleep(0) if is_replayed else self._parts.pace())  # lets readers and cancellation in
+        await self.send_encoded(self.codec.encode(part))
 
-    def _send_encoded(self, part: Payload) -> None:
+    def send_encoded(self, part: Payload, piece: TextPiece | None = None) -> Awaitable[None]:
+        """As ``send``. With a ``piece``, steps store the part joined with the rest of its text."""
         scope = self.current_scope()
+        self._add_part(scope, part, piece)
+        is_replayed = scope is self.root
+        return asyncio.sleep(0) if is_replayed else self._parts.pace()  # lets readers and cancellation in
+
+    def _add_part(self, sender: Scope, part: Payload, piece: TextPiece | None = None) -> None:
+        scope = sender
         while scope.outer is not None:
-            scope.parts = scope.parts or deque()
-            scope.parts.append(part)
-            scope.parts_bytes += size_of(part)
-            while scope.parts_bytes > MAX_JOB_BYTES:  # as in the buffer that a replay would fill
-                scope.parts_bytes -= size_of(scope.parts.popleft())
+            scope.parts = scope.parts or StepParts(self.codec)
+            scope.parts.add(part, piece, sender.path)
             scope = scope.outer
         self._parts.add(part)
 
@@ -448,7 +450,7 @@ class StepRunner:
         if stored.changed:
             self.audit.check_not_lost(stored)
         for part in parts:
-            self._send_encoded(part)
+            self._add_part(scope, part)
         self._has_finished_step |= stored.kind == "step"
         if error is not None:
             scope.add_failure(error, stored)
