@@ -101,6 +101,11 @@ def _behind_gateway(contender: Contender) -> Contender:
     return dataclasses.replace(contender, options=options, roles=_WITH_GATEWAY, imports=contender.imports + _HTTP)
 
 
+def _token_streams(name: str, title: str, streams: int, *framework: str) -> Contender:
+    options = {"streams": streams, "framework": bool(framework), "gateway_uvloop": True}
+    return _behind_gateway(_on_server(name, title, "zmqagents_tokens", "postgresql", "uvloop", *framework, **options))
+
+
 def _restate(name: str, title: str, **options: object) -> Contender:
     return Contender(
         name,
@@ -129,6 +134,7 @@ STEPS = 10
 JOB_QUEUES = ("zmqagents-postgresql", "zmqagents-redis")
 STATEFUL_JOBS = {"postgresql": "jobs-postgresql", "sqlite": "zmqagents-job", "redis": "jobs-redis"}
 TURN_HOSTS = ("turns-pydantic-ai", "turns-langgraph")
+TOKEN_STREAMS = ("tokens-1", "tokens-50", "tokens-1000", "tokens-pydantic-ai")
 DISTANCE_S = 0.02  # a round trip to a database in another region
 
 _USER_LIMITS = {"max_requests_per_user": 64, "max_turns_per_user": 16}
@@ -287,6 +293,17 @@ _ALL = (
             ("http-1000-streams", "zmqagents, 1,000 streams", {"streams": 1_000}),
         )
     ),
+    _token_streams("tokens-1", "a lone stream", 1),
+    _token_streams("tokens-50", "50 streams", 50),
+    _token_streams("tokens-1000", "1,000 streams", 1_000),
+    _token_streams("tokens-pydantic-ai", "Pydantic AI, hosted", 50, "pydantic_ai"),
+    Contender(
+        "pydantic-ai",
+        "Pydantic AI's own endpoint",
+        "pydantic_ai_tokens",
+        {"http": True, "unhosted": True, "streams": 50, "server_uvloop": True},
+        imports=("pydantic_ai", "uvloop", *_HTTP),
+    ),
     Contender("a2a-sqlite", "A2A SDK, SQLite store", "a2a_streams", {"http": True}, imports=("a2a", "aiosqlite")),
     Contender("xoscar", "xoscar", "xoscar_actors", imports=("xoscar",)),
 )
@@ -302,7 +319,7 @@ _IN_CPU_ROWS = (
 _IN_RELEASES = {
     "0.2.0": ("store-sqlite", "zmqagents-hosted", *JOB_QUEUES),
     BASELINE: ("store-sqlite", *_IN_CPU_ROWS),
-    LATEST: ("turns-counted", "zmqagents-large-steps", *STORES, *_IN_CPU_ROWS),
+    LATEST: ("turns-counted", "zmqagents-large-steps", *STORES, *_IN_CPU_ROWS, *TOKEN_STREAMS),
 }
 
 CONTENDERS: dict[str, Contender] = {contender.name: contender for contender in _ALL}

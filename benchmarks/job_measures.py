@@ -22,9 +22,9 @@ async def jobs(stage: Stage, seconds: float, in_flight: int = IN_FLIGHT) -> Samp
     return Sample(got["calls"] / got["seconds"], {"CPU µs": cpu_s / got["calls"] * 1e6})
 
 
-async def cpu_per_job(stage: Stage, seconds: float) -> Sample:
+async def cpu_per_job(stage: Stage, seconds: float, in_flight: int = IN_FLIGHT) -> Sample:
     """Microseconds of CPU time for a job in all processes."""
-    rate = await jobs(stage, seconds)
+    rate = await jobs(stage, seconds, in_flight)
     return Sample(rate.details["CPU µs"], {"jobs/s": rate.value})
 
 

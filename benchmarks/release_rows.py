@@ -2,24 +2,30 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
-from . import chat_measures, job_measures, measures, stores
+from . import chat_measures, job_measures, measures, stores, token_measures
 from .contenders import BASELINE, JOB_QUEUES, LATEST, RELEASES, STATEFUL_JOBS, STEPS, STORES, TURN_HOSTS
-from .measures import ECHO_IN_FLIGHT, IN_FLIGHT
+from .measures import ECHO_IN_FLIGHT, IN_FLIGHT, STEP_JOBS_IN_FLIGHT, Measure
 from .results import Better, Goal
 from .row import Row
 
 MORE, LESS = Better.MORE, Better.LESS
 
 
-def _cpu_row(name: str, title: str, unit: str, goals: dict[str, tuple[float, float]], **measuring: Any) -> Row:
-    """A row of CPU time in all processes. ``goals`` has each contender's must and aim against the baseline.
+_Goals = dict[str, tuple[float, float]]
+"""Each contender's must and aim."""
+_NO_SLOWER = (1.05, 1.0)
 
-    Against the latest release, the goal is to be no slower.
+
+def _cpu_row(name: str, title: str, unit: str, goals: _Goals, latest: _Goals | None = None, **measuring: Any) -> Row:
+    """A row of CPU time in all processes, with ``goals`` against the baseline.
+
+    Against the latest release, the goal is to be no slower, unless ``latest`` has another.
     """
     gains = [Goal(one, f"{one}-{BASELINE}", must, aim) for one, (must, aim) in goals.items()]
-    no_losses = [Goal(one, f"{one}-{LATEST}", must=1.05, aim=1.0) for one in goals]
+    no_losses = [Goal(one, f"{one}-{LATEST}", *(latest or {}).get(one, _NO_SLOWER)) for one in goals]
     return Row(
         name,
         f"CPU of {title}, beside releases {BASELINE} and {LATEST}",
@@ -31,15 +37,33 @@ def _cpu_row(name: str, title: str, unit: str, goals: dict[str, tuple[float, flo
     )
 
 
+def _latest_row(name: str, title: str, goals: _Goals, how: Measure, *peers: str) -> Row:
+    """A row of microseconds, with ``goals`` against the latest release."""
+    contenders = (*(one + suffix for one in goals for suffix in ("", f"-{LATEST}")), *peers)
+    against = tuple(Goal(one, f"{one}-{LATEST}", must, aim) for one, (must, aim) in goals.items())
+    return Row(name, f"{title}, beside release {LATEST}", "µs", LESS, contenders, how, goals=against)
+
+
 _ON_POSTGRESQL = STATEFUL_JOBS["postgresql"]
+_CHEAPER_CALLS = {"zmqagents": (1.0, 0.9)}
+_TOKEN_RATE = f"{token_measures.TOKENS_PER_S:,} a second"
 
 RELEASE_ROWS = (
-    _cpu_row("cpu-calls", f"a call, {IN_FLIGHT} in flight", "µs", {"zmqagents": (1.0, 0.9)}, how=measures.cpu_of_calls),
+    _cpu_row(
+        "cpu-calls",
+        f"a call, {IN_FLIGHT} in flight",
+        "µs",
+        {"zmqagents": (1.0, 0.9)},
+        _CHEAPER_CALLS,
+        how=measures.cpu_of_calls,
+    ),
+    _latest_row("cpu-lone-call", "CPU of a lone call", _CHEAPER_CALLS, measures.cpu_of_lone_calls),
     _cpu_row(
         "cpu-events",
         "each delivery of events to 4 processes",
         "µs",
         {"zmqagents": (0.9, 0.75)},
+        _CHEAPER_CALLS,
         how=measures.cpu_of_events,
         prepare=measures.prepare_publish,
     ),
@@ -58,15 +82,42 @@ RELEASE_ROWS = (
         f"a job that changes a state, {IN_FLIGHT} in flight",
         "µs",
         {_ON_POSTGRESQL: (0.65, 0.45), STATEFUL_JOBS["sqlite"]: (0.8, 0.5), STATEFUL_JOBS["redis"]: (0.8, 0.5)},
+        {_ON_POSTGRESQL: (0.95, 0.8)},
         how=job_measures.cpu_per_job,
     ),
     _cpu_row("cpu-lone-job", "a lone job", "µs", {_ON_POSTGRESQL: (0.9, 0.7)}, how=measures.cpu_of_lone_calls),
     _cpu_row(
         "cpu-steps",
-        f"a job of {STEPS} steps, {IN_FLIGHT} in flight",
+        f"a job of {STEPS} steps, {STEP_JOBS_IN_FLIGHT} in flight",
         "µs",
         {"zmqagents-steps": (0.8, 0.55)},
-        how=job_measures.cpu_per_job,
+        {"zmqagents-steps": (0.9, 0.7)},
+        how=partial(job_measures.cpu_per_job, in_flight=STEP_JOBS_IN_FLIGHT),
+    ),
+    _latest_row(
+        "cpu-tokens",
+        f"CPU of a token streamed over HTTP, {_TOKEN_RATE}",
+        dict.fromkeys(("tokens-50", "tokens-1000"), (0.65, 0.4)),
+        token_measures.cpu_per_token,
+    ),
+    _latest_row(
+        "cpu-agent-tokens",
+        f"CPU of a token that Pydantic AI streams over HTTP, 50 streams, {_TOKEN_RATE}",
+        {"tokens-pydantic-ai": (0.7, 0.5)},
+        token_measures.cpu_per_token,
+        "pydantic-ai",
+    ),
+    _latest_row(
+        "token-delay",
+        "from a token's emission to its HTTP reader, p50",
+        dict.fromkeys(("tokens-1", "tokens-50"), _NO_SLOWER),
+        token_measures.delay_of_tokens,
+    ),
+    _latest_row(
+        "first-token",
+        "from the emission of a turn's first token to its HTTP reader, p50",
+        {"tokens-1": _NO_SLOWER},
+        token_measures.delay_of_first_token,
     ),
     Row(
         "cpu-large-steps",

@@ -6,7 +6,7 @@ from functools import partial
 
 from . import backlog_measures, chat_measures, job_measures, measures, step_measures, stores
 from .contenders import DISTANCE_S, MODEL_LIMIT, STEPS, STORES
-from .measures import AT_ONCE, ECHO_IN_FLIGHT, IN_FLIGHT, TEXT_SIZE, TURNS_AT_ONCE
+from .measures import AT_ONCE, ECHO_IN_FLIGHT, IN_FLIGHT, STEP_JOBS_IN_FLIGHT, TEXT_SIZE, TURNS_AT_ONCE
 from .release_rows import RELEASE_ROWS
 from .results import Better, Goal
 from .row import Row
@@ -17,7 +17,6 @@ _LIMITED = ("zmqagents-per-process", "zmqagents-per-cluster")
 _STREAMS = ("zmqagents-1000-streams", "zmqagents-100-streams")
 _HTTP_STREAMS = ("http-1000-streams", "http-100-streams")
 _HTTP_LIMITS = ("http-default-limits", "http-user-limits")
-STEP_JOBS_IN_FLIGHT = 16
 _DISTANT = f"{DISTANCE_S * 1e3:g} ms to the database"
 _CALLED = (OWN, AUTOGEN, CEILING, "pyzmq-json", "grpc", "nats", "xoscar")
 
