@@ -150,6 +150,8 @@ def encode_json(content: Any) -> bytes:
 
 def _with_all_fields(value: Any) -> Any:
     """Msgspec skips some of a dataclass's fields that have their default, and clients would have to expect that."""
+    if type(value) is dict:  # as is each streamed token
+        return value
     if isinstance(value, Struct):
         pairs = zip(value.__struct_encode_fields__, msgspec.structs.astuple(value), strict=True)
         return {name: _with_all_fields(item) for name, item in pairs if item is not msgspec.UNSET}

@@ -11,7 +11,7 @@ from starlette.routing import Mount
 
 from tests.integration.http.servers import ASYNC, BOB, bearer_is_user, problem, stream, take_turn
 from zmqagents import ConfigError, User, ZmqAgentRuntime
-from zmqagents.http import TokenFile, create_app, jobs, user_key
+from zmqagents.http import TokenFile, create_app, event_stream, user_key
 
 ORDER, TEA = "/agents/shop/k/calls/Order", {"article": "tea"}
 JSON = {"content-type": "application/json"}
@@ -166,7 +166,7 @@ async def test_bad_bodies_are_refused_on_every_kind_of_route(serve, stored):
 
 
 async def test_streams_send_keep_alives_and_count_as_open_requests(serve, gate, monkeypatch):
-    monkeypatch.setattr(jobs, "PING_S", 0.01)
+    monkeypatch.setattr(event_stream, "PING_S", 0.01)
     client, turn = await serve(max_requests=2), "/conversations/support/c/turns/m1"
     await client.put(turn, json={"text": f"wait {gate}"})
     async with (

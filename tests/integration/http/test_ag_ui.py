@@ -17,7 +17,7 @@ from tests.integration.http.servers import BOB, all_events, problem, take_turn
 from zmqagents import User
 from zmqagents.conversations import ask, host
 from zmqagents.errors import ConfigError
-from zmqagents.http import jobs
+from zmqagents.http import event_stream
 
 
 @pytest.fixture
@@ -207,7 +207,7 @@ async def test_thread_has_more_photos_than_fit_into_a_body(poet, run, client):
 async def test_run_finishes_or_reports_an_error_when_the_server_stops(
     client, page, gate, monkeypatch, grace_s, outcome
 ):
-    monkeypatch.setattr(jobs, "STOP_GRACE_S", grace_s)
+    monkeypatch.setattr(event_stream, "STOP_GRACE_S", grace_s)
     message = {"id": "m1", "content": f"wait {gate}"}
     await page.tell("run", url=f"{client.base_url}/ag-ui/support", token="ann", open="c", add=message)
     await shown(page, f"wait {gate}", "Thinking")

@@ -4,8 +4,7 @@ import pytest
 
 from tests.integration.clusters import within
 from tests.integration.http.servers import problem, stream
-from zmqagents.http import TokenFile, jobs, token_file
-from zmqagents.http.a2a import routes
+from zmqagents.http import TokenFile, event_stream, token_file
 
 pytestmark = pytest.mark.integration
 
@@ -16,8 +15,7 @@ ANN, BOB = "a1" * 16, "b2" * 16
 def tokens(tmp_path, monkeypatch):
     monkeypatch.setattr(token_file, "POLL_S", 0.01)
     monkeypatch.setattr(token_file, "SETTLE_S", 0.05)
-    for module in (jobs, routes):
-        monkeypatch.setattr(module, "PING_S", 0.02)
+    monkeypatch.setattr(event_stream, "PING_S", 0.02)
     (tmp_path / "tokens").write_text(f"ann {ANN}\nbob {BOB}\n")
     return tmp_path / "tokens"
 

@@ -14,6 +14,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 from a2a.types.a2a_pb2 import Part
+from sse_starlette.event import ensure_bytes
 from starlette.requests import Request
 from starlette.types import Message
 
@@ -75,13 +76,13 @@ def unpacked(document: str) -> str:
     return _PACKED_PART.sub(lambda found: base64.b64decode(found[1]).decode(), document)
 
 
-async def unpacked_events(events: AsyncIterable[Any]) -> AsyncGenerator[Any, None]:
-    """The SDK's events are dictionaries for JSON-RPC, and objects for HTTP+JSON."""
+async def unpacked_events(events: AsyncIterable[Any], line_end: str) -> AsyncGenerator[bytes, None]:
+    """The SDK's events, encoded. They are dictionaries for JSON-RPC, and objects for HTTP+JSON."""
     try:
         async for event in events:
             fields = event if isinstance(event, dict) else vars(event)
             fields["data"] = unpacked(fields["data"])
-            yield event
+            yield ensure_bytes(event, line_end)
     finally:
         if isinstance(events, AsyncGenerator):
             await events.aclose()

@@ -22,8 +22,8 @@ from zmqagents.http.a2a.content import unpacked, unpacked_events, without_conten
 from zmqagents.http.a2a.handler import PROBLEM, REQUEST, ConversationHandler, a2a_error
 from zmqagents.http.a2a.profiles import MAX_AGE_S, Profiles
 from zmqagents.http.bodies import json_response
+from zmqagents.http.event_stream import EventStream
 from zmqagents.http.guard import CARD_PATH
-from zmqagents.http.jobs import PING_S, SEND_TIMEOUT_S
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import app_path, own_path, route
 from zmqagents.http.turns import ConversationService
@@ -74,10 +74,8 @@ class A2ARoutes:
             request = await without_content(request, is_json_rpc=_is_json_rpc(request))
             response = await endpoint(request)
             if isinstance(response, EventSourceResponse):
-                response.body_iterator = unpacked_events(response.body_iterator)
-                response.ping_interval = PING_S
-                response.send_timeout = SEND_TIMEOUT_S
-                return response
+                events = unpacked_events(response.body_iterator, response.sep)
+                return EventStream(events, line_end=response.sep.encode())
             if (problem := request.scope.get(PROBLEM)) is not None:
                 return refusal(request, problem, (await request.json()).get("id") if _is_json_rpc(request) else None)
             response.body = unpacked(bytes(response.body).decode()).encode()

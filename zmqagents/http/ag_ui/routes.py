@@ -27,7 +27,8 @@ from zmqagents.http.access import REVOKED_EVENT, check_id
 from zmqagents.http.ag_ui.runs import RunInput, RunStarter, files_of, is_frontend_call, stored_file
 from zmqagents.http.ag_ui.thread import Card, Message, Thread, response_id
 from zmqagents.http.bodies import encode_json, read_struct
-from zmqagents.http.jobs import document_of, event_stream, follow
+from zmqagents.http.event_stream import EventStream
+from zmqagents.http.jobs import document_of, follow
 from zmqagents.http.problems import ProblemError, problem_of
 from zmqagents.http.routing import app_path, route
 from zmqagents.http.turns import (
@@ -85,7 +86,7 @@ class AgUiRoutes:
         # The client doesn't reconnect, and would take a stream that just ends for a complete answer.
         cut_off = _event("RUN_ERROR", message="the server is stopping: run again to continue", code="unavailable")
         request.scope[REVOKED_EVENT] = _event("RUN_ERROR", message="the token was revoked", code="unauthenticated")
-        return event_stream(events, cut_off)
+        return EventStream(events, cut_off)
 
     async def _file(self, request: Request) -> Response:
         chat = self._service.open(request, request.path_params["thread"], "thread")
