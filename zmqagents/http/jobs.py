@@ -2,29 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import aclosing
 from datetime import datetime
 from typing import Any, Literal
 
 from autogen_core import UnknownPayload
 from msgspec import UNSET, Struct, UnsetType
-from sse_starlette import EventSourceResponse
 from starlette.requests import Request
 from starlette.responses import Response
-from starlette.types import Message, Receive, Scope, Send
 
-from zmqagents._logging import get_logger
-from zmqagents.errors import RuntimeNotStartedError
 from zmqagents.http.bodies import encode_json, invalid_field
-from zmqagents.http.problems import ProblemError, job_problem
-from zmqagents.runtime.durable.jobs.handle import LOOKUP_S, Job, JobPart, JobStatus
+from zmqagents.http.event_stream import EventStream
+from zmqagents.http.problems import job_problem
+from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
 
-logger = get_logger("zmqagents.http")
-
-PING_S = 3  # below the read timeouts of common clients, the shortest of which is 5 s
-SEND_TIMEOUT_S = 60.0  # a reader who takes nothing for so long is disconnected, and may resume
-STOP_GRACE_S = 15.0  # below the time that `zmqagents serve` gives its requests
 LAST_EVENT_ID = "done"
 EVENT_ID_PATTERN = f"^([0-9]{{1,18}}|{LAST_EVENT_ID})?$"
 UNFINISHED = ("queued", "running", "waiting")
@@ -70,15 +62,12 @@ def summary_of(job_id: str, status: JobStatus) -> JobDocument:
 
 async def document_of(job: Job, read: Callable[[UnknownPayload], Any]) -> JobDocument:
     """The job with its outcome. ``read`` converts its result."""
-    status = await job.status()
+    status, result = await job.raw()._outcome()  # noqa: SLF001
     document = summary_of(job.id, status)
-    if document.state not in UNFINISHED:
-        try:  # polling takes one more request, but a failed job may just have been retried
-            document.response = read(await job.raw().result(LOOKUP_S if document.state == "succeeded" else 0))
-        except Exception as error:
-            if document.state == "succeeded":  # so the lookup has failed
-                raise
-            document.error = job_problem(error, job, status).document()
+    if isinstance(result, Exception):
+        document.error = job_problem(result, job, status).document()
+    elif result is not None:
+        document.response = read(result)
     return document
 
 
@@ -113,64 +102,26 @@ async def job_events(
     if last_id == LAST_EVENT_ID:
         return Response(status_code=204)  # stops an EventSource from reconnecting
 
-    def events_of(part: JobPart) -> Iterator[bytes]:
-        if part.restarted:
-            yield event("restart", {})
-        if part.missed:
-            yield event("gap", {"missed": part.missed})
-        if (encoded := encode_part(part.message)) is not None:
-            yield event(*encoded, part.number)
+    def events_of(parts: Iterator[JobPart]) -> bytes:
+        """For one write, which costs several times as much as an event."""
+        events = []
+        for part in parts:
+            if part.restarted:
+                events.append(event("restart", {}))
+            if part.missed:
+                events.append(event("gap", {"missed": part.missed}))
+            if (encoded := encode_part(part.message)) is not None:
+                events.append(event(*encoded, part.number))
+        return b"".join(events)
 
     async def events() -> AsyncGenerator[bytes, None]:
         try:
             async with aclosing(follow(job, int(last_id))) as items:
                 async for item in items:
-                    if isinstance(item, JobStatus):
-                        yield event("status", summary_of(job.id, item))
-                    else:  # in one write, which costs several times as much as an event
-                        yield b"".join(one for part in item for one in events_of(part))
+                    yield event("status", summary_of(job.id, item)) if isinstance(item, JobStatus) else events_of(item)
         except LookupError:
             if first.state in UNFINISHED:  # else it is a turn that has outlived its job
                 raise
         yield event("done", await finish() if first.state in UNFINISHED else first, LAST_EVENT_ID)
 
-    return event_stream(events())
-
-
-def event_stream(events: AsyncGenerator[bytes, None], cut_off: bytes = b"") -> Response:
-    """A response with keep-alives. It pulls one item at a time, so a slow reader holds no more than a batch of parts.
-
-    If ``events`` raises, the stream ends without its last event, and the client reconnects. For a client that doesn't,
-    pass ``cut_off``: then the stream outlasts a stop of the server by ``STOP_GRACE_S``, and ends with that event.
-    """
-
-    async def guarded() -> AsyncIterator[bytes]:
-        try:
-            async with aclosing(events):
-                async for one in events:
-                    yield one
-            response.cut_off = b""
-        except (RuntimeNotStartedError, LookupError, ProblemError):  # the server is stopping, or the job was deleted
-            pass
-        except Exception:
-            logger.exception("an event stream has failed")
-
-    response = _EventStream(guarded(), cut_off)
-    return response
-
-
-class _EventStream(EventSourceResponse):
-    """Sends ``cut_off`` last. The events' own generator can't, since a stop cancels it."""
-
-    def __init__(self, events: AsyncIterator[bytes], cut_off: bytes) -> None:
-        grace_s = STOP_GRACE_S if cut_off else 0
-        # AG-UI's client can't read the default separator, CRLF.
-        super().__init__(events, ping=PING_S, sep="\n", send_timeout=SEND_TIMEOUT_S, shutdown_grace_period=grace_s)
-        self.cut_off = cut_off
-
-    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        async def send_with_end(message: Message) -> None:
-            is_last = message["type"] == "http.response.body" and not message.get("more_body")
-            await send({**message, "body": self.cut_off} if is_last and self.cut_off else message)
-
-        await super().__call__(scope, receive, send_with_end)
+    return EventStream(events())

@@ -164,6 +164,7 @@ async def _stop(runtime: ZmqAgentRuntime, job: Job) -> bool:
     status = await job.status()
     agent = job.agent
     view = None
+    has_asked = False
     if status.state == "succeeded":  # only a host knows whether its requests are still open
         view = await query(runtime, agent, ConversationQuery(last=1, stopping=job.id))
     elif await is_hosted(runtime, agent.type):
@@ -182,10 +183,15 @@ async def _stop(runtime: ZmqAgentRuntime, job: Job) -> bool:
     is_cancelled = await job.cancel()
     jobs = await order.jobs_in_line(runtime, agent)
     is_behind = any(one.id == stop_id for one in jobs[1:])
-    if view is not None and not is_behind:
-        with suppress(CallTimeoutError):
-            return bool(await stop.result(KEEP_WAIT_S))
-    return is_cancelled or status.state == "failed"
+    is_stopped = is_cancelled or status.state == "failed"
+    if view is None or is_behind:
+        return is_stopped
+    may_have_requests = not is_stopped and (has_asked or status.state != "succeeded")
+    if may_have_requests:  # only the stop's own result tells whether it has dismissed any
+        return bool(await stop.result(runtime.config.call_timeout_s))
+    with suppress(CallTimeoutError):
+        return bool(await stop.result(KEEP_WAIT_S))
+    return is_stopped
 
 
 async def _wake_next(runtime: ZmqAgentRuntime, agent: AgentId) -> None:

@@ -55,6 +55,7 @@ CHUNKED_STATES = "chunked-states"
 RUNS_JOBS = "jobs"
 BACKLOGS = "backlogs"
 LONG_POLLS = "long-polls"
+FEEDS = "feeds"  # it serves PARTS_FEED and SUBSCRIBE_PARTS (SPEC.md section 8.4.2)
 RUNS_STEPS = "steps"
 REPLAYS = "replay"  # it replays failures and order, and runs the clean-up of cancelled jobs (SPEC.md section 8.4.7)
 RERUNS = "rerun"  # RESUME_JOB takes the names of steps, and accepts warnings (SPEC.md section 8.4.7)

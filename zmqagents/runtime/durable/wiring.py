@@ -30,6 +30,7 @@ from zmqagents.runtime.durable.events.publisher import DurableEvents
 from zmqagents.runtime.durable.events.records import EventRecords, EventServer
 from zmqagents.runtime.durable.events.relay import EventRelay
 from zmqagents.runtime.durable.execution.executor import Executor
+from zmqagents.runtime.durable.execution.feeds import Feeds, FeedServer
 from zmqagents.runtime.durable.execution.handler import new_timers
 from zmqagents.runtime.durable.execution.parts import PartBuffers
 from zmqagents.runtime.durable.execution.record import AttemptServices
@@ -133,6 +134,7 @@ class _Wiring:
         self._served += self._holdings.handlers()
 
         self._parts = PartBuffers(self._codec.encode, self._codec.max_bytes)
+        self._served += FeedServer(self._parts, core.driver, self._codec.max_bytes).handlers()
         attempts = AttemptServices(
             core.view,
             core.dispatcher,
@@ -201,6 +203,7 @@ class _Wiring:
             core.long_polls,
             self._codec,
             core.limiter,
+            feeds=Feeds(core.view, core.operations, core.long_polls, core.background),
             interventions=core.interventions,
             telemetry=core.telemetry,
             has_store=self._records is not None,

@@ -322,12 +322,12 @@ class PollServer:
 
     def _start(self, code: int, payload: bytes, polled: _Polled) -> None:
         try:
-            spec, perform, start = self._operations.handlers[code]
-            argument = spec.decode_argument(payload)
-            if start is None:
-                polled.defer(partial(perform, argument))
+            handler = self._operations.handlers[code]
+            argument = handler.spec.decode_argument(payload)
+            if handler.start is None:
+                polled.defer(partial(handler.perform, argument))
             else:
-                start(argument, polled)
+                handler.start(argument, polled)
         except Exception as error:  # noqa: BLE001 - it ends only this operation
             polled.fail(error)
 

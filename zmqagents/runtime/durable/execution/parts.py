@@ -26,12 +26,12 @@ NUMBERS_PER_ATTEMPT = 1_000_000_000  # so that one number gives a reader's posit
 MAX_JOB_BYTES = 8 << 20
 MAX_FINISHED_BYTES = 32 << 20  # of all finished attempts together; the oldest are dropped
 MAX_BATCH_BYTES = 256 << 10
-LINGER_S = 0.02  # between batches, so that fast tokens share a request; a part after a pause leaves at once
-LINGER_BYTES = 64 << 10  # this much is worth a request of its own
+LINGER_S = 0.02  # between batches, so that fast tokens share one; a part after a pause leaves at once
+LINGER_BYTES = 64 << 10  # this much is worth a batch of its own
 MAX_BURST_PARTS = 16  # without an iteration of the event loop, which costs about as much as a part
 MAX_BURST_S = 0.002
 PART_OVERHEAD_BYTES = 200
-BUFFER_OVERHEAD_BYTES = 3_000  # two deques, an event, a timer and their entries in dictionaries
+BUFFER_OVERHEAD_BYTES = 3_000  # a deque, a timer and their entries in dictionaries
 READER_GRACE_S = 5.0  # an expired job's parts outlast its end and each read by this long, for readers under way
 
 
@@ -61,8 +61,8 @@ class PartBuffer:
     def __init__(self, start: int, encode: Callable[[Any], Payload]) -> None:
         self._encode = encode
         self._first = (start - 1) * NUMBERS_PER_ATTEMPT + 1
-        self._changed: asyncio.Event | None = None
-        """Set while a reader waits. Most jobs have neither parts nor readers."""
+        self._readers: dict[Callable[[], None], None] = {}
+        """What wakes those that wait for their next batch."""
         self._ended = False
         self._has_woken_reader = False
         self._pausing_senders = 0
@@ -71,18 +71,12 @@ class PartBuffer:
         self._linger_until_s = -math.inf
         self._unread_bytes = 0
         """Of the parts that were added since the last batch."""
-        self._lingering: asyncio.Event | None = None
+        self._linger_timer: asyncio.TimerHandle | None = None
         self.size_bytes = 0
 
     @cached_property
     def _parts(self) -> deque[Payload]:
         return deque()
-
-    def _wake_readers(self) -> None:
-        if self._changed is not None:
-            self._changed.set()
-            self._changed = None
-            self._has_woken_reader = True
 
     async def send(self, part: Any) -> None:
         """See ``send_part``."""
@@ -116,51 +110,74 @@ class PartBuffer:
         while self.size_bytes > MAX_JOB_BYTES and len(self._parts) > 1:
             self.size_bytes -= size_of(self._parts.popleft())
             self._first += 1
-        self._wake_readers()
         self._unread_bytes += size_of(part)
-        if self._unread_bytes >= LINGER_BYTES:
-            self._stop_lingering()
+        if self._readers:
+            self._wake_after_linger()
 
     def end(self) -> None:
         """The attempt has ended."""
         self._ended = True
         self._wake_readers()
-        self._stop_lingering()
 
     async def read(self, after: int, max_bytes: int) -> PartsBatch:
-        """The next parts; waits if there are none yet."""
-        if not self._ended and max(after + 1 - self._first, 0) >= len(self._parts):
-            self._changed = self._changed or asyncio.Event()
-            await self._changed.wait()
-        if after >= self._first:  # else the reader is new, or has fallen behind
-            await self._linger()
-        skipped = min(max(after + 1 - self._first, 0), len(self._parts))
+        """As ``take``, once a batch is due."""
+        due = asyncio.Event()
+        self.call_when_due(after, due.set)
+        try:
+            await due.wait()
+        finally:
+            self.forget_reader(due.set)
+        return self.take(after, max_bytes)
+
+    def call_when_due(self, after: int, wake: Callable[[], None]) -> None:
+        """Call ``wake`` once, when a reader with this last part should take its next batch; that may be now."""
+        has_parts = self._index_after(after) < len(self._parts)
+        is_new_or_behind = after < self._first
+        if self._ended or (has_parts and is_new_or_behind):
+            wake()
+            return
+        self._readers[wake] = None
+        if has_parts:
+            self._wake_after_linger()
+
+    def forget_reader(self, wake: Callable[[], None]) -> None:
+        """Undo ``call_when_due``."""
+        self._readers.pop(wake, None)
+
+    def take(self, after: int, max_bytes: int) -> PartsBatch:
+        """The next parts, of which the first may exceed ``max_bytes``. There may be none."""
+        start = self._index_after(after)
+        unread = list(islice(reversed(self._parts), len(self._parts) - start))  # most readers are near the end
         parts: list[Payload] = []
-        for part in islice(self._parts, skipped, None):
+        for part in reversed(unread):
             max_bytes -= size_of(part)
             if parts and max_bytes < 0:
                 break
             parts.append(part)
-        has_caught_up = skipped + len(parts) == len(self._parts)
-        self._linger_until_s = asyncio.get_running_loop().time() + LINGER_S if has_caught_up else -math.inf
-        self._unread_bytes = 0
-        return PartsBatch(self._first + skipped, parts, self._ended and has_caught_up)
+        has_caught_up = len(parts) == len(unread)
+        if parts:
+            self._linger_until_s = asyncio.get_running_loop().time() + LINGER_S if has_caught_up else -math.inf
+            self._unread_bytes = 0
+        return PartsBatch(self._first + start, parts, self._ended and has_caught_up)
 
-    async def _linger(self) -> None:
+    def _index_after(self, after: int) -> int:
+        return min(max(after + 1 - self._first, 0), len(self._parts))
+
+    def _wake_after_linger(self) -> None:
         loop = asyncio.get_running_loop()
-        if self._ended or self._unread_bytes >= LINGER_BYTES or loop.time() >= self._linger_until_s:
-            return
-        if self._lingering is None:
-            self._lingering = asyncio.Event()
-            loop.call_at(self._linger_until_s, self._lingering.set)
-        lingering = self._lingering
-        await lingering.wait()
-        if self._lingering is lingering:
-            self._lingering = None
+        if self._unread_bytes >= LINGER_BYTES or loop.time() >= self._linger_until_s:
+            self._wake_readers()
+        elif self._linger_timer is None:  # not in the handler's context, since it is none of the job's own timers
+            self._linger_timer = loop.call_at(self._linger_until_s, self._wake_readers, context=Context())
 
-    def _stop_lingering(self) -> None:
-        if self._lingering is not None:
-            self._lingering.set()
+    def _wake_readers(self) -> None:
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
+            self._linger_timer = None
+        readers, self._readers = self._readers, {}
+        for wake in readers:
+            self._has_woken_reader = True
+            wake()
 
 
 class _Finished(NamedTuple):
@@ -227,10 +244,13 @@ class PartBuffers:
         if key in self._queued:
             opened = self._queued[key] = self._queued[key] or asyncio.Event()
             await opened.wait()
-        buffer = self._running.get(key) or self._finished_for_reader(key)
+        buffer = self.for_reader(key)
         return PartsBatch(0, [], ended=True) if buffer is None else await buffer.read(request.after, self._batch_bytes)
 
-    def _finished_for_reader(self, key: str) -> PartBuffer | None:
+    def for_reader(self, key: str) -> PartBuffer | None:
+        """The buffer of the job's latest attempt here. A finished one is then retained for a while longer."""
+        if key in self._running:
+            return self._running[key]
         finished = self._finished.get(key)
         if finished is None:
             return None

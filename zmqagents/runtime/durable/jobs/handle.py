@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterator
-from contextlib import aclosing, nullcontext, suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta, timezone
 from functools import partial
 from typing import Any, Literal, TypeVar, cast, get_args, overload
 
 from autogen_core import AgentId, UnknownPayload
+from msgspec.structs import replace
 
 from zmqagents._awaiting import must_be_awaited
 from zmqagents._text import check_text
@@ -177,7 +178,7 @@ __all__ = ["Job", "JobPart", "JobStatus", "list_jobs", "wait_for_job"]
 
 
 FIRST_POLL_S = 0.005  # of a reader of parts, until the job runs
-LOOKUP_S = 2.0  # to fetch the outcome of a finished job, however short the timeout is
+LOOKUP_S = 2.0  # to find out whether a job has finished, however short the caller's timeout is
 CANCELLED_AT_ONCE = 64  # descendants
 FIRST_LISTED = 100  # each request for a listing reads all headers of the agent, so later ones ask for more
 
@@ -353,7 +354,8 @@ class Job:
         """Wait for the job, across restarts of its hosts and of the store.
 
         Args:
-            timeout_s: How long to wait. Pass 0 to poll: the lookup may take two seconds, however short the timeout is.
+            timeout_s: How long to wait. Pass 0 to poll. However short it is, finding out whether the job has finished
+                may take two seconds, and a finished job's outcome is then fetched.
 
         Returns:
             What the handler returned.
@@ -376,16 +378,39 @@ class Job:
     async def _fetch(self, client: JobClient, deadline_s: float | None = None, *, is_poll: bool = False) -> Payload:
         """The job's result as it is stored. Raises as ``result`` does."""
         try:
-            if is_poll:
-                lookup_deadline_s = current_deadline_s(LOOKUP_S, None, asyncio.get_running_loop().time())
-                request = JobRequest(self._key, self.id, nested=running_handler() is not None)
-                if not (await until(lookup_deadline_s, client.follow(request))).job.is_pending:
-                    deadline_s = lookup_deadline_s
-            report = await until(deadline_s, self._as_child(client, self._finished))
+            report = await self._poll(client) if is_poll else None
+            if report is None or report.job.is_pending:
+                report = await until(deadline_s, self._as_child(client, partial(self._finished, client)))
         except asyncio.TimeoutError:
             text = f"timed out waiting for job {self.id!r} of {self._key!r}; if it is unfinished, it goes on"
             raise CallTimeoutError(text) from None
         return self._result_in(client, report)
+
+    async def _poll(self, client: JobClient) -> JobReport:
+        """The job, with its outcome if it has one. Once it is known to be finished, no timeout of ours hides that."""
+        now_s = asyncio.get_running_loop().time()
+        request = JobRequest(self._key, self.id, nested=running_handler() is not None)
+        report = await until(current_deadline_s(LOOKUP_S, None, now_s), client.follow(request))
+        if report.job.is_pending:
+            return report
+        return await until(current_deadline_s(None, None, now_s), client.follow(replace(request, wait=True)))
+
+    async def _outcome(self) -> tuple[JobStatus, Any]:
+        """The status, with the result or the exception if the job has finished, and else None.
+
+        It takes as long as ``status`` may. What it raises is a failure of the lookup, and never the job's own.
+        """
+        client = await self._connect()
+        report = await client.ask(JOB_STATUS, JobRequest(self._key, self.id))
+        if not report.job.is_pending:
+            report = await client.ask(JOB_STATUS, JobRequest(self._key, self.id, wait=True))
+        status = status_of(report.job)
+        if report.job.is_pending:  # also one that was retried between the two requests
+            return status, None
+        try:
+            return status, self._decode(client, self._result_in(client, report))
+        except Exception as error:  # noqa: BLE001 - whatever the handler has raised
+            return status, error
 
     def _result_in(self, client: JobClient, report: JobReport) -> Payload:
         if (steps := current_steps()) is not None:
@@ -457,10 +482,10 @@ class Job:
         runner, reported_starts = b"", 0 if with_status else None
         has_attempt_ended = False
         while True:
-            steps = current_steps()
-            with nullcontext() if steps is None else WaitRunner(steps).reading_child(self._record_key):
-                read = partial(self._next_parts, has_attempt_ended=has_attempt_ended)
-                runner, batch = await self._as_child(client, read, runner, after, reported_starts)
+            read = partial(
+                self._next_parts, client, runner, after, reported_starts, has_attempt_ended=has_attempt_ended
+            )
+            runner, batch = await self._as_reader(client, read)
             if isinstance(batch, DurableMessage) and not batch.is_pending:
                 await self.result()  # raises its exception, which a calling job stores
                 return
@@ -473,6 +498,23 @@ class Job:
             yield self._parts_in(client, batch, after)
             after = batch.first + len(batch.parts) - 1
             has_attempt_ended = batch.ended
+            if has_attempt_ended:
+                continue
+            with client.feeds.subscription(runner, PartsRequest(self._record_key, after)) as subscription:
+                while (pushed := await self._as_reader(client, subscription.next_batch)) is not None:
+                    if pushed.parts:
+                        yield self._parts_in(client, pushed, after)
+                        after = pushed.first + len(pushed.parts) - 1
+                    has_attempt_ended = pushed.ended and pushed.first + len(pushed.parts) == after + 1
+
+    def _as_reader(self, client: JobClient, read: Callable[[], Awaitable[T]]) -> Awaitable[T]:
+        """As ``_as_child``, for a wait for parts."""
+        steps = current_steps()
+        return self._as_child(client, read) if steps is None else self._read_in_job(client, WaitRunner(steps), read)
+
+    async def _read_in_job(self, client: JobClient, waits: WaitRunner, read: Callable[[], Awaitable[T]]) -> T:
+        with waits.reading_child(self._record_key):
+            return await self._as_child(client, read)
 
     def _parts_in(self, client: JobClient, batch: PartsBatch, after: int) -> Iterator[JobPart]:
         for number, payload in enumerate(batch.parts, batch.first):
@@ -519,11 +561,9 @@ class Job:
             pass
         return report
 
-    def _as_child(self, client: JobClient, wait: Callable[..., Awaitable[T]], *arguments: Any) -> Awaitable[T]:
+    def _as_child(self, client: JobClient, wait: Callable[[], Awaitable[T]]) -> Awaitable[T]:
         """A handler that waits for this job gives up what the job may need in order to start."""
-        if running_handler() is None:
-            return wait(client, *arguments)
-        return self._wait_in_handler(client, partial(wait, client, *arguments))
+        return wait() if running_handler() is None else self._wait_in_handler(client, wait)
 
     async def _wait_in_handler(self, client: JobClient, wait: Callable[[], Awaitable[T]]) -> T:
         if (parent := current_attempt.get()) is not None:

@@ -1,0 +1,304 @@
+"""Feeds: one request to a peer streams the parts of all jobs that this process follows there (SPEC.md section 8.4.2).
+
+A reader finds its job's parts and catches up with JOB_PARTS. Then it *subscribes*, and gets the batches that further
+such requests would return, at the same moments, but without a request or a task for each.
+
+A subscription has nothing to recover. It ends with its attempt, with any failure, and after ``SUBSCRIPTION_BYTES``. Its
+reader takes what has arrived, and continues with JOB_PARTS after its last part. So a stalled reader holds about one
+batch, and the feed never waits for it.
+
+*Rejected:* a poll that returns all new parts. It takes either a round trip for nearly each token, or a timer that
+delays them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from itertools import count
+from types import NoneType
+from typing import TypeAlias
+
+from autogen_core import UnknownPayload
+from autogen_core.exceptions import UndeliverableException
+from msgspec import Struct
+
+from zmqagents._platform import environment
+from zmqagents.driver import Driver
+from zmqagents.protocol.wire.frames import AnswerPart, Operation
+from zmqagents.protocol.wire.ids import NodeId
+from zmqagents.protocol.wire.records import FEEDS, Record
+from zmqagents.runtime.calls.streaming import PartQueue
+from zmqagents.runtime.cluster.view import ClusterView
+from zmqagents.runtime.context import PartSender
+from zmqagents.runtime.durable.execution.parts import (
+    LINGER_BYTES,
+    MAX_BATCH_BYTES,
+    PartBuffer,
+    PartBuffers,
+    PartsBatch,
+    PartsRequest,
+    size_of,
+)
+from zmqagents.runtime.operations.long_polls import LongPolls
+from zmqagents.runtime.operations.requests import (
+    NO_RESPONSE,
+    Handler,
+    Operations,
+    OperationSpec,
+    Responder,
+    encode_json,
+)
+from zmqagents.runtime.serialization import content_types
+from zmqagents.runtime.tasks import Tasks
+
+SUBSCRIPTION_BYTES = MAX_BATCH_BYTES
+MAX_UPDATES_BYTES = LINGER_BYTES  # of one frame, which is as much as a fast job can put before the others' parts
+
+
+class SubscribeRequest(Struct):
+    """The argument of SUBSCRIBE_PARTS."""
+
+    feed: str
+    id: int
+    parts: PartsRequest | None
+    """None ends the subscription."""
+
+
+_Update: TypeAlias = tuple[int, PartsBatch, bool]
+"""A subscription's id, its next batch, and whether that is its last."""
+
+PARTS_FEED = OperationSpec[str, list[_Update]](Operation.PARTS_FEED, str, list[_Update], background=True, detached=True)
+"""Each part of its response is a list of updates. It lasts until its caller cancels it."""
+SUBSCRIBE_PARTS = OperationSpec[SubscribeRequest, None](
+    Operation.SUBSCRIBE_PARTS, SubscribeRequest, NoneType, background=True
+)
+
+
+# -- the job's end -------------------------------------------------------------------------------------------------
+
+
+class _Subscriber(Struct, eq=False):
+    """A subscription, where the parts are."""
+
+    feed: _OutgoingFeed
+    id: int
+    buffer: PartBuffer
+    after: int
+    remaining_bytes: int
+
+    def wake(self) -> None:
+        self.feed.due[self] = None
+        self.feed.has_due.set()
+
+
+class _OutgoingFeed:
+    """The subscriptions of one peer."""
+
+    def __init__(self) -> None:
+        self.subscribers: dict[int, _Subscriber] = {}
+        self.due: dict[_Subscriber, None] = {}
+        """Those that have a batch to send, the longest waiting first."""
+        self.has_due = asyncio.Event()
+
+    def add(self, number: int, buffer: PartBuffer, after: int) -> None:
+        subscriber = self.subscribers[number] = _Subscriber(self, number, buffer, after, SUBSCRIPTION_BYTES)
+        buffer.call_when_due(after, subscriber.wake)
+
+    def remove(self, number: int) -> None:
+        if (subscriber := self.subscribers.pop(number, None)) is not None:
+            self.due.pop(subscriber, None)
+            subscriber.buffer.forget_reader(subscriber.wake)
+
+    def take(self, max_bytes: int) -> list[_Update]:
+        """The due batches. The last part may exceed ``max_bytes``."""
+        updates: list[_Update] = []
+        while self.due and max_bytes > 0:
+            subscriber = next(iter(self.due))
+            del self.due[subscriber]
+            batch = subscriber.buffer.take(subscriber.after, max_bytes)
+            size_bytes = sum(map(size_of, batch.parts))
+            max_bytes -= size_bytes
+            subscriber.remaining_bytes -= size_bytes
+            is_last = batch.ended or subscriber.remaining_bytes <= 0
+            if batch.parts:
+                subscriber.after = batch.first + len(batch.parts) - 1
+            if batch.parts or is_last:
+                updates.append((subscriber.id, batch, is_last))
+            if is_last:
+                self.remove(subscriber.id)
+            else:
+                subscriber.buffer.call_when_due(subscriber.after, subscriber.wake)
+        if not self.due:
+            self.has_due.clear()
+        return updates
+
+
+class FeedServer:
+    """Serves the feeds of other processes. ``max_bytes`` is the size of the largest part."""
+
+    def __init__(self, buffers: PartBuffers, driver: Driver, max_bytes: int) -> None:
+        self._buffers = buffers
+        self._driver = driver
+        self._updates_bytes = min(MAX_UPDATES_BYTES, max_bytes // 4)  # with that part, in Base64, they fit a message
+        self._feeds: dict[str, _OutgoingFeed] = {}
+
+    def handlers(self) -> list[Handler]:
+        """The operations that it serves."""
+        return [PARTS_FEED.streamed_by(self._stream), SUBSCRIBE_PARTS.started_by(self._subscribe)]
+
+    async def _stream(self, name: str, sender: PartSender) -> list[_Update]:
+        """It is cancelled when its caller has no subscription left, or is lost."""
+        feed = self._feeds[name] = _OutgoingFeed()
+        try:
+            while True:
+                await feed.has_due.wait()
+                if updates := feed.take(self._updates_bytes):
+                    await sender.send(UnknownPayload("", content_types.JSON, encode_json(updates)))
+                    self._driver.send()  # now, since a job may block the event loop until its next part
+        finally:
+            del self._feeds[name]
+            for number in list(feed.subscribers):
+                feed.remove(number)
+
+    def _subscribe(self, request: SubscribeRequest, responder: Responder[None]) -> None:
+        feed = self._feeds.get(request.feed)
+        if feed is None:
+            raise UndeliverableException("the feed has ended")
+        if request.parts is None:
+            feed.remove(request.id)
+        elif (buffer := self._buffers.for_reader(request.parts.key)) is not None:
+            feed.add(request.id, buffer, request.parts.after)
+        else:
+            raise UndeliverableException("the parts are gone")
+        responder.respond(None)
+
+
+# -- the reader's end ----------------------------------------------------------------------------------------------
+
+
+class Subscription:
+    """The batches that have arrived for one reader."""
+
+    def __init__(self, operations: Operations) -> None:
+        self._operations = operations
+        self._batches: deque[PartsBatch] = deque()
+        self._arrival: asyncio.Future[None] | None = None
+        self._has_ended = False
+
+    async def next_batch(self) -> PartsBatch | None:
+        """None once the subscription has ended, for whichever reason."""
+        if not self._batches and not self._has_ended:
+            self._arrival = asyncio.get_running_loop().create_future()
+            # The feed doesn't keep this process from being idle, but a reader does while it waits, as in a request.
+            self._operations.detached_calls -= 1
+            try:
+                await self._arrival
+            finally:
+                self._operations.detached_calls += 1
+        return self._batches.popleft() if self._batches else None
+
+    def add(self, batch: PartsBatch) -> None:
+        """A reader that is behind gets its parts in one batch, unless some between them are missing."""
+        unread = self._batches[-1] if self._batches else None
+        if unread is not None and batch.first == unread.first + len(unread.parts):
+            unread.parts += batch.parts
+            unread.ended = batch.ended
+        else:
+            self._batches.append(batch)
+        self._wake()
+
+    def end(self) -> None:
+        """No more will arrive."""
+        self._has_ended = True
+        self._wake()
+
+    def _wake(self) -> None:
+        if self._arrival is not None and not self._arrival.done():
+            self._arrival.set_result(None)
+
+
+class _IncomingFeed(PartQueue):
+    """This process's subscriptions at one peer. It passes each frame on as it arrives, so none is ever queued."""
+
+    def __init__(self, peer: Record, operations: Operations, tasks: Tasks) -> None:
+        super().__init__()
+        self.name = environment.current.token_hex(8)
+        self.subscriptions: dict[int, Subscription] = {}
+        """It is over once this is empty again."""
+        self._request = tasks.spawn(self._open(peer, operations), tasks.context)
+        self._request.add_done_callback(lambda _: self._end_all())
+
+    async def _open(self, peer: Record, operations: Operations) -> None:
+        with suppress(*NO_RESPONSE):  # each reader's next request tells whether the failure lasts
+            await operations.send(peer, PARTS_FEED, self.name, parts=self)
+
+    def add(self, part: AnswerPart) -> None:
+        self.taken(part)
+        for number, batch, is_last in PARTS_FEED.decode(part.payload):
+            if (subscription := self.subscriptions.get(number)) is not None:  # else its reader has just left
+                subscription.add(batch)
+            if is_last:
+                self.end(number)
+
+    def end(self, number: int) -> None:
+        if (subscription := self.subscriptions.pop(number, None)) is not None:
+            subscription.end()
+        if not self.subscriptions:
+            self._request.cancel()
+
+    def _end_all(self) -> None:
+        for number in list(self.subscriptions):
+            self.end(number)
+
+
+class Feeds:
+    """The feeds that this process reads."""
+
+    def __init__(self, view: ClusterView, operations: Operations, long_polls: LongPolls, tasks: Tasks) -> None:
+        self._view = view
+        self._operations = operations
+        self._long_polls = long_polls
+        self._tasks = tasks
+        self._ids = count()
+        self._feeds: dict[NodeId, _IncomingFeed] = {}
+
+    @contextmanager
+    def subscription(self, node_id: NodeId, wanted: PartsRequest) -> Iterator[Subscription]:
+        """It has ended from the start if the parts are in this process, or in one of an earlier release."""
+        subscription = Subscription(self._operations)
+        peer = None if node_id == self._view.own else self._view.member(node_id)
+        if peer is None or FEEDS not in peer.features or self._tasks.cut_off:
+            subscription.end()
+            yield subscription
+            return
+        feed, number = self._feed_at(peer), next(self._ids)
+        feed.subscriptions[number] = subscription
+        self._request_soon(node_id, feed, SubscribeRequest(feed.name, number, wanted))
+        try:
+            yield subscription
+        finally:
+            is_abandoned = number in feed.subscriptions
+            feed.end(number)
+            if is_abandoned and feed.subscriptions:  # else the peer has ended it, or does so with the feed
+                self._request_soon(node_id, feed, SubscribeRequest(feed.name, number, None))
+
+    def _feed_at(self, peer: Record) -> _IncomingFeed:
+        feed = self._feeds.get(peer.node_id)
+        if feed is None or not feed.subscriptions:
+            self._feeds = {node_id: one for node_id, one in self._feeds.items() if one.subscriptions}
+            feed = self._feeds[peer.node_id] = _IncomingFeed(peer, self._operations, self._tasks)
+        return feed
+
+    def _request_soon(self, node_id: NodeId, feed: _IncomingFeed, request: SubscribeRequest) -> None:
+        """Tasks start in order, so the request follows the one that opens the feed."""
+
+        async def ask() -> None:
+            try:
+                await self._long_polls.ask_brief(node_id, SUBSCRIBE_PARTS, request)
+            except NO_RESPONSE:
+                feed.end(request.id)
+
+        self._tasks.spawn(ask(), self._tasks.context)
