@@ -5,7 +5,7 @@ such requests would return, at the same moments, but without a request or a task
 
 A subscription has nothing to recover. It ends with its attempt, with any failure, and after ``SUBSCRIPTION_BYTES``. Its
 reader takes what has arrived, and continues with JOB_PARTS after its last part. So a stalled reader holds about one
-batch, and the feed never waits for it.
+batch, and the feed never waits for it. Readers of earlier releases use only JOB_PARTS.
 
 *Rejected:* a poll that returns all new parts. It takes either a round trip for nearly each token, or a timer that
 delays them.
@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from itertools import count
 from types import NoneType
 from typing import TypeAlias
@@ -44,7 +44,6 @@ from zmqagents.runtime.durable.execution.parts import (
 )
 from zmqagents.runtime.operations.long_polls import LongPolls
 from zmqagents.runtime.operations.requests import (
-    NO_RESPONSE,
     Handler,
     Operations,
     OperationSpec,
@@ -237,12 +236,8 @@ class _IncomingFeed(PartQueue):
         self.name = environment.current.token_hex(8)
         self.subscriptions: dict[int, Subscription] = {}
         """It is over once this is empty again."""
-        self._request = tasks.spawn(self._open(peer, operations), tasks.context)
-        self._request.add_done_callback(lambda _: self._end_all())
-
-    async def _open(self, peer: Record, operations: Operations) -> None:
-        with suppress(*NO_RESPONSE):  # each reader's next request tells whether the failure lasts
-            await operations.send(peer, PARTS_FEED, self.name, parts=self)
+        self._request = tasks.spawn(operations.send(peer, PARTS_FEED, self.name, parts=self), tasks.context)
+        self._request.add_done_callback(self._request_ended)
 
     def add(self, part: AnswerPart) -> None:
         self.taken(part)
@@ -258,7 +253,9 @@ class _IncomingFeed(PartQueue):
         if not self.subscriptions:
             self._request.cancel()
 
-    def _end_all(self) -> None:
+    def _request_ended(self, request: asyncio.Task[object]) -> None:
+        if not request.cancelled():
+            request.exception()  # dropped: each reader's next request tells whether the failure lasts
         for number in list(self.subscriptions):
             self.end(number)
 
@@ -304,10 +301,9 @@ class Feeds:
     def _request_soon(self, node_id: NodeId, feed: _IncomingFeed, request: SubscribeRequest) -> None:
         """Tasks start in order, so the request follows the one that opens the feed."""
 
-        async def ask() -> None:
-            try:
-                await self._long_polls.ask_brief(node_id, SUBSCRIBE_PARTS, request)
-            except NO_RESPONSE:
+        def end_if_failed(asking: asyncio.Task[None]) -> None:
+            if asking.cancelled() or asking.exception() is not None:
                 feed.end(request.id)
 
-        self._tasks.spawn(ask(), self._tasks.context)
+        work = self._long_polls.ask_brief(node_id, SUBSCRIBE_PARTS, request)
+        self._tasks.spawn(work, self._tasks.context).add_done_callback(end_if_failed)

@@ -51,6 +51,11 @@ class PartsBatch(Struct):
     ended: bool
     """Whether this attempt has no further parts."""
 
+    @property
+    def is_worth_a_request(self) -> bool:
+        """Whether it is so large that its reader is catching up, or its job is sending in bulk."""
+        return sum(map(size_of, self.parts)) >= LINGER_BYTES
+
 
 JOB_PARTS = OperationSpec[PartsRequest, PartsBatch](Operation.JOB_PARTS, PartsRequest, PartsBatch, background=True)
 

@@ -498,7 +498,7 @@ class Job:
             yield self._parts_in(client, batch, after)
             after = batch.first + len(batch.parts) - 1
             has_attempt_ended = batch.ended
-            if has_attempt_ended:
+            if has_attempt_ended or batch.is_worth_a_request:
                 continue
             with client.feeds.subscription(runner, PartsRequest(self._record_key, after)) as subscription:
                 while (pushed := await self._as_reader(client, subscription.next_batch)) is not None:
