@@ -15,7 +15,7 @@ import uvicorn
 from sse_starlette.sse import AppStatus
 from starlette.types import ASGIApp
 
-from zmqagents.http.jobs import SEND_TIMEOUT_S
+from zmqagents.http.event_stream import SEND_TIMEOUT_S
 
 SHUTDOWN_S = 20  # for calls in flight; below the 30 s after which Kubernetes kills a pod
 IDLE_S = 15.0  # to send a request's headers, or the rest of a body that was refused

@@ -545,7 +545,7 @@ class RpcClient:
             call.token.link_future(response)
         return response
 
-    def _start_stream(self, record: Record, call: Call, parts: PartQueue) -> StreamedResponse:
+    def _start_stream(self, record: Record, call: Call | OperationCall, parts: PartQueue) -> StreamedResponse:
         if STREAMS_RESPONSES not in record.features:
             text = "It can't stream responses: update zmqagents there, or use send_message."
             raise undeliverable(text, call.key, _label(record))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from functools import partial
 from typing import Any
 
 from autogen_core import MessageContext
@@ -162,9 +163,14 @@ class RpcServer:
             self._refuse(peer, frame.call_id, f.ErrorCode.UNDELIVERABLE, reason)
             return
         call = _IncomingCall(MessageContext(None, None, True, LazyToken(), ""), started=True)
-        self._node.served.attach(peer, frame.call_id, call)
+        if self._node.served.attach(peer, frame.call_id, call) is None and service.streams:
+            return  # its caller is gone already, so nothing would stop it
         tasks = self._background if service.background else self._tasks
-        call.task = tasks.spawn(self._perform(peer, frame, service.perform), self._tasks.context)
+        perform = service.perform
+        if service.streams:
+            call.parts = RemotePartSender(self._parts, peer, frame.call_id)
+            perform = partial(perform, sender=call.parts)
+        call.task = tasks.spawn(self._perform(peer, frame, perform), self._tasks.context)
 
     async def _perform(self, peer: NodeId, frame: f.Agent, perform: RawHandler) -> None:
         try:

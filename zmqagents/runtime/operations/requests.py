@@ -30,7 +30,7 @@ from zmqagents.protocol.link.calls import SMALL, Window
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, CallId, ChainId, NodeId, short
 from zmqagents.protocol.wire.records import Record
-from zmqagents.runtime.context import current_chain
+from zmqagents.runtime.context import PartSender, current_chain
 from zmqagents.runtime.operations.flow_control import check_size
 from zmqagents.runtime.serialization.exceptions import A_PEER, UNAVAILABLE, mark_unavailable, undeliverable
 
@@ -75,6 +75,10 @@ class OperationSpec(Generic[ArgumentT, ResultT]):
     def started_by(self, start: Callable[[ArgumentT, Responder[ResultT]], None]) -> Handler:
         """As ``served_by``, for an operation so frequent that a task for each would show in the cost of a job."""
         return Handler(self, partial(_perform_started, start), start)
+
+    def streamed_by(self, perform: Callable[[ArgumentT, PartSender], Awaitable[ResultT]]) -> Handler:
+        """As ``served_by``, for an operation that sends parts to its caller, which must be another node."""
+        return Handler(self, perform, streams=True)
 
     def decode_argument(self, payload: bytes) -> ArgumentT:
         """Raises ValueError if it is malformed."""
@@ -149,9 +153,10 @@ class Handler(NamedTuple):
     """An operation, and the function that performs it on this node."""
 
     spec: OperationSpec[Any, Any]
-    perform: Callable[[Any], Awaitable[Any]]
+    perform: Callable[..., Awaitable[Any]]
     start: Callable[[Any, Responder[Any]], None] | None = None
     """Does the same as ``perform`` without a task."""
+    streams: bool = False
 
 
 @dataclass(slots=True)
@@ -167,7 +172,9 @@ class OperationCall:
     """The message class that the agent's host must handle."""
     call_id: CallId = 0
     window: Window = SMALL
-    parts: ClassVar[None] = None
+    parts: Any = None
+    """The ``PartQueue`` of a streamed response."""
+    message: ClassVar[None] = None
     token: ClassVar[None] = None
 
 
@@ -184,8 +191,10 @@ class Requester(Protocol):
 class OperationHandler(NamedTuple):
     """How this node performs an operation that has arrived."""
 
-    perform: RawHandler
+    perform: Callable[..., Awaitable[bytes]]
+    """A ``RawHandler``. If it ``streams``, it also gets a ``sender``."""
     background: bool = False
+    streams: bool = False
 
 
 class Operations:
@@ -209,13 +218,15 @@ class Operations:
         for handler in handlers:
             spec = handler.spec
             self.handlers[spec.code] = handler
-            self.services[spec.code] = OperationHandler(partial(self._perform, handler), spec.background)
+            self.services[spec.code] = OperationHandler(
+                partial(self._perform, handler), spec.background, handler.streams
+            )
         self.services.update(on_agents or {})
 
-    async def _perform(self, handler: Handler, _agent: AgentKey, payload: bytes) -> bytes:
+    async def _perform(self, handler: Handler, _agent: AgentKey, payload: bytes, **sender: PartSender) -> bytes:
         if self.is_closed and handler.spec.background:
             raise UndeliverableException(f"{self._node.record.instance_id} has stopped")
-        return encode_json(await handler.perform(handler.spec.decode_argument(payload)))
+        return encode_json(await handler.perform(handler.spec.decode_argument(payload), **sender))
 
     async def ask(
         self,
@@ -267,6 +278,7 @@ class Operations:
         agent: AgentKey = "",
         type_name: str = "",
         timeout_s: float | None = None,
+        parts: Any = None,
     ) -> CallResult:
         """As ``ask``, for a caller that follows redirects itself.
 
@@ -278,6 +290,7 @@ class Operations:
         call = OperationCall(
             spec.code, agent, payload, deadline_s, None if spec.background else current_chain(), type_name
         )
+        call.parts = parts
         self.detached_calls += spec.detached
         try:
             return await self._requester.exchange(peer.node_id, call)

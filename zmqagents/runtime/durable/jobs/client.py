@@ -33,6 +33,7 @@ from zmqagents.runtime.context import User, add_user, current_deadline_s, runnin
 from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions
 from zmqagents.runtime.durable.core.message import Body, DurableMessage, JobReference, RetryPolicy
 from zmqagents.runtime.durable.execution.digests import digest_of_message, digest_of_value
+from zmqagents.runtime.durable.execution.feeds import Feeds
 from zmqagents.runtime.durable.execution.handler import current_steps
 from zmqagents.runtime.durable.execution.operations import JobOperations, new_id
 from zmqagents.runtime.durable.jobs.continuity import Continuity
@@ -177,6 +178,7 @@ class JobClient:
         codec: Codec,
         limiter: Limiter,
         *,
+        feeds: Feeds,
         interventions: Interventions,
         telemetry: Telemetry,
         has_store: bool,
@@ -185,6 +187,7 @@ class JobClient:
         self.view = view
         self.operations = operations
         self.long_polls = long_polls
+        self.feeds = feeds
         self.codec = codec
         self.limiter = limiter
         self._node = view.node
