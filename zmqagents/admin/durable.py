@@ -6,12 +6,15 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import compress
 from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
 
+from zmqagents.conversations.history.transcript import summary_of
 from zmqagents.errors import JobError
 from zmqagents.protocol.wire.ids import agent_type_of
+from zmqagents.runtime.activations.summaries import summary_writes
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import (
@@ -21,23 +24,33 @@ from zmqagents.runtime.durable.core.transitions import (
 from zmqagents.runtime.durable.retention import UserDeletion, delete_agent
 from zmqagents.runtime.durable.store.journal_records import read_children, read_jobs, resumption_of, wake_parent
 from zmqagents.runtime.durable.store.schema import (
+    BACKFILL,
     BACKLOG,
     BLOCKED,
     DEAD,
     MESSAGE,
     PENDING,
     POSITION,
+    SUMMARY_INDEX,
+    TALLY,
     kind_of,
     owned_by_agents,
     queue_of,
     split_key,
 )
-from zmqagents.runtime.durable.store.storage import MessageStore, by_prefix, message_of, new_version, position_write
+from zmqagents.runtime.durable.store.storage import (
+    MessageStore,
+    by_prefix,
+    message_of,
+    new_version,
+    position_write,
+    tally_writes,
+)
 from zmqagents.runtime.inspection.stored import agent_types, kept_turns, unfinished
 from zmqagents.runtime.legacy.reminders import ReminderRow
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write
-from zmqagents.state.store import Store
+from zmqagents.state.store import Change, Store
 
 NOTICE_WAIT_S = 8.0  # a sweep, and the time that a cancelled handler has for its clean-up
 
@@ -273,15 +286,32 @@ def parse_record(exported: Any) -> StoredRecord:
 
 async def import_records(store: RecordStore, records: Iterable[StoredRecord]) -> None:
     """Write records in place of any others with their keys, and index the jobs among them."""
-    # An export by release 0.3.0 has the positions too, since it doesn't know them.
-    wanted = [record for record in records if not record.key.startswith(POSITION.prefix)]
+    # An export by an earlier release has the positions or the tallies too, since it doesn't know them.
+    wanted = [record for record in records if not record.key.startswith((POSITION.prefix, TALLY.prefix))]
     await store.transact([Transaction([Write(record.key, None, record), *_index(record)]) for record in wanted])
 
 
 def _index(record: StoredRecord) -> list[Write]:
     message = message_of(record) if record.key.startswith(MESSAGE.prefix) else None
     is_job = message is not None and message.kind is Kind.JOB and message.key == record.key
-    return [position_write(message, None)] if message is not None and is_job else []
+    return [position_write(message, None), *tally_writes(message)] if message is not None and is_job else []
+
+
+async def import_states(store: GroupCommit, changes: Sequence[Change]) -> list[bool]:
+    """As ``Store.commit``, with the summaries of the conversations among them."""
+    if store.engine is None:
+        return await store.commit(changes)
+    agent_types = list({agent_type_of(change.key) for change in changes})
+    backfills = await store.get_records([BACKFILL.prefix + SUMMARY_INDEX + name for name in agent_types])
+    indexed = set(compress(agent_types, backfills))
+
+    def summary(change: Change) -> list[Write]:
+        state = change.value or b""
+        # The first backfill of a type may start during the import, and pass this row before it is written.
+        is_conversation = agent_type_of(change.key) in indexed or summary_of(state)[0]
+        return summary_writes(change.key, state, summary_of) if is_conversation else []
+
+    return await store.transact([Transaction(summary(change), [change]) for change in changes])
 
 
 async def _records(

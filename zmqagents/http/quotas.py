@@ -3,8 +3,12 @@
 They are counted in the store, so all servers see the same. A count is reused for a moment, with what this server has
 added since, but nothing is refused without a fresh one.
 
-The bytes of jobs take a listing of all that are retained. That count is reused for longer, while the user is far from
-the limit: until this server has accepted a sixteenth of what was free, which bounds what other servers can overlook.
+Bytes come from an index, as an upper bound that includes what was deleted since its last recount. Only a request that
+this bound would refuse has all of the user's conversations and jobs recounted.
+
+Without an index, the bytes of jobs take a listing of all that are retained. So their count is reused for longer, while
+the user is far from the limit: until this server has accepted a sixteenth of what was free, which bounds what other
+servers can overlook.
 """
 
 from __future__ import annotations
@@ -27,6 +31,8 @@ from zmqagents.http.problems import ProblemError, lacks_jobs
 from zmqagents.http.settings import AppSettings
 from zmqagents.runtime.context import current_user
 from zmqagents.runtime.durable.jobs.handle import Job
+from zmqagents.runtime.inspection.summaries import BytesRequest
+from zmqagents.runtime.operations.requests import UNREACHABLE
 from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
 
 COUNT_VALID_S = 1.0
@@ -48,6 +54,10 @@ class _Usage:
     job_bytes_valid_until_s: float = 0.0
     lock: asyncio.Lock = field(default_factory=asyncio.Lock)
     """Held from the count to the submission, so that concurrent requests can't all take the last place."""
+
+    @property
+    def stored_bytes(self) -> int:
+        return self.state_bytes + self.job_bytes + self.added_bytes
 
 
 class UserQuotas:
@@ -89,8 +99,7 @@ class UserQuotas:
         max_bytes = self._settings.max_bytes_per_user
         if max_turns is not None and usage.unfinished >= max_turns:
             return ProblemError("over-quota", f"you have reached the limit of {max_turns:,} unfinished turns and jobs")
-        stored_bytes = usage.state_bytes + usage.job_bytes + usage.added_bytes
-        if max_bytes is not None and stored_bytes + size_bytes > max_bytes:
+        if max_bytes is not None and usage.stored_bytes + size_bytes > max_bytes:
             detail = f"this would exceed your limit of {max_bytes:,} stored bytes: delete a conversation"
             return ProblemError("over-quota", detail, retry_after_s=STORAGE_RETRY_S)
         return None
@@ -112,17 +121,21 @@ class UserQuotas:
             if self._settings.max_turns_per_user is not None:
                 usage.unfinished = len([job async for job in self._jobs(prefixes, UNFINISHED)])
             if self._settings.max_bytes_per_user is not None:
-                usage.state_bytes = await self._state_bytes(prefixes)
+                usage.state_bytes = await self._state_bytes(prefixes, is_exact=False)
             usage.valid_until_s = now_s() + COUNT_VALID_S
         if self._settings.max_bytes_per_user is None:
             return
         free_bytes = self._settings.max_bytes_per_user - usage.state_bytes - usage.job_bytes
         is_near_limit = (usage.added_bytes + size_bytes) * UNCOUNTED_SHARE > free_bytes
         if is_near_limit or usage.job_bytes_valid_until_s <= now_s():
-            jobs = self._jobs(await self._prefixes(target), None)
-            usage.job_bytes = sum([job._listed_bytes async for job in jobs])  # noqa: SLF001
+            usage.job_bytes = await self._job_bytes(await self._prefixes(target), is_exact=False)
             usage.added_bytes = 0
             usage.job_bytes_valid_until_s = now_s() + JOB_BYTES_VALID_S
+        if usage.stored_bytes + size_bytes > self._settings.max_bytes_per_user:
+            prefixes = await self._prefixes(target)
+            usage.state_bytes = await self._state_bytes(prefixes, is_exact=True)
+            usage.job_bytes = await self._job_bytes(prefixes, is_exact=True)
+            usage.added_bytes = 0
 
     async def _prefixes(self, target: AgentId) -> list[AgentId]:
         """The user's agents of each served type. A type that is down must not hold up the others."""
@@ -139,10 +152,27 @@ class UserQuotas:
                 if not lacks_jobs(error):
                     raise
 
-    async def _state_bytes(self, prefixes: list[AgentId]) -> int:
+    async def _job_bytes(self, prefixes: list[AgentId], *, is_exact: bool) -> int:
+        summaries = await internals_of(self._runtime).summaries()
+        size_bytes = 0
+        for prefix in prefixes:
+            counted = None
+            if await is_hosted(self._runtime, prefix.type):
+                with suppress(*UNREACHABLE):  # a listing of jobs finds another home
+                    counted = await summaries.stored_bytes(BytesRequest(str(prefix), "jobs", is_exact))
+            if counted is None:
+                counted = sum([job._listed_bytes async for job in self._jobs([prefix], None)])  # noqa: SLF001
+            size_bytes += counted
+        return size_bytes
+
+    async def _state_bytes(self, prefixes: list[AgentId], *, is_exact: bool) -> int:
+        summaries = await internals_of(self._runtime).summaries()
         size_bytes = 0
         for prefix in prefixes:
             if await is_hosted(self._runtime, prefix.type):
                 with suppress(UnsupportedError):  # its hosts have no store, or are of release 0.3.0
-                    size_bytes += sum(one.size_bytes for one in await internals_of(self._runtime).summaries(prefix))
+                    counted = await summaries.stored_bytes(BytesRequest(str(prefix), "states", is_exact))
+                    if counted is None:
+                        counted = sum(one.size_bytes for one in await summaries.of(str(prefix)))
+                    size_bytes += counted
         return size_bytes

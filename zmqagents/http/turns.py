@@ -42,8 +42,7 @@ from zmqagents.http.settings import AppSettings
 from zmqagents.http.shares import UserShares
 from zmqagents.runtime.context import current_user
 from zmqagents.runtime.durable.jobs.handle import Job
-from zmqagents.runtime.inspection.stored import StateSummary
-from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.runtime import ZmqAgentRuntime
 
 T = TypeVar("T")
 
@@ -81,11 +80,6 @@ class ConversationService:
         """The user's conversation. ``field`` names the id in an error."""
         name = self.name_of(request)
         return MaskedConversation(self.runtime, name, user_key(request.scope[USER], check_id(field, conversation_id)))
-
-    async def summaries(self, request: Request, name: str) -> list[StateSummary]:
-        """The user's stored conversations, also those without a finished turn."""
-        agent_type = (await Conversation(self.runtime, name, "any").agent_id()).type
-        return await internals_of(self.runtime).summaries(AgentId(agent_type, user_key(request.scope[USER], "")))
 
     async def jobs_of(self, chat: Conversation, states: tuple[str, ...] | None = UNFINISHED) -> list[Job]:
         """Its turns in these states, oldest first."""

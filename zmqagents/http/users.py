@@ -11,15 +11,19 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
+from zmqagents.conversations import Conversation
 from zmqagents.http.access import USER, check_id, user_key
 from zmqagents.http.agents import DEFAULT_PAGE, MAX_PAGE
 from zmqagents.http.bodies import invalid_field, json_response
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import route
 from zmqagents.http.turns import ConversationService
+from zmqagents.runtime.activations.summaries import place_of
+from zmqagents.runtime.inspection.summaries import LatestRequest
 from zmqagents.runtime.runtime import internals_of
 
 LIST_CURSOR_PATTERN = "^([0-9A-F]{2})+$"
+_TIME = re.compile(rb"[0-9-]{10}T[0-9:.]{12}\+00:00")  # as a turn stores it
 
 
 class ListedConversation(Struct):
@@ -61,20 +65,29 @@ class UserRoutes:
         after = request.query_params.get("after")
         if after is not None and not re.fullmatch(LIST_CURSOR_PATTERN, after):
             raise invalid_field("after", "send `next` of the previous page")
-        prefix = user_key(request.scope[USER], "")
-        found = []
-        for summary in await self._service.summaries(request, name):
-            with suppress(ProblemError):  # a Python caller's conversation, whose id no request can have
-                conversation_id = check_id("id", summary.agent.partition("/")[2].removeprefix(prefix))
-                if summary.updated:
-                    found.append(ListedConversation(conversation_id, summary.title, summary.updated))
-        if after is not None:
-            end = base64.b16decode(after)
-            found = [one for one in found if one.position < end]
-        found.sort(key=lambda one: one.position, reverse=True)
+        agent_type = (await Conversation(self._service.runtime, name, "any").agent_id()).type
+        prefix = f"{agent_type}/{user_key(request.scope[USER], '')}"
+        found = await self._latest(prefix, None if after is None else base64.b16decode(after), int(limit) + 1)
         page = found[: int(limit)]
         cursor = base64.b16encode(page[-1].position).decode() if len(found) > len(page) else None
         return json_response(ConversationPage(page, cursor))
+
+    async def _latest(self, prefix: str, end: bytes | None, count: int) -> list[ListedConversation]:
+        """The conversations whose positions are below ``end``, the latest first: all, or at least ``count``."""
+        summaries = await internals_of(self._service.runtime).summaries()
+        until = _time_in(end or b"")
+        found: dict[str, ListedConversation] = {}
+        while True:  # more than once only if some are skipped
+            page = await summaries.latest(LatestRequest(prefix, until, count))
+            for summary in page.items:
+                with suppress(ProblemError):  # a Python caller's conversation, whose id no request can have
+                    conversation_id = check_id("id", summary.agent.removeprefix(prefix))
+                    listed = ListedConversation(conversation_id, summary.title, summary.updated)
+                    if listed.updated and (end is None or listed.position < end):
+                        found[listed.id] = listed
+            if len(found) >= count or not page.has_more:
+                return sorted(found.values(), key=lambda one: one.position, reverse=True)
+            until = max((summary.updated for summary in page.items), key=place_of)
 
     async def _delete(self, request: Request) -> Response:
         if not self._service.settings.allow_delete_me:
@@ -88,3 +101,9 @@ class UserRoutes:
         finally:
             self._deleting.remove(user_id)
         return Response(status_code=204)
+
+
+def _time_in(position: bytes) -> str:
+    """Empty if a client has made the cursor up."""
+    match = _TIME.match(position)
+    return "" if match is None else match[0].decode()

@@ -15,7 +15,7 @@ from zmqagents.runtime.durable.jobs.handle import Job
 from zmqagents.runtime.durable.service import DurableService
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.identities import agent_key
-from zmqagents.runtime.inspection.stored import StateSummary
+from zmqagents.runtime.inspection.summaries import StateSummaries
 from zmqagents.runtime.lifecycle import Lifecycle
 from zmqagents.runtime.wiring import Registry
 from zmqagents.state.records import Write
@@ -44,10 +44,10 @@ class RuntimeInternals:
         running = self._lifecycle.joined
         return running is None or await running.agent_operations.may_exist(agent_key(agent))
 
-    async def summaries(self, prefix: AgentId) -> list[StateSummary]:
-        """Of the stored states whose agents' ids start like this one."""
+    async def summaries(self) -> StateSummaries:
+        """What lists and measures stored states, once the runtime has joined."""
         await self._lifecycle.wait_until_joined()
-        return await self._lifecycle.require_running().summaries.of(f"{prefix.type}/{prefix.key}")
+        return self._lifecycle.require_running().summaries
 
     async def forget_user(self, user_id: str) -> None:
         """Delete all that the user owns."""

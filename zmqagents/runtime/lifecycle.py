@@ -239,6 +239,7 @@ class Lifecycle:
             raise
         self.joined = running
         running.durable.start()
+        running.summaries.start(running.durable.housekeeper)
         self._watch = create_task(self._watch_loop(running))
         self.startup_queue.open()
 

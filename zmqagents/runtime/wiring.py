@@ -46,7 +46,7 @@ from zmqagents.runtime.events.storage import EventStorage
 from zmqagents.runtime.events.subscriptions import SubscriptionHandoff, Subscriptions
 from zmqagents.runtime.inspection.inspector import INSPECT, Inspector
 from zmqagents.runtime.inspection.statistics import STATS, StatsCollector
-from zmqagents.runtime.inspection.stored import StateSummaries
+from zmqagents.runtime.inspection.summaries import StateSummaries
 from zmqagents.runtime.legacy.reminders import RowReminders, send_as_call
 from zmqagents.runtime.limits.cluster_limits import RateLimiter, SlotLeases
 from zmqagents.runtime.limits.concurrency import TypeLimits
@@ -248,7 +248,7 @@ class Services:
         self.operations = Operations(driver, self.client, config.max_message_bytes)
         self._long_polls = LongPolls(self.node, self.operations, self.background)
         self.view = ClusterView(self.node, self.operations, self.record.refresh, self.client.where)
-        self.summaries = StateSummaries(self.view, self.operations, self._registry.catalog)
+        self.summaries = StateSummaries(self.view, self.operations, self._registry.catalog, self.background)
         self.agent_operations = AgentOperations(
             config,
             driver,

@@ -15,6 +15,7 @@ from pydantic_ai.models.function import FunctionModel
 
 from tests.integration.clusters import within
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
+from tests.integration.http.indexes import backfilled
 from tests.integration.http.servers import all_events
 from tests.internals import registry_of
 from zmqagents.conversations import TextDelta, ask, host
@@ -23,6 +24,7 @@ from zmqagents.http.access import user_key
 from zmqagents.runtime.activations import state_manager
 from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.durable.execution import parts
+from zmqagents.runtime.durable.jobs.tally import MIN_FINISHED
 from zmqagents.runtime.durable.scheduler import scheduler, watchers
 from zmqagents.runtime.durable.store import storage
 from zmqagents.state.engine import size_of
@@ -191,15 +193,17 @@ async def by_a2a(client):
     assert response.json()["task"]["status"]["state"] == "TASK_STATE_COMPLETED"
 
 
-async def test_no_way_of_submitting_reads_the_finished_jobs_even_with_limits_per_user(start, costs, monkeypatch):
+async def test_no_way_of_submitting_reads_the_finished_jobs_even_with_limits_per_user(
+    start, worker, costs, monkeypatch
+):
     monkeypatch.setattr("zmqagents.http.quotas.COUNT_VALID_S", 0)
     limits = {"max_turns_per_user": 5, "max_bytes_per_user": 10 << 20}
     client = await start(PlainAgent(stream_tokens), limits, adapter=PlainAdapter)
-    with monkeypatch.context() as patch:
-        patch.setattr("zmqagents.http.quotas.JOB_BYTES_VALID_S", 0)
-        await take_turn(client, "earlier")
-    await take_turn(client)
-    assert costs["finished headers"], "a full count of the user's bytes reads them"
+    await backfilled(worker, "chat")
+    await take_turn(client, "earlier")
+    for _ in range(MIN_FINISHED):
+        await take_turn(client)
+    assert costs["finished headers"], "a count reads them until it has added them to the user's total"
 
     for submit in (by_json, by_answer, by_ag_ui, by_a2a):
         costs.clear()

@@ -13,6 +13,7 @@ from typer.testing import CliRunner
 
 from tests.integration.clusters import eventually, within
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
+from tests.integration.http.indexes import backfilled
 from tests.integration.http.servers import ASYNC, BOB, problem, take_turn
 from tests.internals import limit_scheduler, registry_of
 from zmqagents import step, wait_for_signal
@@ -52,7 +53,8 @@ async def test_conversations_are_listed_newest_first_with_their_first_text(clien
     assert problem(await client.get("/conversations/private")) == (404, "not-found")
 
 
-async def test_listing_reads_only_the_users_rows_and_activates_nothing(client, worker, monkeypatch):
+async def test_listing_reads_no_state_and_activates_nothing(client, worker, monkeypatch):
+    await backfilled(worker)
     for user, count in [("ann", 70), ("bob", 5)]:
         chats = [Conversation(worker, "support", user_key(user, f"c{number}")) for number in range(count)]
         await asyncio.gather(*(chat.send("Hello") for chat in chats))
@@ -66,8 +68,9 @@ async def test_listing_reads_only_the_users_rows_and_activates_nothing(client, w
         return rows
 
     monkeypatch.setattr(store, "raw_rows", recording)
-    assert len(await listed(client, headers=BOB)) == len(read) == 5
+    assert len(await listed(client, headers=BOB)) == 5
     assert len(await listed(client, params={"limit": 100})) == 70
+    assert not read
     assert not catalog.instances
 
 

@@ -35,7 +35,7 @@ class LoadedConversation(HostedAgent, Evictable):
     state_key: ClassVar[str] = "agent"
     """The member of the stored state that the application's ``migrate`` converts."""
     _summarize = staticmethod(summary_of)
-    """For ``StateSummaries``."""
+    """For ``summarizer_of``."""
 
     def __init__(self, source: AgentSource, name: str) -> None:
         super().__init__(source.first.description or f"The agent {name}")

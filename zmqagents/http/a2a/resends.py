@@ -69,7 +69,8 @@ async def _key_suffixes(runtime: ZmqAgentRuntime, prefix: AgentId) -> set[str]:
     keys = {job.agent.key async for job in runtime.jobs(prefix, prefix=True)}
     if await is_hosted(runtime, prefix.type):  # only hosts list states, but a message is accepted without any
         with suppress(UnsupportedError, *UNREACHABLE):  # the host is of release 0.3.0, or has just been lost
-            keys |= {summary.agent.partition("/")[2] for summary in await internals_of(runtime).summaries(prefix)}
+            summaries = await internals_of(runtime).summaries()
+            keys |= {summary.agent.partition("/")[2] for summary in await summaries.of(str(prefix))}
     return {key.removeprefix(prefix.key) for key in keys}
 
 

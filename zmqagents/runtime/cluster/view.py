@@ -18,6 +18,8 @@ from zmqagents.protocol.wire.records import (
     REPLAYS,
     RUNS_JOBS,
     RUNS_STEPS,
+    STORES_EVENTS,
+    USER_INDEXES,
     HostedType,
     Phase,
     Record,
@@ -169,6 +171,11 @@ class ClusterView:
     def lacks_replay(self, node_id: NodeId) -> bool:
         """Whether it is of release 0.3.0 or earlier, which replays only results, and runs no clean-up."""
         return self.lacks(node_id, REPLAYS)
+
+    def has_unindexed_writers(self) -> bool:
+        """Whether a member of release 0.4.0 or earlier has a store, to which it writes no tallies and summaries."""
+        older = (record for record in self._membership.live() if USER_INDEXES not in record.features)
+        return any(feature.startswith(STORES_EVENTS) for record in older for feature in record.features)
 
     async def current_host(self, agent: AgentKey, feature: str) -> NodeId:
         """The agent's home, or another host if that is of release 0.3.0 or earlier. Raises UnsupportedError."""

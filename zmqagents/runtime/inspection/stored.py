@@ -5,7 +5,6 @@ Every function raises StoreError if the store fails. Reads are bounded: an agent
 
 from __future__ import annotations
 
-import asyncio
 import base64
 import json
 from collections import Counter
@@ -20,11 +19,6 @@ from msgspec import Struct
 from msgspec.structs import asdict, replace
 
 from zmqagents._text import abridged, printable
-from zmqagents.errors import StateError, StoreError, UnsupportedError
-from zmqagents.protocol.wire.frames import Operation
-from zmqagents.protocol.wire.ids import AgentKey
-from zmqagents.runtime.activations.catalog import Catalog
-from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.core.entries import Entry, label_of, rerun_name_of
 from zmqagents.runtime.durable.core.message import (
     MAX_ERROR_CHARS,
@@ -63,15 +57,12 @@ from zmqagents.runtime.inspection.reports import (
     WarningReport,
 )
 from zmqagents.runtime.legacy import reminders
-from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec
 from zmqagents.runtime.serialization import json_text
 from zmqagents.runtime.serialization.content_types import JSON, OCTETS
 from zmqagents.runtime.serialization.state import version_of
 from zmqagents.runtime.serialization.tagged.compiler import simplified
-from zmqagents.state.chunks import digests_in
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import RecordStore
-from zmqagents.state.store import Row
 
 # -- timeline ------------------------------------------------------------------------------------------------------
 # Merges a job's attempts, journal and signals into one timeline.
@@ -518,90 +509,3 @@ def _preview(max_chars: int, payload: Payload) -> str | None:
     else:
         text = json.dumps(readable(payload), indent=2, ensure_ascii=False)
     return printable(abridged(text, max_chars), lines=True)
-
-
-# -- summaries -----------------------------------------------------------------------------------------------------
-# A user's agents share a key prefix, so the order of the rows is their index. A separate record would have gone stale
-# whenever an earlier release, an import or an expiry changed a state.
-
-SUMMARIES_PAGE = 64  # rows read at a time; one in chunks has only its manifest
-MAX_CACHED_SUMMARIES = 50_000  # about 30 MiB
-
-
-class StateSummary(Struct, frozen=True, array_like=True):
-    """A persisted agent in a listing."""
-
-    agent: AgentKey
-    size_bytes: int
-    updated: str
-    """An ISO 8601 time; empty if the state has nothing to list."""
-    title: str
-
-
-class SummaryRequest(Struct):
-    """The argument of SUMMARIZE_STATES."""
-
-    prefix: str
-    after: str
-
-
-class SummaryPage(Struct):
-    """Its result."""
-
-    items: list[StateSummary]
-    has_more: bool
-
-
-SUMMARIZE_STATES = OperationSpec[SummaryRequest, SummaryPage](
-    Operation.SUMMARIZE_STATES, SummaryRequest, SummaryPage, background=True
-)
-
-
-class StateSummaries:
-    """Lists persisted agents without activating them, by their class's ``_summarize(encoded_state)``."""
-
-    def __init__(self, view: ClusterView, operations: Operations, catalog: Catalog) -> None:
-        self._view = view
-        self._operations = operations
-        self._catalog = catalog
-        self._cache: dict[AgentKey, tuple[int, StateSummary]] = {}
-        """With the hash of the row, so that only changed states are read and decoded. The oldest comes first."""
-
-    def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
-        return [SUMMARIZE_STATES.served_by(self._page)]
-
-    async def of(self, prefix: str) -> list[StateSummary]:
-        """Those of the agents of one type whose ids have this prefix. Raises UnsupportedError or StateError."""
-        host = await self._view.current_host(prefix, "listing conversations")  # always the same, for its cache
-        page = await self._operations.ask(host, SUMMARIZE_STATES, SummaryRequest(prefix, ""))
-        found = page.items
-        while page.has_more:
-            page = await self._operations.ask(host, SUMMARIZE_STATES, SummaryRequest(prefix, found[-1].agent))
-            found += page.items
-        return found
-
-    async def _page(self, request: SummaryRequest) -> SummaryPage:
-        if not self._catalog.states.has_store:
-            raise UnsupportedError("listing conversations needs hosts with a store: set `state` (ZMQAGENTS_STATE)")
-        try:
-            rows = await self._catalog.states.store.raw_rows(request.prefix, request.after, SUMMARIES_PAGE)
-            return SummaryPage([await self._summary_of(row) for row in rows], len(rows) == SUMMARIES_PAGE)
-        except StoreError as error:
-            raise StateError(f"the states could not be listed: {error}") from error
-
-    async def _summary_of(self, row: Row) -> StateSummary:
-        known = self._cache.pop(row.key, None)
-        if known is None or known[0] != hash(row.value):
-            state = row.value or b""
-            if digests_in(state):  # if it has changed since, the next listing sees another hash
-                whole = await self._catalog.states.store.rows(row.key, "", 1)
-                state = next((one.value or b"" for one in whole if one.key == row.key), b"")
-            summarize = getattr(self._catalog.class_of(row.key), "_summarize", None)
-            updated, title = summarize(state) if summarize is not None and state else ("", "")
-            known = hash(row.value), StateSummary(row.key, len(state), updated, title)
-            await asyncio.sleep(0)  # decoding a page of states must not hold up other requests
-        self._cache[row.key] = known
-        if len(self._cache) > MAX_CACHED_SUMMARIES:
-            del self._cache[next(iter(self._cache))]
-        return known[1]

@@ -58,7 +58,7 @@ async def books(wired, data):
     host = wired.make(state=MemoryRecordStore(data))
     await ExpiringBook.register(host, "book", ExpiringBook)
     await host.start()
-    kinds = set(owned_by_agents()) - {schema.POSITION}  # only the built-in stores index jobs
+    kinds = set(owned_by_agents()) - {schema.POSITION, schema.TALLY}  # only the built-in stores index jobs
     for agent in (ANN, ANNA):
         assert await fill(host, agent) == [1]
         await eventually(lambda: {kind_of(key) for key in owned_keys(data, agent)} == kinds)  # noqa: B023
@@ -75,6 +75,7 @@ def test_keys_are_those_of_earlier_releases():
     agent = "t/a\x1fb"
     assert [kind.of(agent) for kind in owned_by_agents()] == [
         "position/t/a\x1e1b\x1f",
+        "tally/t/a\x1e1b\x1f",
         "message/t/a\x1e1b\x1f",
         "journal/t/a\x1e1b\x1f",
         "receipt/5/t/a\x1fb/",

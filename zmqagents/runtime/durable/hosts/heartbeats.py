@@ -91,6 +91,8 @@ class StoreHeartbeat(Struct, frozen=True, omit_defaults=True):
     stopping: bool = False
     types: dict[str, int] = {}
     """The agent types whose stored work its cluster runs. Release 0.4.0 yields to the least time."""
+    has_user_indexes: bool = False
+    """As the feature ``USER_INDEXES``."""
 
 
 class _NonMember(Struct):
@@ -396,6 +398,7 @@ class Liveness:
             agents,
             own.phase is Phase.LEAVING,
             dict.fromkeys(types, 0 if self.ownership.is_owner else self._first_ms),
+            has_user_indexes=True,
         )
 
     async def _write(self, *, max_age_s: float) -> None:
@@ -541,6 +544,18 @@ async def live_clusters(store: GroupCommit) -> list[str]:
                 if record.due_ms >= store.now_ms():
                     clusters.add(msgspec.msgpack.decode(record.header, type=StoreHeartbeat).cluster)
     return sorted(clusters)
+
+
+async def may_have_unindexed_writers(store: GroupCommit) -> bool:
+    """Whether a process of a release before 0.5.0 has a heartbeat that it has not ended. It may only be frozen."""
+    async for page in by_prefix(store.list_records, HEARTBEAT.prefix, _PAGE, ends_at_short_page=True):
+        for record in page:
+            with suppress(msgspec.DecodeError):  # the claim
+                heartbeat = msgspec.msgpack.decode(record.header, type=StoreHeartbeat)
+                has_ended = record.due_ms < heartbeat.written_ms or record.due_ms < store.now_ms() - RETENTION_MS
+                if not heartbeat.has_user_indexes and not has_ended:
+                    return True
+    return False
 
 
 def _record_of(heartbeat: StoreHeartbeat, expires_ms: int) -> StoredRecord:

@@ -3,8 +3,9 @@
 A job's key has its id, which says nothing of its age. So its insertion also writes a *position*, a small record whose
 key sorts by the time of submission. A page reads positions, and then the headers that they name.
 
-Unfinished jobs come from their home's memory (``UnfinishedJobs``). What neither can answer takes a search through all
-headers: several agents, a state that few jobs have, or jobs that an earlier release has stored without a position.
+An agent's unfinished jobs come from its home's memory (``UnfinishedJobs``), and a user's from ``JobTally``. The rest
+takes a search through all headers: several agents, a state that few jobs have, or jobs that an earlier release has
+stored without a position.
 
 *Rejected:* an index by state, which costs every job a third write; an index in memory, which every deploy loses.
 """
@@ -22,6 +23,7 @@ from msgspec import Struct
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.durable.core.message import DurableMessage, JobState, Kind
+from zmqagents.runtime.durable.jobs.tally import JobTally
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.store.schema import (
     MARKER,
@@ -79,12 +81,16 @@ class JobFinder:
         self._members_version = -1
         self._scheduler = scheduler
         self._records = scheduler.storage
+        store = self._records.store
+        self._tally: JobTally | None = None
+        if isinstance(store, GroupCommit) and self._records.has_index:
+            self._tally = JobTally(self._view, store, self._tasks)
 
     async def newest(self, request: JobsRequest, count: int) -> list[DurableMessage]:
         """At most ``count`` jobs, newest first."""
         found = None
         if request.states is not None and _UNFINISHED.issuperset(request.states):
-            found = await (self._queued(request) if request.prefix else self._unfinished(request))
+            found = await (self._unfinished_by_prefix(request) if request.prefix else self._unfinished(request))
         if found is None and not request.prefix:
             found = await self._from_index(request, count)
         if found is None:
@@ -99,7 +105,7 @@ class JobFinder:
         if keys is None or len(keys) > PAGE:
             return None
         known = {key: scheduler.known(agent, key) for key in keys}
-        stored = await self._headers([key for key, job in known.items() if job is None])
+        stored = await self._records.headers([key for key, job in known.items() if job is None])
         return request.select([*filter(None, known.values()), *stored])
 
     async def _from_index(self, request: JobsRequest, count: int) -> list[DurableMessage] | None:
@@ -117,7 +123,7 @@ class JobFinder:
             if unindexed_until_us and (is_last or positions[-1][1] <= unindexed_until_us):
                 return None
             # A position outlasts its job, whose id may have been used again.
-            jobs = await self._headers(list(dict(positions)))
+            jobs = await self._records.headers(list(dict(positions)))
             current = set(positions)
             found += request.select(job for job in jobs if (job.key, job.created_us) in current)
             if is_last or len(found) >= count:
@@ -148,6 +154,10 @@ class JobFinder:
         with suppress(StoreError):  # the first listing does it too
             await self._unindexed_until_ms()
 
+    async def _unfinished_by_prefix(self, request: JobsRequest) -> list[DurableMessage] | None:
+        jobs = None if self._tally is None else await self._tally.unfinished(request.agent)
+        return await self._queued(request) if jobs is None else request.select(jobs)
+
     async def _queued(self, request: JobsRequest) -> list[DurableMessage] | None:
         """From the type's queues, since these agents have many homes. None if those are long, or lack a backlog."""
         store = self._records.store
@@ -163,11 +173,6 @@ class JobFinder:
         start = MESSAGE.of_agents(request.agent)
         records = {record.key: record for page in pages for record in page if record.key.startswith(start)}
         return request.select(messages_in(list(records.values())))
-
-    async def _headers(self, keys: list[str]) -> list[DurableMessage]:
-        """Of those that exist. Unlike ``get_records``, a listing reads no body, and the store batches it as well."""
-        pages = await asyncio.gather(*(self._records.store.list_records(key, "", 1) for key in keys))
-        return messages_in([page[0] for key, page in zip(keys, pages, strict=True) if page and page[0].key == key])
 
     async def _search(self, request: JobsRequest, count: int) -> list[DurableMessage]:
         """Reads the headers of all jobs of the agent, or of the agents with the prefix."""

@@ -9,12 +9,15 @@ Rows have a key space of their own, and only two kinds: an agent's state, under 
 from __future__ import annotations
 
 import hashlib
+import re
 from dataclasses import dataclass
 from enum import Enum, auto
 from functools import lru_cache
 from typing import NamedTuple
 
-from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.state.chunked_rows import CHUNKS, chunk_prefix
+from zmqagents.state.reads import INTERNAL
 
 # -- queues --------------------------------------------------------------------------------------------------------
 
@@ -55,6 +58,7 @@ class RecordQueue(NamedTuple):
 NOTICE_MS = 15_000  # three sweeps
 MARKER_RENEWAL_MS = 30_000  # for so long after writing a marker, a home adds jobs to its backlog
 DECIDED_MS = 7 * 86_400_000  # after a request, a late approver learns that it is decided, rather than that it is gone
+TOTAL_RETENTION_MS = 30 * 86_400_000  # after its last change; then the user's next request recounts
 
 PENDING = RecordQueue("pending/", Expiry.NEVER)
 BLOCKED = RecordQueue("blocked/", Expiry.NEVER)
@@ -76,6 +80,10 @@ TURN_INBOXES = RecordQueue("approvals/", Expiry.WITH_AGENT)
 WAIT_INBOXES = TURN_INBOXES._replace(expiry=Expiry.WITH_MAILBOX)
 COLLECTED = RecordQueue("collected", Expiry.WITH_AGENT)
 DECIDED = RecordQueue("decided", Expiry.WHEN_DUE, DECIDED_MS, by_sweep=False)
+CHANGED_SUMMARIES = RecordQueue("summaries/changed/", Expiry.WITH_AGENT)
+COUNTED_SUMMARIES = RecordQueue("summaries/counted/", Expiry.WITH_AGENT)
+BACKFILLS = RecordQueue("backfills", Expiry.NEVER)
+TOTALS = RECEIPTS  # which every release purges
 
 
 def queue_of(agent_type: str) -> str:
@@ -113,6 +121,8 @@ class Owner(Enum):
     """Forgetting the agent deletes the record. Its key names the agent."""
     JOB = auto()
     """Only its header names the job. It holds no data of the application, and is purged after the job."""
+    ROW = auto()
+    """The store deletes it with an agent's state, as it does a chunk."""
     TYPE = auto()
     PROCESS = auto()
 
@@ -169,6 +179,8 @@ MESSAGE = RecordKind("message/", (PENDING, BLOCKED, BACKLOG, FINISHED, DEAD, OWN
 """A job, a reminder or a stored event; see ``key_of``."""
 POSITION = RecordKind("position/", (POSITIONS,), Owner.AGENT, AgentInKey.ESCAPED, is_exported=False)
 """A job's entry in the index of its agent's jobs; see ``position_of``. An import writes it anew."""
+TALLY = RecordKind("tally/", (POSITIONS,), Owner.AGENT, AgentInKey.ESCAPED, is_exported=False)
+"""Lists a user's job until it has finished and a ``TOTAL`` includes it; see ``jobs/tally.py``."""
 JOURNAL = RecordKind("journal/", (ENTRIES, OWNED), Owner.AGENT, AgentInKey.ESCAPED)
 """An entry of a job's journal, or the job's mailbox; see ``journal_of``."""
 TURN_APPROVAL = RecordKind("approval/turn/", (TURN_INBOXES, COLLECTED, DECIDED), Owner.AGENT, AgentInKey.ESCAPED)
@@ -196,9 +208,17 @@ HEARTBEAT = RecordKind("heartbeat/", (HEARTBEATS,), Owner.PROCESS)
 """Shows that a process is alive, also beyond a split. One record names the store's owner; see ``ownership.py``."""
 NOTICE = RecordKind("notice/", (NOTICES,), Owner.PROCESS, is_exported=False)
 """Tells the hosts that a tool has changed a message. The key ends with that of the message."""
+# The keys of these are internal, so that no release exports them.
+SUMMARY = RecordKind(CHUNKS, (CHANGED_SUMMARIES, COUNTED_SUMMARIES), Owner.ROW, is_exported=False)
+"""A conversation's entry in a listing; see ``summary_keys_of``."""
+BACKFILL = RecordKind(f"{INTERNAL}backfill/", (BACKFILLS,), Owner.TYPE, is_exported=False)
+"""How complete a type's tallies or summaries are; see ``hosts/backfill.py``."""
+TOTAL = RecordKind(f"{INTERNAL}total/", (TOTALS,), Owner.TYPE, is_exported=False)
+"""The bytes of a user's jobs or conversations. It holds nothing but that number."""
 
 KINDS = (
     POSITION,
+    TALLY,
     MESSAGE,
     JOURNAL,
     RECEIPT,
@@ -213,9 +233,12 @@ KINDS = (
     SUBSCRIPTIONS,
     HEARTBEAT,
     NOTICE,
+    SUMMARY,
+    BACKFILL,
+    TOTAL,
 )
-"""An agent's records are deleted in this order. Messages precede what their attempts write, and follow their positions,
-so that a job which is submitted meanwhile doesn't lose its own."""
+"""An agent's records are deleted in this order. Messages precede what their attempts write, and follow their positions
+and tallies, so that a job which is submitted meanwhile doesn't lose its own."""
 
 
 def kind_of(key: str) -> RecordKind | None:
@@ -242,6 +265,9 @@ MAILBOX = "mailbox"
 _LAST_US = 16**14 - 1  # in the year 4253
 REMINDER_ROWS = "@reminder/"
 """The prefix of the rows that hold reminders; see ``legacy/reminders.py``."""
+SUMMARY_INDEX = "summaries/"
+"""Followed by an agent type, it names the ``BACKFILL`` of that type's summaries."""
+_USER_SCOPE = re.compile(r"[^/]*/[0-9a-f]{32}\.")  # see ``user_prefix``
 
 
 @lru_cache(maxsize=1_024)  # a job's key is needed a dozen times within moments
@@ -265,6 +291,32 @@ def split_position(key: str) -> tuple[str, int]:
     """The key of the job that has this position, and its ``created_us``."""
     agent, _, rest = key.removeprefix(POSITION.prefix).partition("\x1f")
     return f"{MESSAGE.prefix}{agent}\x1fjob\x1f{rest[14:]}", _LAST_US - int(rest[:14], 16)
+
+
+def user_scope_of(agent: AgentKey) -> str | None:
+    """The start of the ids of its user's agents of its type: ``type/`` and the user's prefix. None if it has none."""
+    match = _USER_SCOPE.match(agent)
+    return None if match is None else match[0]
+
+
+def tally_of(agent: AgentKey, job_id: str) -> str:
+    """The key of a job's tally."""
+    return TALLY.of(agent) + job_id
+
+
+def job_key_of_tally(key: str) -> str:
+    """The key of the job that has this tally."""
+    agent, _, job_id = key.removeprefix(TALLY.prefix).partition("\x1f")
+    return f"{MESSAGE.prefix}{agent}\x1fjob\x1f{job_id}"
+
+
+def summary_keys_of(agent: AgentKey) -> dict[str, str]:
+    """The keys of a conversation's summaries, by scope: an app without authentication lists the whole type."""
+    prefix = chunk_prefix(agent)
+    keys = {f"{agent_type_of(agent)}/": f"{prefix}summary/type"}
+    if (scope := user_scope_of(agent)) is not None:
+        keys[scope] = f"{prefix}summary/user"
+    return keys
 
 
 def journal_of(key: str) -> str:

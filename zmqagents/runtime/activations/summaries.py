@@ -1,0 +1,62 @@
+"""The summary that is committed with each state of a conversation, so that a listing reads no states.
+
+Its records are among the row's chunks. So every release deletes them in the transaction that forgets the row, and none
+exports them. ``inspection/summary_index.py`` reads them.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections.abc import Callable
+from datetime import datetime
+from typing import TypeAlias
+
+import msgspec
+from msgspec import Struct
+
+from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.durable.store.schema import CHANGED_SUMMARIES, summary_keys_of
+from zmqagents.state.records import MAX_NUMBER, StoredRecord, Write
+
+Summarize: TypeAlias = Callable[[bytes], tuple[str, str]]
+"""Returns ``updated`` and ``title`` of an encoded state."""
+
+
+class StateSummary(Struct, frozen=True, array_like=True):
+    """A persisted agent in a listing."""
+
+    agent: AgentKey
+    size_bytes: int
+    updated: str
+    """An ISO 8601 time; empty if the state has nothing to list."""
+    title: str
+
+
+def summarizer_of(cls: type | None) -> Summarize | None:
+    """None unless the states of this agent class have summaries."""
+    return getattr(cls, "_summarize", None)
+
+
+def summary_writes(agent: AgentKey, state: bytes, summarize: Summarize) -> list[Write]:
+    """The writes that belong in the transaction of this state. An empty state deletes its summary."""
+    keys = summary_keys_of(agent)
+    if not state:
+        return [Write(key, None, None) for key in keys.values()]
+    summary = StateSummary(agent, len(state), *summarize(state))
+    header = msgspec.msgpack.encode(summary)
+    version = zlib.crc32(header) + 1
+    return [
+        Write(key, None, StoredRecord(key, version, CHANGED_SUMMARIES.name + scope, place_of(summary.updated), header))
+        for scope, key in keys.items()
+    ]
+
+
+def place_of(updated: str) -> int:
+    """The due time of a summary in its queue. The latest comes first, and those that have no time come last."""
+    if not updated:
+        return MAX_NUMBER
+    try:
+        updated_ms = round(datetime.fromisoformat(updated).timestamp() * 1_000)
+    except (ValueError, OverflowError, OSError):  # an imported state may have been edited
+        updated_ms = 0
+    return MAX_NUMBER - max(updated_ms, 1)

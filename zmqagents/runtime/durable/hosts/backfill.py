@@ -1,0 +1,146 @@
+"""Decides whether an index of users' data is complete, and backfills it if it is not.
+
+This release commits an index's records with what they index. Earlier releases don't, but each of their processes
+records its start in the store. The *epoch* is a digest of those records. A backfill begins only while no such process
+is running, and its result holds until the epoch changes. Until then, readers scan the data itself.
+
+The progress is stored after each page. So a backfill survives a deploy, and of two that run at once, one stops.
+
+*Rejected:* membership alone, which misses a rollback during which no process of this release was running.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from typing import NamedTuple, TypeAlias
+
+import msgspec
+from msgspec import Struct
+
+from zmqagents.errors import StoreError
+from zmqagents.runtime.cluster.view import ClusterView
+from zmqagents.runtime.durable.core.message import encode
+from zmqagents.runtime.durable.hosts.heartbeats import LEASE_S, may_have_unindexed_writers
+from zmqagents.runtime.durable.store.schema import BACKFILL, BACKFILLS, TOTAL, TOTAL_RETENTION_MS, TOTALS
+from zmqagents.runtime.durable.store.storage import START, Position, new_version
+from zmqagents.runtime.tasks import Tasks
+from zmqagents.state.engine import index_invalidation
+from zmqagents.state.group_commit import GroupCommit
+from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
+
+logger = logging.getLogger("zmqagents")
+
+STARTUP_S = LEASE_S  # a process that has recorded its start has written a heartbeat or joined by then
+
+Scan: TypeAlias = Callable[[Position], Awaitable[Position | None]]
+"""Indexes the page after a position. Returns the end of that page, or None if it was the last."""
+
+
+class _Progress(Struct, frozen=True, array_like=True):
+    """The header of an index's record."""
+
+    epoch: str
+    finished_scans: int = 0
+    after: Position = START
+
+
+class Backfiller:
+    """Every coroutine raises StoreError if the store fails."""
+
+    def __init__(self, view: ClusterView, store: GroupCommit, tasks: Tasks) -> None:
+        self._view = view
+        self._store = store
+        self._tasks = tasks
+        self._running: set[str] = set()
+
+    async def complete_epoch(self, index: str, scans: Sequence[Scan]) -> str | None:
+        """The epoch, if the index is complete. Otherwise None, and the scans complete it in the background."""
+        store = self._store
+        if self._view.is_ceded:
+            return None
+        invalidations, [record] = await asyncio.gather(
+            store.index_invalidations(), store.get_records([BACKFILL.prefix + index])
+        )
+        epoch = _digest_of(invalidations)
+        progress = None if record is None else msgspec.msgpack.decode(record.header, type=_Progress)
+        if progress is not None and progress.epoch != epoch:
+            progress = None
+        if self._view.has_unindexed_writers():
+            if progress is not None:  # that process was frozen or cut off for so long that it seemed to be gone
+                await store.transact([index_invalidation(store.now_ms())])
+            return None
+        if progress is not None and progress.finished_scans == len(scans):
+            return epoch
+        may_be_starting = any(store.now_ms() < time_ms + STARTUP_S * 1_000 for time_ms in invalidations)
+        if not may_be_starting and index not in self._running:
+            self._running.add(index)
+            backfill = self._backfill(index, scans, progress or _Progress(epoch), record)
+            self._tasks.spawn(backfill, self._tasks.context).add_done_callback(lambda _: self._running.discard(index))
+        return None
+
+    async def _backfill(
+        self, index: str, scans: Sequence[Scan], progress: _Progress, stored: StoredRecord | None
+    ) -> None:
+        key = BACKFILL.prefix + index
+        expected = ABSENT if stored is None else stored.version
+        try:
+            if await may_have_unindexed_writers(self._store):
+                return
+            while True:
+                record = StoredRecord(key, new_version(), BACKFILLS.name, 0, encode(progress))
+                [is_ours] = await self._store.transact([Transaction([Write(key, expected, record)])])
+                if not is_ours or progress.finished_scans == len(scans):
+                    return
+                expected = record.version
+                end = await scans[progress.finished_scans](progress.after)
+                if end is None:
+                    progress = _Progress(progress.epoch, progress.finished_scans + 1)
+                else:
+                    progress = _Progress(progress.epoch, progress.finished_scans, end)
+        except StoreError as error:  # the next reader continues it
+            logger.debug("the backfill of %r was interrupted: %s", index, error)
+
+
+class Total(NamedTuple):
+    """An upper bound of the bytes that a user has in the store, apart from recent changes.
+
+    A counter that each write updated would make a user's concurrent transactions conflict, and earlier releases would
+    leave it wrong. So writers only record what they have changed, and readers add those records to the total, in the
+    transaction that removes them. Nothing subtracts a deletion: a reader recounts if the bound would refuse a request.
+    """
+
+    key: str
+    """A digest, since the record outlasts the deletion of its user."""
+    version: int
+    size_bytes: int | None
+    """None until the first recount."""
+
+    @classmethod
+    async def read(cls, store: GroupCommit, *identity: str) -> Total:
+        """The total of an index, an epoch and a user."""
+        key = TOTAL.prefix + _digest_of(identity)
+        [record] = await store.get_records([key])
+        if record is None:
+            return cls(key, ABSENT, None)
+        return cls(key, record.version, msgspec.msgpack.decode(record.header, type=int | None))
+
+    async def add(self, store: GroupCommit, size_bytes: int, writes: Sequence[Write]) -> bool:
+        """As ``replace``, with this many bytes more."""
+        return await self.replace(store, None if self.size_bytes is None else self.size_bytes + size_bytes, writes)
+
+    async def replace(self, store: GroupCommit, size_bytes: int | None, writes: Sequence[Write] = ()) -> bool:
+        """Returns False if the total or one of the records has changed since it was read, or the store is full."""
+        record = StoredRecord(
+            self.key, new_version(), TOTALS.name, store.now_ms() + TOTAL_RETENTION_MS, encode(size_bytes)
+        )
+        with suppress(StoreError):  # it only saves later readers work
+            return all(await store.transact([Transaction([Write(self.key, self.version, record), *writes])]))
+        return False
+
+
+def _digest_of(value: object) -> str:
+    return hashlib.blake2b(encode(value), digest_size=16).hexdigest()

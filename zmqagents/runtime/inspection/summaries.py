@@ -1,0 +1,196 @@
+"""Lists persisted agents without activating them, and measures what a user has stored.
+
+Conversations in a built-in store have an index. Everything else takes a scan of the rows with the user's key prefix:
+other agents, a custom store, and conversations whose index is incomplete.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Literal, TypeVar
+
+from msgspec import Struct
+
+from zmqagents.errors import StateError, StoreError, UnsupportedError
+from zmqagents.protocol.wire.frames import Operation
+from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.protocol.wire.records import USER_INDEXES
+from zmqagents.runtime.activations.catalog import Catalog
+from zmqagents.runtime.activations.summaries import StateSummary, summarizer_of
+from zmqagents.runtime.cluster.view import ClusterView
+from zmqagents.runtime.durable.housekeeping import Chore, Housekeeper
+from zmqagents.runtime.durable.jobs.tally import JobTally
+from zmqagents.runtime.durable.store.schema import summary_keys_of
+from zmqagents.runtime.inspection.summary_index import SummaryIndex
+from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec
+from zmqagents.runtime.tasks import Tasks
+from zmqagents.state.chunks import digests_in
+from zmqagents.state.store import Row
+
+RequestT = TypeVar("RequestT")
+T = TypeVar("T")
+
+SUMMARIES_PAGE = 64  # rows read at a time; one in chunks has only its manifest
+MAX_CACHED_SUMMARIES = 50_000  # about 30 MiB
+INDEX_CHECK_S = 60.0
+
+
+class SummaryRequest(Struct):
+    """The argument of SUMMARIZE_STATES."""
+
+    prefix: str
+    after: str
+
+
+class LatestRequest(Struct):
+    """The argument of LATEST_STATES; see ``SummaryIndex.latest``."""
+
+    prefix: str
+    until: str
+    count: int
+
+
+class SummaryPage(Struct):
+    """The result of both."""
+
+    items: list[StateSummary]
+    has_more: bool
+
+
+class BytesRequest(Struct):
+    """The argument of STORED_BYTES."""
+
+    prefix: str
+    of: Literal["states", "jobs"]
+    is_exact: bool
+    """If not, the result may include what has been replaced or deleted."""
+
+
+SUMMARIZE_STATES = OperationSpec[SummaryRequest, SummaryPage](
+    Operation.SUMMARIZE_STATES, SummaryRequest, SummaryPage, background=True
+)
+LATEST_STATES = OperationSpec[LatestRequest, SummaryPage | None](
+    Operation.LATEST_STATES, LatestRequest, SummaryPage | None, background=True
+)
+STORED_BYTES = OperationSpec[BytesRequest, int | None](
+    Operation.STORED_BYTES, BytesRequest, int | None, background=True
+)
+
+
+class StateSummaries:
+    """A ``prefix`` is the start of the ids of agents of one type. Coroutines raise UnsupportedError or StateError."""
+
+    def __init__(self, view: ClusterView, operations: Operations, catalog: Catalog, tasks: Tasks) -> None:
+        self._view = view
+        self._operations = operations
+        self._catalog = catalog
+        states = catalog.states
+        self._index = SummaryIndex(view, states.store, tasks) if states.has_index else None
+        self._tally = JobTally(view, states.store, tasks) if states.has_index else None
+        self._cache: dict[AgentKey, tuple[int, StateSummary]] = {}
+        """With the hash of the row, so that a scan reads and decodes only changed states. The oldest comes first."""
+
+    def handlers(self) -> list[Handler]:
+        """The operations that it serves."""
+        return [
+            SUMMARIZE_STATES.served_by(self._page),
+            LATEST_STATES.served_by(self._latest),
+            STORED_BYTES.served_by(self._stored_bytes),
+        ]
+
+    def start(self, housekeeper: Housekeeper) -> None:
+        """Backfill also if nobody lists conversations, which deletes the summaries of those that have expired."""
+        if self._index is not None:
+            housekeeper.add(Chore("summaries", INDEX_CHECK_S, self._check_indexes, first_delay_s=INDEX_CHECK_S))
+
+    # -- asking ------------------------------------------------------------------------------------------------
+
+    async def of(self, prefix: str) -> list[StateSummary]:
+        """All summaries, from a scan."""
+        host = await self._view.current_host(prefix, "listing conversations")  # always the same, for its cache
+        page = await self._operations.ask(host, SUMMARIZE_STATES, SummaryRequest(prefix, ""))
+        found = page.items
+        while page.has_more:
+            page = await self._operations.ask(host, SUMMARIZE_STATES, SummaryRequest(prefix, found[-1].agent))
+            found += page.items
+        return found
+
+    async def latest(self, request: LatestRequest) -> SummaryPage:
+        """At least the summaries that the request asks for, in any order. Without an index, it has all of them."""
+        page = await self._ask_index(request.prefix, LATEST_STATES, request)
+        return SummaryPage(await self.of(request.prefix), has_more=False) if page is None else page
+
+    async def stored_bytes(self, request: BytesRequest) -> int | None:
+        """None if there is no complete index."""
+        return await self._ask_index(request.prefix, STORED_BYTES, request)
+
+    async def _ask_index(self, prefix: str, spec: OperationSpec[RequestT, T | None], request: RequestT) -> T | None:
+        home = await self._view.home_of(prefix)
+        return None if self._view.lacks(home, USER_INDEXES) else await self._operations.ask(home, spec, request)
+
+    # -- the indexes -------------------------------------------------------------------------------------------
+
+    async def _latest(self, request: LatestRequest) -> SummaryPage | None:
+        with _as_state_errors():
+            if self._index is None or await self._epoch(request.prefix) is None:
+                return None
+            found = await self._index.latest(request.prefix, request.until, request.count)
+        return None if found is None else SummaryPage(*found)
+
+    async def _stored_bytes(self, request: BytesRequest) -> int | None:
+        if self._index is None or self._tally is None:
+            return None
+        with _as_state_errors():
+            if request.of == "jobs":
+                return await self._tally.size_bytes(request.prefix, is_exact=request.is_exact)
+            epoch = await self._epoch(request.prefix)
+            if epoch is None:
+                return None
+            return await self._index.size_bytes(request.prefix, epoch, is_exact=request.is_exact)
+
+    async def _epoch(self, prefix: str) -> str | None:
+        """None unless the prefix is a scope of an index that is complete."""
+        summarize = summarizer_of(self._catalog.class_of(prefix))
+        if self._index is None or summarize is None or prefix not in summary_keys_of(prefix):
+            return None
+        return await self._index.complete_epoch(agent_type_of(prefix), summarize)
+
+    async def _check_indexes(self) -> None:
+        for agent_type in list(self._view.node.record.types):
+            if self._view.leader(agent_type) == self._view.own:
+                await self._epoch(f"{agent_type}/")
+
+    # -- the scan ----------------------------------------------------------------------------------------------
+
+    async def _page(self, request: SummaryRequest) -> SummaryPage:
+        if not self._catalog.states.has_store:
+            raise UnsupportedError("listing conversations needs hosts with a store: set `state` (ZMQAGENTS_STATE)")
+        with _as_state_errors():
+            rows = await self._catalog.states.store.raw_rows(request.prefix, request.after, SUMMARIES_PAGE)
+            return SummaryPage([await self._summary_of(row) for row in rows], len(rows) == SUMMARIES_PAGE)
+
+    async def _summary_of(self, row: Row) -> StateSummary:
+        known = self._cache.pop(row.key, None)
+        if known is None or known[0] != hash(row.value):
+            state = row.value or b""
+            if digests_in(state):  # if it has changed since, the next listing sees another hash
+                whole = await self._catalog.states.store.rows(row.key, "", 1)
+                state = next((one.value or b"" for one in whole if one.key == row.key), b"")
+            summarize = summarizer_of(self._catalog.class_of(row.key))
+            updated, title = summarize(state) if summarize is not None and state else ("", "")
+            known = hash(row.value), StateSummary(row.key, len(state), updated, title)
+            await asyncio.sleep(0)  # decoding a page of states must not hold up other requests
+        self._cache[row.key] = known
+        if len(self._cache) > MAX_CACHED_SUMMARIES:
+            del self._cache[next(iter(self._cache))]
+        return known[1]
+
+
+@contextmanager
+def _as_state_errors() -> Iterator[None]:
+    try:
+        yield
+    except StoreError as error:
+        raise StateError(f"the states could not be listed: {error}") from error

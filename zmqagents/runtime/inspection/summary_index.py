@@ -1,0 +1,150 @@
+"""Reads the summaries of conversations (``activations/summaries.py``): the latest ones, and the sum of their sizes.
+
+A *scope* is all conversations of a type, or one user's. It has two queues, both sorted from the latest conversation to
+the oldest. A commit puts a summary into ``CHANGED_SUMMARIES``. It moves to ``COUNTED_SUMMARIES`` once the scope's
+``Total`` includes its size, which happens only under a limit of bytes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+
+import msgspec
+
+from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.runtime.activations.summaries import StateSummary, Summarize, place_of, summary_writes
+from zmqagents.runtime.cluster.view import ClusterView
+from zmqagents.runtime.durable.hosts.backfill import Backfiller, Total
+from zmqagents.runtime.durable.retention import gather_all
+from zmqagents.runtime.durable.store.schema import (
+    CHANGED_SUMMARIES,
+    COUNTED_SUMMARIES,
+    SUMMARY_INDEX,
+    summary_keys_of,
+)
+from zmqagents.runtime.durable.store.storage import PAGE, Position, by_due_time
+from zmqagents.runtime.tasks import Tasks
+from zmqagents.state.group_commit import GroupCommit
+from zmqagents.state.records import ABSENT, MAX_NUMBER, StoredRecord, Transaction, Write
+
+MAX_LATEST = 4_096  # summaries in one response, about 2 MiB
+MIN_COUNTED = 8  # summaries that move together. As many stay: the latest are likely to change again
+BACKFILL_PAGE = 32  # their states are in memory together
+
+_decode = msgspec.msgpack.Decoder(StateSummary).decode
+
+
+class SummaryIndex:
+    """Every coroutine raises StoreError if the store fails."""
+
+    def __init__(self, view: ClusterView, store: GroupCommit, tasks: Tasks) -> None:
+        self._store = store
+        self._backfiller = Backfiller(view, store, tasks)
+
+    async def complete_epoch(self, agent_type: str, summarize: Summarize) -> str | None:
+        """As in ``Backfiller``. The other methods need a complete index."""
+        scope = f"{agent_type}/"
+        scans = [
+            partial(self._scan_rows, scope, summarize),
+            partial(self._scan_summaries, CHANGED_SUMMARIES.name + scope, summarize),
+            partial(self._scan_summaries, COUNTED_SUMMARIES.name + scope, summarize),
+        ]
+        return await self._backfiller.complete_epoch(SUMMARY_INDEX + agent_type, scans)
+
+    async def latest(self, scope: str, until: str, count: int) -> tuple[list[StateSummary], bool] | None:
+        """The summaries of the time ``until`` and at least ``count`` older ones, and whether there may be more.
+
+        A queue sorts a millisecond by a digest, so the result has all summaries of a millisecond or none. It is None if
+        that makes it too long.
+        """
+        first_ms = place_of(until) if until else 0
+        # A summary that moves between the queues meanwhile is in the read before or after that of the changed ones.
+        queues = [queue.name + scope for queue in (COUNTED_SUMMARIES, CHANGED_SUMMARIES, COUNTED_SUMMARIES)]
+        size = count + 2  # the first is usually that of ``until``, and the last only shows where its millisecond begins
+        while size <= MAX_LATEST:
+            pages = await gather_all(self._store.queued_records(queue, (first_ms, ""), size) for queue in queues)
+            end_ms = min((page[-1].due_ms for page in pages if len(page) == size), default=MAX_NUMBER)
+            records = _distinct(record for page in pages for record in page if record.due_ms < end_ms)
+            has_more = end_ms < MAX_NUMBER
+            if not has_more or sum(record.due_ms > first_ms for record in records) >= count:
+                return [_decode(record.header) for record in records], has_more
+            size *= 2
+        return None
+
+    async def size_bytes(self, scope: str, epoch: str, *, is_exact: bool) -> int:
+        """The size of the scope's states, or else an upper bound of it."""
+        # The changed summaries come first: one that is added to the total meanwhile then counts twice.
+        changed = await self._all(CHANGED_SUMMARIES.name + scope)
+        total = await self._total(scope, epoch)
+        if total.size_bytes is not None and not is_exact:
+            size_bytes = total.size_bytes + _sum(changed)
+        else:
+            counted = await self._all(COUNTED_SUMMARIES.name + scope)
+            # A commit may have moved a summary back meanwhile.
+            changed = _distinct([*changed, *await self._all(CHANGED_SUMMARIES.name + scope)])
+            size_bytes = _sum(_distinct([*counted, *changed]))
+            is_needed = total.size_bytes is not None or counted or len(changed) >= 2 * MIN_COUNTED
+            if is_needed and total.size_bytes != _sum(counted):
+                await total.replace(self._store, _sum(counted))
+        if len(changed) >= 2 * MIN_COUNTED:
+            await self._count(scope, epoch, changed[MIN_COUNTED:])
+        return size_bytes
+
+    async def _count(self, scope: str, epoch: str, changed: list[StoredRecord]) -> None:
+        """Add the summaries to the total, until one has changed again or another process is ahead."""
+        for start in range(0, len(changed), PAGE):
+            page = changed[start : start + PAGE]
+            writes = [Write(one.key, one.version, one._replace(queue=COUNTED_SUMMARIES.name + scope)) for one in page]
+            total = await self._total(scope, epoch)
+            if not await total.add(self._store, _sum(page), writes):
+                return
+
+    async def _total(self, scope: str, epoch: str) -> Total:
+        return await Total.read(self._store, SUMMARY_INDEX + agent_type_of(scope), epoch, scope)
+
+    async def _all(self, queue: str) -> list[StoredRecord]:
+        return [record async for page in by_due_time(self._store, queue) for record in page]
+
+    # -- the backfill ------------------------------------------------------------------------------------------
+
+    async def _scan_rows(self, scope: str, summarize: Summarize, after: Position) -> Position | None:
+        """A ``Scan`` for the states that an earlier release has written."""
+        rows = await self._store.raw_rows(scope, after[1], BACKFILL_PAGE)
+        await gather_all(self._repair(row.key, summarize) for row in rows)
+        return (0, rows[-1].key) if len(rows) == BACKFILL_PAGE else None
+
+    async def _scan_summaries(self, queue: str, summarize: Summarize, after: Position) -> Position | None:
+        """A ``Scan`` for the states that expired under an earlier release, which deletes no summary then."""
+        records = await self._store.queued_records(queue, after, BACKFILL_PAGE)
+        await gather_all(self._repair_if_orphaned(_decode(record.header).agent, summarize) for record in records)
+        return (records[-1].due_ms, records[-1].key) if len(records) == BACKFILL_PAGE else None
+
+    async def _repair_if_orphaned(self, agent: AgentKey, summarize: Summarize) -> None:
+        if not any(row.key == agent and row.value for row in await self._store.raw_rows(agent, "", 1)):
+            await self._repair(agent, summarize)
+
+    async def _repair(self, agent: AgentKey, summarize: Summarize) -> None:
+        """Make the summary match the state, without fencing the agent's host."""
+        keys = list(summary_keys_of(agent).values())
+        while True:  # also after a write, since the agent may have been forgotten just before that
+            stored = await self._store.get_records(keys)  # before the state: a later commit changes their versions
+            state = next((row.value for row in await self._store.rows(agent, "", 1) if row.key == agent), None)
+            wanted = summary_writes(agent, state or b"", summarize)
+            writes = [
+                write._replace(expected=ABSENT if old is None else old.version)
+                for old, write in zip(stored, wanted, strict=True)
+                if (old and old.header) != (write.record and write.record.header)
+            ]
+            if not writes:
+                return
+            await self._store.transact([Transaction(writes)])
+
+
+def _distinct(records: Iterable[StoredRecord]) -> list[StoredRecord]:
+    """The last of those that have one key."""
+    return list({record.key: record for record in records}.values())
+
+
+def _sum(records: list[StoredRecord]) -> int:
+    return sum(_decode(record.header).size_bytes for record in records)
