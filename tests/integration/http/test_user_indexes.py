@@ -18,12 +18,13 @@ from tests.integration.http.indexes import all_listed, backfilled, stored_bytes
 from tests.integration.http.servers import ASYNC, BOB, problem, take_turn
 from tests.integration.http.test_users import dump_of
 from tests.internals import lifecycle_of, registry_of
+from tests.replication import lost_writes
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents.cli.main import app
 from zmqagents.conversations import Conversation, host
 from zmqagents.conversations.hosting import agent
 from zmqagents.http import quotas, user_key
-from zmqagents.runtime.durable.hosts import heartbeats
+from zmqagents.runtime.durable.hosts import backfill, heartbeats
 from zmqagents.runtime.durable.hosts.heartbeats import StoreHeartbeat, _record_of
 from zmqagents.runtime.durable.jobs.tally import MIN_FINISHED
 from zmqagents.runtime.durable.retention import purge
@@ -209,6 +210,25 @@ async def test_index_is_not_backfilled_while_an_old_process_may_only_be_frozen(w
     assert await stored_bytes(worker, "support", "states") is None
     monkeypatch.setattr(heartbeats, "RETENTION_MS", 0)
     await backfilled(worker)
+
+
+class TestFailover:
+    @pytest.fixture
+    def store(self, redis_server):
+        return redis_server.fresh_url()
+
+    async def test_state_that_is_rewritten_without_its_transaction_gets_its_summary(
+        self, client, worker, store, monkeypatch, caplog
+    ):
+        monkeypatch.setattr("zmqagents.state.journal.MAX_BYTES", 0)
+        monkeypatch.setattr(backfill, "STARTUP_S", 0)
+        await backfilled(worker)
+        with lost_writes(store):
+            await chats(worker, [0])[0].send("Hello")
+        assert await all_listed(client) == [("c000", "Hello")]
+        assert "can't be repeated" in caplog.text
+        await backfilled(worker)
+        assert await all_listed(client) == [("c000", "Hello")]
 
 
 class TestCustomStore:
