@@ -29,6 +29,7 @@ from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, MAX_NUMBER, StoredRecord, Transaction, Write
 
 MAX_LATEST = 4_096  # summaries in one response, about 2 MiB
+USUAL_TIES = 8  # summaries that are read in addition, for the first and the last millisecond of a page
 MIN_COUNTED = 8  # summaries that move together. As many stay: the latest are likely to change again
 BACKFILL_PAGE = 32  # their states are in memory together
 
@@ -61,7 +62,7 @@ class SummaryIndex:
         first_ms = place_of(until) if until else 0
         # A summary that moves between the queues meanwhile is in the read before or after that of the changed ones.
         queues = [queue.name + scope for queue in (COUNTED_SUMMARIES, CHANGED_SUMMARIES, COUNTED_SUMMARIES)]
-        size = count + 2  # the first is usually that of ``until``, and the last only shows where its millisecond begins
+        size = count + USUAL_TIES
         while size <= MAX_LATEST:
             pages = await gather_all(self._store.queued_records(queue, (first_ms, ""), size) for queue in queues)
             end_ms = min((page[-1].due_ms for page in pages if len(page) == size), default=MAX_NUMBER)
