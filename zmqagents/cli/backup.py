@@ -34,7 +34,7 @@ from zmqagents.runtime.legacy import reminders
 from zmqagents.runtime.serialization.state import join_state, split_state
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import StoredRecord
-from zmqagents.state.store import Change, Store
+from zmqagents.state.store import Change
 
 BATCH_ROWS = 500
 BATCH_BYTES = 8 << 20
@@ -176,11 +176,11 @@ def _row(document: Any) -> tuple[str, bytes | StoredRecord]:
     return str(parse_agent(str(document["agent"]))), join_state(document["state"], document.get("types"))
 
 
-async def _write_rows(store: Store, rows: dict[str, bytes]) -> None:
+async def _write_rows(store: GroupCommit, rows: dict[str, bytes]) -> None:
     """Write the rows. A host on which one of the agents is active can no longer commit it, and reloads it."""
     for _ in range(MAX_ATTEMPTS):
         claimed = await store.claim(list(rows))
-        committed = await store.commit([Change(row.key, row.version, rows[row.key]) for row in claimed])
+        committed = await durable.import_states(store, [Change(row.key, row.version, rows[row.key]) for row in claimed])
         # A commit fails if a host has loaded the agent since it was claimed here.
         rows = {row.key: rows[row.key] for row, succeeded in zip(claimed, committed, strict=True) if not succeeded}
         if not rows:

@@ -13,6 +13,7 @@ from zmqagents.state.reads import ALL, INTERNAL, INTERNAL_QUEUE, GetRecords, Lis
 from zmqagents.state.records import StoredRecord, Transaction, Write
 from zmqagents.state.store import Change, Row
 
+CHUNKS = f"{INTERNAL}chunk/"
 _FETCHED_CHUNKS = 4_096  # in one request: 32 MiB
 
 
@@ -71,7 +72,10 @@ class ChunkedRows:
         # A failover, or an import by an older release, may have left chunks behind that this process doesn't know.
         unknown = [key for key, wanted in chunks.items() if wanted and key not in self._chunks]
         listings = await self._read([ListRecords(chunk_prefix(key), "", ALL) for key in unknown]) if unknown else []
-        leftovers = {key: {one.key for one in records} for key, records in zip(unknown, listings, strict=True)}
+        leftovers = {
+            key: {one.key for one in records if one.queue == INTERNAL_QUEUE}  # the others are the row's summaries
+            for key, records in zip(unknown, listings, strict=True)
+        }
         return [self._plan(transaction, chunks, leftovers) for transaction in transactions]
 
     def applied(self, plan: Plan) -> None:
@@ -169,4 +173,4 @@ class ChunkedRows:
 
 def chunk_prefix(key: str) -> str:
     """What the record keys of a row's chunks start with. ``forget`` deletes them with the row."""
-    return f"{INTERNAL}chunk/{digest_of(key.encode()).hex()}/"
+    return f"{CHUNKS}{digest_of(key.encode()).hex()}/"

@@ -28,7 +28,7 @@ from zmqagents.state.reads import (
     QueueCursor,
     Read,
 )
-from zmqagents.state.records import ABSENT, MAX_NUMBER, QueueSize, RecordStore, StoredRecord, Transaction, Write
+from zmqagents.state.records import MAX_NUMBER, QueueSize, RecordStore, StoredRecord, Transaction, Write
 from zmqagents.state.store import Change, Row, Store
 
 logger = get_logger()
@@ -37,7 +37,10 @@ COUNT_PAGE = 2_048  # records that one request counts: commits wait for it, a fe
 _COUNTED_QUEUES = 256  # in one request
 
 _PROBE = f"{INTERNAL}probe"
-_CLUSTERS = f"{INTERNAL}cluster/"
+_CLUSTERS = f"{INTERNAL}cluster/"  # only releases before 0.5.0 record their starts here, so that those can be told
+_STARTS = f"{INTERNAL}start/"
+_STARTS_QUEUE = "@starts"
+_INVALIDATION = f"{INTERNAL}invalidation"
 _INDEXING = 2  # the version of a cluster's record whose header has its ``unindexed_until_ms``
 _CLUSTER_RETENTION_MS = 30 * 86_400_000  # after its last start; then a renamed cluster no longer causes a warning
 _GONE = "its data has gone, or other data has taken its place; restore it, or restart all processes that use it"
@@ -104,19 +107,14 @@ class Engine(Store, RecordStore):
     async def register(self, cluster: str) -> list[str]:
         """Prove that the store is writable, and return the other clusters that use it."""
         now_ms = self.clock.now_us() // 1_000
-        own = _CLUSTERS + cluster
-        [records] = await self._read([ListRecords(_CLUSTERS, "", ALL)])
-        before = next((record for record in records if record.key == own), None)
-        after = (before or StoredRecord(own, _INDEXING, INTERNAL_QUEUE, 0, b"0"))._replace(due_ms=now_ms)
-        try:  # it is refused only if another process has just written it
-            await self.transact([Transaction([Write(own, ABSENT if before is None else before.version, after)])])
+        own = StoredRecord(_STARTS + cluster, 1, _STARTS_QUEUE, now_ms, b"")
+        try:
+            await self.transact([Transaction([Write(own.key, None, own)])])
         except FullError as error:  # only a running process deletes what has expired
             logger.warning("the state store is full, and refuses writes until there is space: %s", error)
-        return [
-            record.key.removeprefix(_CLUSTERS)
-            for record in records
-            if record.key != own and now_ms - record.due_ms < _CLUSTER_RETENTION_MS
-        ]
+        pages = await self._read([ListRecords(_CLUSTERS, "", ALL), ListRecords(_STARTS, "", ALL)])
+        recent = (record for page in pages for record in page if now_ms - record.due_ms < _CLUSTER_RETENTION_MS)
+        return sorted({record.key.partition("/")[2] for record in recent} - {cluster})
 
     async def unindexed_until_ms(self, cluster: str, *, is_upgraded: bool) -> int:
         """Until when release 0.3.0 or an earlier one, which index no jobs, may have stored some; 0 if never.
@@ -248,6 +246,11 @@ async def measure_queues(
             if page.rest is not None and is_below_limit:
                 pending.append(page.rest)
     return [sizes[queue] for queue in queues]
+
+
+def index_invalidation(now_ms: int) -> Transaction:
+    """Says that states or jobs may have been written without their indexes; see ``GroupCommit.index_invalidations``."""
+    return Transaction([Write(_INVALIDATION, None, StoredRecord(_INVALIDATION, 1, INTERNAL_QUEUE, now_ms, b""))])
 
 
 def needs_space(transaction: Transaction) -> bool:

@@ -18,7 +18,16 @@ from zmqagents.errors import ConfigError, StoreError
 from zmqagents.state.batching import MAX_BATCH, MAX_BATCH_BYTES, Batches, Method, StoreRequest, expected_bytes
 from zmqagents.state.clock import host_now_us
 from zmqagents.state.engine import Engine, GoneError, LockedError, RejectedError, measure_queues, size_of
-from zmqagents.state.reads import GetOutcomes, GetRecords, ListQueue, ListRecords, ListRows, QueueCursor, Read
+from zmqagents.state.reads import (
+    INTERNAL_QUEUE,
+    GetOutcomes,
+    GetRecords,
+    ListQueue,
+    ListRecords,
+    ListRows,
+    QueueCursor,
+    Read,
+)
 from zmqagents.state.records import MAX_NUMBER, QueueSize, RecordStore, StoredRecord, Transaction
 from zmqagents.state.server import ServerEngine
 from zmqagents.state.store import Change, Row, Store
@@ -35,6 +44,7 @@ _MAX_LOCKED_PAUSE_S = 0.5  # the longest pause before a locked row is retried
 _PAUSE_PER_LOCKED_ROW_S = 0.01  # added per locked row, so that retries leave time for the other rows
 PURGE_S = 60.0  # between two looks for expired outcomes
 PURGED_OUTCOMES = 2_000  # in one request
+_INVALIDATIONS_PAGE = 16  # most stores have one cluster
 WATCH_S = 1.0  # between checks that a failover has lost nothing, while writes are recent
 # Every request is such a check, and postpones the watcher's next one. So an idle process stays below one a second.
 _POSTPONEMENT = 1.2  # times WATCH_S
@@ -116,6 +126,19 @@ class GroupCommit(Store, RecordStore):
         if (engine := self.engine) is None:
             return MAX_NUMBER
         return await self._call_unbatched(lambda: engine.unindexed_until_ms(cluster, is_upgraded=is_upgraded))
+
+    async def index_invalidations(self) -> list[int]:
+        """The times of each cluster's last start by a release before 0.5.0, of a restore, and of an invalidation.
+
+        They are the store's own records that have a due time. Only a built-in store has them.
+        """
+        records: list[StoredRecord] = []
+        while len(records) % _INVALIDATIONS_PAGE == 0:
+            after = (records[-1].due_ms, records[-1].key) if records else (1, "")
+            if not (page := await self.queued_records(INTERNAL_QUEUE, after, _INVALIDATIONS_PAGE)):
+                break
+            records += page
+        return [record.due_ms for record in records]
 
     async def check_writable(self) -> None:
         """Raises StoreError unless a write succeeds now."""

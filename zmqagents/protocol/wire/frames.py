@@ -138,6 +138,8 @@ class Operation(IntEnum):
     MAY_EXIST = 66
     SUMMARIZE_STATES = 70
     FORGET_USER = 71
+    LATEST_STATES = 72
+    STORED_BYTES = 73
 
 
 class WireStruct(Struct, frozen=True, array_like=True, gc=False):

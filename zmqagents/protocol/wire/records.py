@@ -58,6 +58,7 @@ LONG_POLLS = "long-polls"
 RUNS_STEPS = "steps"
 REPLAYS = "replay"  # it replays failures and order, and runs the clean-up of cancelled jobs (SPEC.md section 8.4.7)
 RERUNS = "rerun"  # RESUME_JOB takes the names of steps, and accepts warnings (SPEC.md section 8.4.7)
+USER_INDEXES = "user-indexes"  # it writes tallies and summaries, and serves LATEST_STATES and STORED_BYTES
 CAUSALITY = "causality"
 CENSUS_REPORTS = "census-reports"
 LINK_GOSSIP = "link-gossip"  # it sends its gossip on the link of a peer that asks (SPEC.md section 6.3)

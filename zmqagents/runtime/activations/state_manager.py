@@ -34,6 +34,7 @@ from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import IN_MEMORY
 from zmqagents.runtime.activations.interleaving import EndStep, OtherChanges, OtherHandler, Stepwise
 from zmqagents.runtime.activations.persistence import present_state, state_of
+from zmqagents.runtime.activations.summaries import summarizer_of, summary_writes
 from zmqagents.runtime.serialization.exceptions import LOST_PEER, THE_STORE, mark_unavailable
 from zmqagents.state.engine import RejectedError
 from zmqagents.state.group_commit import GroupCommit
@@ -210,6 +211,7 @@ class StateManager:
         self._optional_store = store
         self.has_store = store is not None
         self.has_records = store is not None and store.has_records
+        self.has_index = store is not None and store.engine is not None
         self.max_bytes = max_bytes
         self._ended = ended
         self._activations: dict[AgentKey, Activation] = {}
@@ -556,7 +558,7 @@ class StateManager:
             committed = others.state
             request = activation.request or activation.deferred or _Request()
             change = Change(activation.key, activation.version, committed, dict(request.outcomes))
-            await self.store.transact([Transaction(tuple(request.writes.values()), (change,))])
+            await self.store.transact([self._transaction(activation, request, change)])
         if others is not None and others.is_mixed:  # only just now: repeating the job's changes is the lesser harm
             self.touch(activation)
         else:
@@ -692,9 +694,15 @@ class StateManager:
             self._succeeded(activation, request)
             return
         change = Change(activation.key, activation.version, state if is_new else None, request.outcomes)
-        self._snapshots.append((activation, request, digest, Transaction(tuple(request.writes.values()), (change,))))
+        self._snapshots.append((activation, request, digest, self._transaction(activation, request, change)))
         if len(state) > _GROUP_BYTES:
             self._flush()
+
+    def _transaction(self, activation: Activation, request: _Request, change: Change) -> Transaction:
+        writes = tuple(request.writes.values())
+        if change.value is not None and self.has_index and (summarize := summarizer_of(type(activation.agent))):
+            writes += tuple(summary_writes(activation.key, change.value, summarize))
+        return Transaction(writes, (change,))
 
     def _flush(self) -> None:
         snapshots = self._snapshots

@@ -33,6 +33,7 @@ from zmqagents.runtime.durable.store.schema import (
     PIN,
     POSITION,
     REMINDER_ROWS,
+    TALLY,
     USAGE,
     WAIT_APPROVAL,
     AgentInKey,
@@ -46,6 +47,7 @@ from zmqagents.runtime.durable.store.schema import (
     position_of,
     reminder_row_of,
     split_position,
+    summary_keys_of,
 )
 from zmqagents.runtime.durable.store.storage import START, MessageStore, by_prefix, message_of, messages_in
 from zmqagents.runtime.events.storage import DURABLE
@@ -181,6 +183,8 @@ async def delete_unused_agent(store: GroupCommit, usage: StoredRecord) -> None:
     agent = USAGE.agent_in(usage.key)
     kinds = [kind for kind in owned_by_agents() if any(queue.expiry is Expiry.WITH_AGENT for queue in kind.queues)]
     keys = [key for found in await gather_all(_keys_of(store, kind, agent) for kind in kinds) for key in found]
+    if store.engine is not None:
+        keys += summary_keys_of(agent).values()
     writes = [Write(usage.key, usage.version, None), *(Write(key, None, None) for key in keys if key != usage.key)]
     [row] = await store.claim([agent])
     await store.transact([Transaction(writes, [Change(agent, row.version, b"")])])
@@ -389,7 +393,7 @@ async def _unless_pinned(store: RecordStore, receipts: list[StoredRecord], now_m
 
 
 async def _with_job(store: RecordStore, due: list[StoredRecord], now_ms: int) -> list[Write]:
-    """A journal or a position lasts as long as its job's record; a pin, while that is pending.
+    """A journal, a position or a tally lasts as long as its job's record; a pin, while that is pending.
 
     A finished child lasts while its parent can run again, which would otherwise submit it anew.
     """
@@ -400,7 +404,7 @@ async def _with_job(store: RecordStore, due: list[StoredRecord], now_ms: int) ->
     for (record, owner), stored in zip(owned, jobs, strict=True):
         job = None if stored is None else message_of(stored)
         is_mailbox = record.key.startswith(JOURNAL.prefix)
-        is_position = record.key.startswith(POSITION.prefix)
+        is_position = record.key.startswith((POSITION.prefix, TALLY.prefix))
         is_child = record.key.startswith(MESSAGE.prefix)
         is_in_use = job is not None and (is_position or job.is_pending or (is_child and allows(job, Retried)))
         is_needed = is_mailbox or (is_in_use and owner.matches(job))

@@ -21,6 +21,7 @@ from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import (
     DurableMessage,
+    Kind,
     Payload,
     decode_header,
     encode,
@@ -30,7 +31,15 @@ from zmqagents.runtime.durable.core.transitions import (
     JobEvent,
 )
 from zmqagents.runtime.durable.store.retries import retrying
-from zmqagents.runtime.durable.store.schema import NOTICE, NOTICES, POSITIONS, position_of, queue_of
+from zmqagents.runtime.durable.store.schema import (
+    NOTICE,
+    NOTICES,
+    POSITIONS,
+    position_of,
+    queue_of,
+    tally_of,
+    user_scope_of,
+)
 from zmqagents.runtime.operations.flow_control import limit_bytes
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
 from zmqagents.runtime.serialization.http_errors import masker_of
@@ -162,6 +171,11 @@ class MessageStore:
         [record] = await self.store.get_records([key])
         return None if record is None else message_of(record)
 
+    async def headers(self, keys: Sequence[str]) -> list[DurableMessage]:
+        """Of those that exist. Unlike ``get_records``, a listing reads no body, and the store batches it as well."""
+        pages = await asyncio.gather(*(self.store.list_records(key, "", 1) for key in keys))
+        return messages_in([page[0] for key, page in zip(keys, pages, strict=True) if page and page[0].key == key])
+
     async def get_despite_outage(self, key: str, is_needed: Callable[[], bool]) -> DurableMessage | None:
         """As ``get``, for a message that holds up later ones. It is retried for as long as it ``is_needed``."""
         read = partial(self.get, key)
@@ -180,7 +194,7 @@ class MessageStore:
         """What stores a new job, which is ``versioned``; with ``queue``, there instead of in its own."""
         record = record_of(job) if queue is None else record_of(job)._replace(queue=queue)
         insertion = Write(record.key, ABSENT, record)
-        return [insertion, position_write(job, ABSENT)] if self.has_index else [insertion]
+        return [insertion, position_write(job, ABSENT), *tally_writes(job)] if self.has_index else [insertion]
 
     def submit(self, writes: Sequence[Write]) -> asyncio.Future[Sequence[bool]]:
         """Start one transaction, without a task of its own. The future has any StoreError."""
@@ -206,7 +220,12 @@ class MessageStore:
     async def apply(self, message: DurableMessage, event: JobEvent, others: Sequence[Write] = ()) -> Swap:
         """As ``swap``, with what the event makes of the message now. ``others`` share its transaction."""
         new = apply(message, event, now_ms=self.clock.now_ms()).message
-        return await self._write(*replacement(message, new), others)
+        return await self._write(*replacement(message, new), [*others, *self._tally_if_retried(message, new)])
+
+    def _tally_if_retried(self, old: DurableMessage, new: DurableMessage | None) -> list[Write]:
+        if new is None or old.is_pending or not new.is_pending:
+            return []
+        return tally_writes(new) if self.has_index else []
 
     async def _write(self, write: Write, new: DurableMessage | None, others: Sequence[Write] = ()) -> Swap:
         [applied] = await self.store.transact([Transaction([write, *others])])
@@ -262,7 +281,7 @@ class MessageStore:
         self, old: DurableMessage, new: DurableMessage | None, others: Sequence[Write] = ()
     ) -> bool:
         """As ``swap``, for a tool outside the cluster: hosts learn of the change with their next sweep."""
-        writes = [replacement(old, new)[0], self._notice_of(old), *others]
+        writes = [replacement(old, new)[0], self._notice_of(old), *others, *self._tally_if_retried(old, new)]
         return all(await self.store.transact([Transaction(writes)]))
 
     async def notify_hosts(self, outdated: Iterable[DurableMessage]) -> None:
@@ -293,8 +312,20 @@ def record_of(message: DurableMessage, *, with_body: bool = True) -> StoredRecor
 def position_write(job: DurableMessage, expected: int | None) -> Write:
     """Indexes a job. The record is first checked by a purge when most jobs have expired, so that one check suffices."""
     key = position_of(job.agent, job.created_us, job.id)
-    due_ms = job.due_ms + job.retention_ms + min(job.retention_ms, USUAL_RUN_MS)
-    return Write(key, expected, StoredRecord(key, 1, POSITIONS.name, min(due_ms, MAX_NUMBER), b"", b""))
+    return Write(key, expected, StoredRecord(key, 1, POSITIONS.name, _first_check_ms(job), b"", b""))
+
+
+def tally_writes(message: DurableMessage) -> list[Write]:
+    """Lists a job for its user's quotas, if its agent is a user's. It is purged as a position is."""
+    if message.kind is not Kind.JOB or user_scope_of(message.agent) is None:
+        return []
+    key = tally_of(message.agent, message.id)
+    header = encode({"parent": message.reference})  # an ``Ownership``, by which release 0.4.0 purges it too
+    return [Write(key, None, StoredRecord(key, new_version(), POSITIONS.name, _first_check_ms(message), header, b""))]
+
+
+def _first_check_ms(job: DurableMessage) -> int:
+    return min(job.due_ms + job.retention_ms + min(job.retention_ms, USUAL_RUN_MS), MAX_NUMBER)
 
 
 def replacement(old: DurableMessage, new: DurableMessage | None) -> tuple[Write, DurableMessage | None]:
