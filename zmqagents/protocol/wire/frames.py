@@ -140,6 +140,8 @@ class Operation(IntEnum):
     MAY_EXIST = 66
     SUMMARIZE_STATES = 70
     FORGET_USER = 71
+    LATEST_STATES = 72
+    STORED_BYTES = 73
     PARTS_FEED = 76
     SUBSCRIBE_PARTS = 77
 
