@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from zmqagents.state.chunks import LARGE_BYTES, digest_of
 from zmqagents.state.journal import MAX_LAG_S, Claimed, Committed, Forgot, LoggedWrite, TransactionLog
+from zmqagents.state.reads import INTERNAL
 from zmqagents.state.records import Transaction
 from zmqagents.state.store import Change, Row
 
@@ -81,7 +82,7 @@ class ConfirmedWrites:
                 row.written = number
                 row.written_us = at_us
                 row.is_logged = _is_logged(transaction)
-                if transaction.writes:
+                if any(not write.key.startswith(INTERNAL) for write in transaction.writes):  # unlike its summaries
                     row.coupled = number
 
     def forgot(self, number: int, at_us: int, keys: Sequence[str]) -> None:

@@ -27,9 +27,10 @@ from msgspec import msgpack
 from zmqagents._logging import get_logger
 from zmqagents._text import printable
 from zmqagents.errors import StoreError
+from zmqagents.state.chunked_rows import chunk_prefix
 from zmqagents.state.clock import StoreClock
-from zmqagents.state.journal import MAX_LAG_S, LoggedWrite, decode_log, encode_log
-from zmqagents.state.reads import ALL, INTERNAL, INTERNAL_QUEUE, GetRecords, ListRecords, ListRows, Read
+from zmqagents.state.journal import MAX_LAG_S, Forgot, LoggedWrite, decode_log, encode_log
+from zmqagents.state.reads import ALL, INTERNAL, GetRecords, ListRecords, ListRows, Read
 from zmqagents.state.records import StoredRecord, Transaction, Write
 from zmqagents.state.replay import Replay, in_order, keys_in
 from zmqagents.state.store import Row
@@ -45,6 +46,7 @@ MAX_WAIT_S = 5.0  # of one request, as in an outage
 PREVENTION = "Add ?replicas=N to the store's URL, so that a failover loses nothing"
 _REPAIRING = "it has lost writes in a failover, and the cluster is repairing them"
 _LOGS = f"{INTERNAL}lost/"
+_QUEUE = "@lost"
 _MAX_DEPARTURES = 256
 _PAGE = 256  # rows or records in one request
 
@@ -157,7 +159,7 @@ class Recovery:
         self._complete_s = None
         body = encode_log(lost)
         header = msgpack.encode(_Header(len(body), replicated_us))
-        record = StoredRecord(key, 1, INTERNAL_QUEUE, self._clock.now_ms(), header, body)
+        record = StoredRecord(key, 1, _QUEUE, self._clock.now_ms(), header, body)
         return Transaction([Write(key, None, record)])
 
     def abandon(self) -> None:
@@ -201,6 +203,10 @@ class Recovery:
         recent = [log for log in logs if self._age_s([log]) <= MAX_LAG_S]
         writes = in_order(decode_log(log.body or b"") for log in recent)
         row_keys, record_keys = keys_in(writes)
+        deleted = [key for write in writes if isinstance(write, Forgot) for key in write.keys]
+        for page in _pages(deleted):
+            listings = await requests.read([ListRecords(chunk_prefix(key), "", ALL) for key in page])
+            record_keys += (chunk.key for listing in listings for chunk in listing)
         rows = await stored_rows(requests.read, row_keys)
         forgotten = dict(zip(row_keys, await requests.forgotten(row_keys), strict=True))
         replay = Replay(writes, rows, forgotten, await self._records(record_keys))

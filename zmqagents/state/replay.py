@@ -14,12 +14,13 @@ So a state is never restored without the end of a job whose effect it includes.
 from __future__ import annotations
 
 import heapq
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from operator import attrgetter
 
-from zmqagents.state.chunked_rows import chunk_prefix
-from zmqagents.state.chunks import digest_of, digests_in
+from zmqagents.state.chunked_rows import CHUNKS, chunk_prefix
+from zmqagents.state.chunks import digest_of
 from zmqagents.state.journal import Claimed, Committed, Forgot, LoggedWrite
 from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
 from zmqagents.state.store import Change, Row
@@ -31,7 +32,7 @@ def in_order(logs: Iterable[Sequence[LoggedWrite]]) -> list[LoggedWrite]:
 
 
 def keys_in(writes: Sequence[LoggedWrite]) -> tuple[list[str], list[str]]:
-    """The keys of the rows and of the records that the writes concern."""
+    """The keys of the rows and of the records that the writes name."""
     rows: set[str] = set()
     records: set[str] = set()
     for write in writes:
@@ -84,7 +85,8 @@ class _ReplayedRow:
 class Replay:
     """The result of ``writes`` on the stored ``rows`` and ``records``, which have all of their keys.
 
-    ``forgotten`` has the times at which rows were forgotten.
+    ``records`` also has the chunks of the rows that the writes forget. ``forgotten`` has the stored times of such
+    deletions.
     """
 
     def __init__(
@@ -98,6 +100,11 @@ class Replay:
         self._stored = records
         self._records: dict[str, StoredRecord | None] = {}
         """Those that were written."""
+        self._chunks: defaultdict[str, list[str]] = defaultdict(list)
+        """By ``chunk_prefix``: the keys of the records that go with a row."""
+        for key in records:
+            if key.startswith(CHUNKS):
+                self._chunks[key[: len(chunk_prefix(""))]].append(key)
         self.total = 0
         self.refused = 0
         """How many transactions and claims there were, and how many of them were not applied."""
@@ -119,9 +126,7 @@ class Replay:
 
     def _record_writes(self) -> Iterator[Write]:
         for key, record in self._records.items():
-            if key not in self._stored:  # a chunk of a forgotten row
-                yield Write(key, None, record)
-            elif (stored := self._stored[key]) != record:
+            if (stored := self._stored[key]) != record:
                 yield Write(key, ABSENT if stored is None else stored.version, record)
 
     def _changes(self) -> Iterator[Change]:
@@ -153,7 +158,7 @@ class Replay:
     def _forget(self, key: str, at_us: int) -> None:
         row = self._rows[key]
         if not row.is_outranked(at_us):
-            self._records.update((chunk_prefix(key) + digest.hex(), None) for digest in digests_in(row.value))
+            self._records.update(dict.fromkeys(self._chunks[chunk_prefix(key)]))
             row.outcomes.clear()
             row.write(b"")
 

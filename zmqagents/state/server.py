@@ -37,8 +37,8 @@ from zmqagents._platform.threads import resolve_tcp
 from zmqagents.errors import StoreError
 from zmqagents.state.chunks import digest_of
 from zmqagents.state.confirmed import ConfirmedRow, ConfirmedWrites
-from zmqagents.state.engine import Engine, FullError, GoneError, RejectedError
-from zmqagents.state.journal import MAX_LAG_S
+from zmqagents.state.engine import Engine, FullError, GoneError, RejectedError, index_invalidation
+from zmqagents.state.journal import MAX_LAG_S, Committed
 from zmqagents.state.reads import INTERNAL, GetOutcomes, GetRecords, Read
 from zmqagents.state.records import Transaction
 from zmqagents.state.recovery import PREVENTION, LogsAdoptedError, Recovery, Requests, examples, stored_rows
@@ -376,9 +376,11 @@ class ServerEngine(Engine):
                 " have an older state%s, jobs may run again or not at all, and retried calls may take effect twice. %s",
                 *(self._name, requests, f"{len(coupled):,}", examples(coupled), PREVENTION),
             )
+            # The other states are rewritten without their summaries.
+            writes = [Committed(self.clock.now_us(), [index_invalidation(self.clock.now_ms())])]
         self._restores.rewind(loss.number)
         replicated_us = self._writes.replicated_us(loss.number)
-        post = self.recovery.posting(f"{self._session}/{loss.number}", writes or [], replicated_us)
+        post = self.recovery.posting(f"{self._session}/{loss.number}", writes, replicated_us)
         await self._send(self._send_transactions, self._ticket()._replace(confirmed=loss.number), [post])
 
     async def _drop_diverged_rows(self) -> None:

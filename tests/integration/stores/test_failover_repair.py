@@ -16,6 +16,7 @@ from tests.integration.stores.stored import live_row, opened, values
 from tests.replication import lost_writes
 from zmqagents import ZmqAgentRuntime, concurrency, step, wait_for_job
 from zmqagents.state import ABSENT, Change, StoredRecord, Transaction, Write
+from zmqagents.state.reads import INTERNAL_QUEUE
 
 pytestmark = pytest.mark.integration
 
@@ -146,6 +147,7 @@ async def test_agents_that_have_left_or_were_forgotten_are_repaired(url, caplog)
             store.engine.release("a/idle")
             await store.forget(["a/forgotten"])
         assert await store.get_records(["job"]) == [None]
+        assert await store.queued_records(INTERNAL_QUEUE, (0, ""), 9) == [], "its chunks are gone too"
     assert await values(url) == {"a/idle": b"saved"}
     assert errors_in(caplog) == []
 
