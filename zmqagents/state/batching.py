@@ -36,6 +36,8 @@ class StoreRequest:
     future: asyncio.Future[Sequence[Any]]
     is_divisible: bool
     """Whether the caller resubmits the items one by one if one of them is locked or rejected."""
+    has_sequel: bool
+    """Whether the caller may write again as soon as it has the result."""
     locked_since_s: float | None = None
 
 
@@ -63,6 +65,11 @@ class Batches:
 
     def __iter__(self) -> Iterator[StoreRequest]:
         return chain(*self._halves, self._parked, *self._parked.values(), self._waiting)
+
+    @property
+    def waiting(self) -> int:
+        """How many requests have not been tried yet."""
+        return len(self._waiting)
 
     def take(self) -> list[StoreRequest]:
         """The first request, and those for the same method that have other keys, up to the limits; or nothing."""

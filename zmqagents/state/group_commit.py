@@ -3,6 +3,9 @@
 While the store is busy with one call, other requests queue here. All queued requests for the same method then become
 one call, so a store that flushes 500 times a second can commit for thousands of callers. A built-in store has one
 method for all kinds of reads.
+
+Callers that write again at once, as jobs do after a step, would split into two groups that take turns, with twice the
+commits and twice the wait. So a small batch waits for them, but only for as long as they need to resume.
 """
 
 from __future__ import annotations
@@ -33,6 +36,8 @@ _TICKS = 20  # the timeout is counted in steps, so that a blocked or frozen even
 _CLOSE_S = 1.0  # for a store that has failed
 _MAX_LOCKED_PAUSE_S = 0.5  # the longest pause before a locked row is retried
 _PAUSE_PER_LOCKED_ROW_S = 0.01  # added per locked row, so that retries leave time for the other rows
+_RESUME_ITERATIONS = 2  # of the event loop, from a result to its caller's next write
+_SMALL_BATCH = 16  # requests; a larger one amortizes its commit, and gains more from running while the callers do
 PURGE_S = 60.0  # between two looks for expired outcomes
 PURGED_OUTCOMES = 2_000  # in one request
 WATCH_S = 1.0  # between checks that a failover has lost nothing, while writes are recent
@@ -138,10 +143,13 @@ class GroupCommit(Store, RecordStore):
         """As in ``RecordStore``."""
         return list(await self.submit(transactions))
 
-    def submit(self, transactions: Sequence[Transaction], *, divisible: bool = False) -> asyncio.Future[Sequence[bool]]:
+    def submit(
+        self, transactions: Sequence[Transaction], *, divisible: bool = False, has_sequel: bool = False
+    ) -> asyncio.Future[Sequence[bool]]:
         """As ``transact``, without needing a task. Every store supports transactions of a single change.
 
         If they are ``divisible``, a locked or bad row raises RejectedError at once, and the caller submits each alone.
+        ``has_sequel`` says that the caller may write again as soon as it has the result.
         """
         keys: list[str] = []
         texts: list[str] = []
@@ -156,7 +164,8 @@ class GroupCommit(Store, RecordStore):
         size_bytes = sum(map(size_of, transactions))
         if self.engine is None and all(not writes and len(changes) == 1 for writes, changes in transactions):
             return self._enqueue(self._store.commit, [one.changes[0] for one in transactions], keys, size_bytes)
-        return self._enqueue(self._records().transact, transactions, keys, size_bytes, divisible=divisible)
+        transact = self._records().transact
+        return self._enqueue(transact, transactions, keys, size_bytes, divisible=divisible, has_sequel=has_sequel)
 
     async def outcomes(self, asked: Sequence[tuple[str, str]]) -> list[bytes | None]:
         """As in ``Store``."""
@@ -290,10 +299,11 @@ class GroupCommit(Store, RecordStore):
         size_bytes: int = 0,
         *,
         divisible: bool = False,
+        has_sequel: bool = False,
     ) -> asyncio.Future[Sequence[Any]]:
         future: asyncio.Future[Sequence[Any]] = asyncio.get_running_loop().create_future()
         if items:
-            self._batches.add(StoreRequest(method, items, keys, size_bytes, future, divisible))
+            self._batches.add(StoreRequest(method, items, keys, size_bytes, future, divisible, has_sequel))
             self._wake()
         else:
             future.set_result([])
@@ -313,6 +323,10 @@ class GroupCommit(Store, RecordStore):
             self._awaiting_open = [] if self._is_open else list(self._batches)
             try:
                 await self._serve(batch)
+                if self._worker is task and self._awaits_sequels(batch):
+                    self._timer.cancel()
+                    for _ in range(_RESUME_ITERATIONS):
+                        await asyncio.sleep(0)
             except asyncio.CancelledError:
                 if self._worker is task:
                     self._fail([*batch, *self._batches], "the event loop ends", committed=None)
@@ -327,6 +341,10 @@ class GroupCommit(Store, RecordStore):
             finally:
                 if self._worker is task:
                     self._timer.cancel()
+
+    def _awaits_sequels(self, served: list[StoreRequest]) -> bool:
+        """If nothing waits, this task ends instead, and the next one starts after all callers have resumed."""
+        return 0 < self._batches.waiting < _SMALL_BATCH and any(request.has_sequel for request in served)
 
     async def _serve(self, batch: list[StoreRequest]) -> None:
         if not self._is_open:

@@ -183,11 +183,11 @@ class MessageStore:
         return [insertion, position_write(job, ABSENT)] if self.has_index else [insertion]
 
     def submit(self, writes: Sequence[Write]) -> asyncio.Future[Sequence[bool]]:
-        """Start one transaction, without a task of its own. The future has any StoreError."""
+        """Start a transaction after which an attempt continues, without a task. The future has any StoreError."""
         if not isinstance(self.store, GroupCommit):
             return create_task(self.store.transact([Transaction(writes)]))
         try:
-            return self.store.submit([Transaction(writes)])
+            return self.store.submit([Transaction(writes)], has_sequel=True)
         except StoreError as error:
             refused: asyncio.Future[Sequence[bool]] = asyncio.get_running_loop().create_future()
             refused.set_exception(error)
