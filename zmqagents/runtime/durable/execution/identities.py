@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, MutableMapping
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -50,8 +50,8 @@ class Identities:
         self._warn = warn
         self._names: dict[tuple[EntryKind, str], _Name] = {}
         self._owner = owner
-        self._tasks: WeakKeyDictionary[asyncio.Task[Any], Round | None] = WeakKeyDictionary()
-        """Those besides the owner, each with its first entry, by which a replay recognizes it."""
+        self._tasks: MutableMapping[asyncio.Task[Any], Round | None] = {}
+        """Those besides the owner, each with its first entry, by which a replay recognizes it. Most jobs have none."""
         self._origins: dict[Round, Round] = {}
         """For each entry that one of them has claimed: the first entry of that task."""
         self._rounds: Rounds | None = None
@@ -220,6 +220,7 @@ class Identities:
         """Tasks that have used a name one after the other may be concurrent all the same, if their timing differs."""
         task = asyncio.current_task()
         if task is not self._owner and task is not None:
+            self._tasks = self._tasks or WeakKeyDictionary()
             self._tasks.setdefault(task, None)
             if not use.is_shared:
                 task = acting_task(self._owner)

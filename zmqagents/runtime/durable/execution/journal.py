@@ -24,7 +24,7 @@ from zmqagents.runtime.durable.core.entries import (
     unused_failures,
     with_entries,
 )
-from zmqagents.runtime.durable.core.life_cycle import apply
+from zmqagents.runtime.durable.core.life_cycle import allows, apply
 from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage, Wait
 from zmqagents.runtime.durable.core.transitions import CancellationSeen, JobEvent, JournalWritten, Suspended, Woken
 from zmqagents.runtime.durable.store.approvals import OpenRequest, read_requests
@@ -306,7 +306,8 @@ class Journal:
         has_new_header = self.waits != job.waits or self._is_closing != job.is_closing or self.warnings != job.warnings
         if self.is_lost or not (self._unwritten or self._amended or self._requests or has_new_header):
             return None
-        return self._changes(self._next_header())
+        is_only_entries = not (has_new_header or job.has_setbacks or self.is_cancelled) and allows(job, JournalWritten)
+        return self._changes(job if is_only_entries else self._next_header())
 
     def _next_header(self) -> DurableMessage:
         after = self._after(self.job, JournalWritten(self.waits, self._is_closing, self._has_progressed()))
@@ -328,7 +329,8 @@ class Journal:
         if self._unwritten and not after.entries:
             mailbox = owned_write(self._prefix + MAILBOX, after, self.now_ms(), None)
             writes.setdefault(mailbox.key, mailbox)
-        entries = [entry_write(self._prefix, entry, body) for entry, body in self._changed_entries()]
+        changed = self._changed_entries() if self._amended else self._unwritten
+        entries = [entry_write(self._prefix, entry, body) for entry, body in changed]
         appended = [entry for entry, _ in self._unwritten]
         after = with_entries(
             after, appended, self.warnings, has_cleaned_up=self.has_cleaned_up, has_approvals=bool(self.guarded)
@@ -337,8 +339,6 @@ class Journal:
         return [write, *writes.values(), *entries], stored
 
     def _changed_entries(self) -> Iterable[tuple[Entry, bytes | None]]:
-        if not self._amended:
-            return self._unwritten
         changed: dict[int, tuple[Entry, bytes | None]] = {entry.index: (entry, body) for entry, body in self._unwritten}
         for index, amendment in self._amended.items():
             if amendment[1] is not None or index not in changed:

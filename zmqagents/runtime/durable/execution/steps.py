@@ -126,14 +126,15 @@ class StepRunner:
     ) -> Any:
         control = self.control
         order = self.inside(scope)[0]
+        task = asyncio.current_task()
         timed_wait = order.timed_wait()
         while True:
             if retrying is not None:
                 await self._pause(scope, retrying)
                 entry.tries = retrying.tries
-            await self._admit(scope, entry)
+            await self._admit(scope, entry, task)
             call = partial(self._commit, scope, entry, function) if policy.commits else function
-            result, error, inner = await self._try(scope, entry, call, policy)
+            result, error, inner = await self._try(scope, entry, call, policy, task)
             if policy.commits and error is None:
                 break
             if control.is_closed and not self.attempt.is_interrupted():  # in a task that has outlived the handler
@@ -167,21 +168,26 @@ class StepRunner:
         if discarded.calls:
             self.journal.append(replace(discarded))
 
-    async def _admit(self, scope: Scope, entry: Entry) -> None:
+    async def _admit(self, scope: Scope, entry: Entry, task: asyncio.Task[Any] | None) -> None:
         """Returns once a step may have its effect."""
         if max(entry.seen) >= self.journal.job.entries:  # what the handler has seen must hold before it acts on it
             await self.flush()
         if scope is self.root:
-            self.control.check_may_begin(asyncio.current_task())
+            self.control.check_may_begin(task)
         await self.control.admit(is_between_steps=self._has_finished_step and self._is_outermost(scope))
         self.check_capacity(entry)
         self.control.begin_effect()
 
     async def _try(
-        self, scope: Scope, entry: Entry, function: Callable[[], Any], policy: StepPolicy
+        self,
+        scope: Scope,
+        entry: Entry,
+        function: Callable[[], Any],
+        policy: StepPolicy,
+        task: asyncio.Task[Any] | None,
     ) -> tuple[Any, BaseException | None, Scope]:
         """Call the function once. Returns its result or its exception, and the scope that it ran in."""
-        inner = Scope(self.journal, asyncio.current_task(), scope, entry, entry.path, entry.seen)
+        inner = Scope(self.journal, task, scope, entry, entry.path, entry.seen)
         name = entry.name
         scope_token = _scope.set(inner)
         path_token = current_step.set(repr(entry.path))
