@@ -318,12 +318,13 @@ class ZmqAgentRuntime(AgentRuntime):
             SerializationError: The message can't be serialized.
             MessageTooLargeError: The message exceeds the size limit.
         """
-        self.job(recipient, "any" if job_id is None else job_id)  # checks both
+        job = self.job(recipient, "any" if job_id is None else job_id)  # checks both
         validation.check_message(sender, None, None)
         options = JobOptions.of(in_s=in_s, retry=retry, retention_s=retention_s, attempt_timeout_s=attempt_timeout_s)
         refuse_while_suspending()
         jobs = await self._internals.jobs()
-        return self.job(recipient, await jobs.submit(message, recipient, job_id, sender, options, as_user(user)))
+        job.id = await jobs.submit(message, recipient, job_id, sender, options, as_user(user))
+        return job
 
     def job(self, agent: AgentId, job_id: str) -> Job:
         """A handle to a job that any process has submitted."""

@@ -11,6 +11,7 @@ import pytest
 from autogen_core import AgentId, MessageContext, RoutedAgent, rpc
 
 from tests.integration.clusters import eventually
+from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Worker, gates, started
 from zmqagents import JobConflictError, step
 from zmqagents.runtime.activations import state_manager
@@ -99,11 +100,11 @@ def numbered(count, start=0):
     return [str(number) for number in range(start, start + count)]
 
 
-async def test_lone_job_takes_two_requests_and_two_commits(caller, costs):
+async def test_lone_job_takes_one_request_and_two_commits(caller, costs):
     await run(caller, Work("activates"), WORKER)
     costs.clear()
     await run(caller, Work("a"), WORKER)
-    assert +costs == {"requests": 2, "commits": 2, "records": 3}
+    assert +costs == {"requests": 1, "commits": 2, "records": 3}
 
 
 async def test_step_takes_one_commit_and_no_request(caller, costs):
@@ -122,6 +123,16 @@ async def test_jobs_in_flight_share_requests_and_commits(caller, costs):
     assert (costs["records"], costs["headers"]) == (3 * 64, 0)
     assert costs["requests"] <= 16
     assert costs["commits"] <= 8
+
+
+async def test_steps_of_jobs_that_began_apart_share_their_commits(start_host, data, monkeypatch):
+    host = await start_host(Stepper)
+    commits, transact = [], MemoryRecordStore.transact
+    monkeypatch.setattr(MemoryRecordStore, "transact", lambda *arguments: commits.append(1) or transact(*arguments))
+    data.delay_s = 0.002
+    first = await host.submit(Steps(50), AgentId("stepper", "1"))
+    assert await asyncio.gather(first.result(), run(host, Steps(50), AgentId("stepper", "2"))) == [50, 50]
+    assert len(commits) < 60  # taking turns, they would need 104
 
 
 async def test_concurrent_submissions_start_in_order_whatever_their_size(caller, monkeypatch):

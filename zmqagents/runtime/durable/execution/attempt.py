@@ -292,6 +292,7 @@ class Attempt:
                 if keys:
                     self.handler.warn(Doubt.CHANGE_AFTER_TIMEOUT, keys)
                 return self._apply(record.message, t.SignalMissed())
+        record.storage.note_return()
         return self._apply(record.message, t.Succeeded(encode(body) if record.message.kind is Kind.JOB else None))
 
     def _halted(self) -> t.Transition | None:

@@ -36,6 +36,7 @@ from zmqagents.runtime.durable.execution.digests import digest_of_message, diges
 from zmqagents.runtime.durable.execution.handler import current_steps
 from zmqagents.runtime.durable.execution.operations import JobOperations, new_id
 from zmqagents.runtime.durable.jobs.continuity import Continuity
+from zmqagents.runtime.durable.jobs.quick_results import MIN_PAYLOAD_BYTES, MIN_TIMEOUT_S, LatestSubmission
 from zmqagents.runtime.durable.jobs.server import (
     JOB_STATUS,
     POLL_S,
@@ -166,6 +167,10 @@ async def _within_deadline(deadline_s: float, agent: AgentKey, asking: Awaitable
         raise mark_unavailable(CallTimeoutError(text), A_PEER) from None
 
 
+async def _ready(value: T) -> T:
+    return value
+
+
 class JobClient:
     """The caller's end of jobs. ``has_store`` says whether this process can stand in for a home."""
 
@@ -193,6 +198,7 @@ class JobClient:
         self._has_store = has_store
         self._timeout_s = timeout_s
         self._continuity = Continuity(view)
+        self._latest = LatestSubmission[JobReport]()
         self._unhosted: set[str] = set()
         self._now_s = asyncio.get_running_loop().time
         self._last_home: NodeId | None = None
@@ -209,15 +215,19 @@ class JobClient:
     ) -> str:
         """Return the job's id once it is stored."""
         steps = current_steps()
-        parent = None if steps is None else steps.journal.job.reference
-
-        async def request(identifier: str) -> None:
-            with self._telemetry.submitting(recipient, message, identifier):
-                await self._submit(message, recipient, identifier, sender, options, user, parent=parent)
-
         if steps is None:
-            await request(job_id := job_id or new_id())
+            job_id = job_id or new_id()
+            await self._submit(job_id, message, recipient, sender, options, user, parent=None)
             return job_id
+        request = partial(
+            self._submit,
+            message=message,
+            recipient=recipient,
+            sender=sender,
+            options=options,
+            user=user,
+            parent=steps.journal.job.reference,
+        )
         digest = self.digest_of(message) if job_id is None else b""
         return await JobOperations(steps).submit(str(recipient), job_id, digest, request)
 
@@ -230,9 +240,9 @@ class JobClient:
 
     async def _submit(
         self,
+        job_id: str,
         message: Any,
         recipient: AgentId,
-        job_id: str,
         sender: AgentId | None,
         options: JobOptions,
         user: User | None,
@@ -240,20 +250,27 @@ class JobClient:
         parent: JobReference | None,
     ) -> None:
         agent = str(recipient)
-        if self._interventions:
-            message_context = MessageContext(sender, None, True, CancellationToken(), job_id)
-            message = await self._interventions.on_send(message, message_context, recipient)
-            if message is DROPPED:
-                raise MessageDroppedException
-        home = self._current_home(agent) or await self._home_of(agent)
-        payload = self.codec.encode(message, self.view.member(home))
-        self._check_hosts(agent, options)
-        context = add_user(self._telemetry.carrier(), user)
-        body = Body(payload, None if sender is None else str(sender), context, self._node.node_id)
-        in_ms, retry, retention_ms, attempt_timeout_ms = options
-        await self.ask(
-            SUBMIT_JOB, Submission(agent, job_id, body, in_ms, retry, retention_ms, attempt_timeout_ms, parent)
-        )
+        with self._telemetry.submitting(recipient, message, job_id):
+            if self._interventions:
+                message_context = MessageContext(sender, None, True, CancellationToken(), job_id)
+                message = await self._interventions.on_send(message, message_context, recipient)
+                if message is DROPPED:
+                    raise MessageDroppedException
+            home = self._current_home(agent) or await self._home_of(agent)
+            payload = self.codec.encode(message, self.view.member(home))
+            self._check_hosts(agent, options)
+            context = add_user(self._telemetry.carrier(), user)
+            body = Body(payload, None if sender is None else str(sender), context, self._node.node_id)
+            submission = Submission(agent, job_id, body, *options, parent)
+            submission.wants_result = parent is None and self._latest.wants_result(agent) and self._may_hold()
+            self._latest.accepted(agent, job_id, await self.ask(SUBMIT_JOB, submission))
+
+    def _may_hold(self) -> bool:
+        """Whether a response that is later and larger can't fail a submission."""
+        now_s = self._now_s()
+        deadline_s = current_deadline_s(None, self._timeout_s, now_s)
+        has_time = deadline_s is None or deadline_s - now_s >= MIN_TIMEOUT_S
+        return has_time and self.codec.max_bytes >= MIN_PAYLOAD_BYTES
 
     def _check_hosts(self, agent: AgentKey, options: JobOptions) -> None:
         agent_type = agent_type_of(agent)
@@ -306,6 +323,12 @@ class JobClient:
 
         Raises UndeliverableException if neither its home nor a stand-in could be reached for ``send_timeout_s``.
         """
+        is_for_result = request.wait and request.seen is None
+        if is_for_result and (report := self._latest.result_of(request.agent, request.id)) is not None:
+            return _ready(report)
+        return self._follow(request)
+
+    def _follow(self, request: JobRequest) -> Awaitable[JobReport]:
         began_s, warned = self._now_s(), False
 
         def should_retry(error: Exception) -> bool:
@@ -445,12 +468,14 @@ class JobClient:
         is_long = isinstance(request, JobRequest) and request.wait
         return (self.long_polls if is_long else self.operations).ask(node_id, operation, request)
 
-    async def _send_submission(self, node_id: NodeId, submission: Submission) -> None:
+    async def _send_submission(self, node_id: NodeId, submission: Submission) -> JobReport | None:
         mark = self._continuity.begin(submission.agent, node_id)
         submission.rescan = mark.must_rescan
         is_shared = node_id != self._node.node_id and not self.view.lacks_replay(node_id)
-        await (self.long_polls.ask_brief if is_shared else self.operations.ask)(node_id, SUBMIT_JOB, submission)
+        ask = self.long_polls.ask_brief if is_shared else self.operations.ask
+        report = await ask(node_id, SUBMIT_JOB, submission)
         self._continuity.accepted(mark)
+        return report
 
     def _too_old(self, node_id: NodeId, agent: AgentKey, feature: str, release: str = "0.3.0") -> StateError:
         label = self._node.label(node_id)

@@ -38,6 +38,7 @@ from zmqagents.runtime.durable.execution.outcomes import OutcomeCodec, StoredJou
 from zmqagents.runtime.durable.hosts.absent_types import Announcements
 from zmqagents.runtime.durable.hosts.heartbeats import RunnerStatus
 from zmqagents.runtime.durable.jobs.listing import JobFinder, JobsRequest
+from zmqagents.runtime.durable.jobs.quick_results import MIN_PAYLOAD_BYTES, HeldResponses
 from zmqagents.runtime.durable.scheduler.insertion import Insertion
 from zmqagents.runtime.durable.scheduler.scheduler import DUE_MESSAGES, MESSAGE_STORED, Scheduler
 from zmqagents.runtime.durable.store.approvals import Answer, OpenRequest, decide, read_inbox, send_signal
@@ -248,6 +249,8 @@ class Submission(Struct, omit_defaults=True):
     parent: JobReference | None = None
     rescan: bool = False
     """Whether the submitter's earlier jobs of the type may have been stored without the receiver's knowledge."""
+    wants_result: bool = False
+    """Whether the response may be the job's report; see ``quick_results.py``. Earlier releases ignore it."""
 
 
 class JobRequest(Struct, omit_defaults=True):
@@ -280,7 +283,9 @@ class JobReport(Struct, omit_defaults=True):
     """For a request with ``seen``: the process at which the job runs, or waits to start."""
 
 
-SUBMIT_JOB = OperationSpec[Submission, None](Operation.SUBMIT_JOB, Submission, NoneType, background=True)
+SUBMIT_JOB = OperationSpec[Submission, JobReport | None](
+    Operation.SUBMIT_JOB, Submission, JobReport | None, background=True
+)
 JOB_STATUS = OperationSpec[JobRequest, JobReport](Operation.JOB_STATUS, JobRequest, JobReport, background=True)
 CANCEL_JOB = OperationSpec[JobRequest, bool](Operation.CANCEL_JOB, JobRequest, bool, background=True)
 RETRY_JOB = OperationSpec[JobRequest, bool](Operation.RETRY_JOB, JobRequest, bool, background=True)
@@ -312,6 +317,7 @@ class JobServer:
         self._codec = codec
         self._records = scheduler.storage
         self._submitted_us = 0
+        self._held = HeldResponses(scheduler.watchers, report_of)
         self._queries = JobQueries(operations, scheduler, codec)
 
     def handlers(self) -> list[Handler]:
@@ -326,7 +332,7 @@ class JobServer:
             *self._queries.handlers(),
         ]
 
-    def _submit(self, given: Submission, responder: Responder[None]) -> None:
+    def _submit(self, given: Submission, responder: Responder[JobReport | None]) -> None:
         scheduler = self._scheduler
         if scheduler.is_ceded:
             responder.defer(partial(self._submit_after, scheduler.require_own, given))
@@ -339,9 +345,9 @@ class JobServer:
             return
         self._insert(given, responder)
 
-    async def _submit_after(self, check: Callable[[], Awaitable[None]], given: Submission) -> None:
+    async def _submit_after(self, check: Callable[[], Awaitable[None]], given: Submission) -> JobReport | None:
         await check()
-        await SUBMIT_JOB.started_by(self._insert).perform(given)
+        return await SUBMIT_JOB.started_by(self._insert).perform(given)
 
     async def _check_expected(self, given: Submission, unreadable: SerializationError) -> None:
         """The submitter gets the error, instead of an operator a dead letter, unless another release can read it."""
@@ -350,7 +356,7 @@ class JobServer:
         if not (announcements.is_unhandled(agent, type_name) and await announcements.is_expected(agent, type_name)):
             raise unreadable
 
-    def _insert(self, given: Submission, responder: Responder[None]) -> None:
+    def _insert(self, given: Submission, responder: Responder[JobReport | None]) -> None:
         payload = given.body.message
         clock_us = self._records.clock.now_us()
         self._submitted_us = max(clock_us, self._submitted_us + 1)  # keeps the order where the clock is coarse
@@ -373,13 +379,15 @@ class JobServer:
             self._scheduler.rescan(agent_type_of(given.agent))
         self._scheduler.insert(job, partial(self._inserted, given, responder))
 
-    def _inserted(self, given: Submission, responder: Responder[None], insertion: Insertion) -> None:
+    def _inserted(self, given: Submission, responder: Responder[JobReport | None], insertion: Insertion) -> None:
         if insertion.error is not None:
             responder.fail(insertion.error)
-        elif insertion.is_scheduled:
-            responder.respond(None)
-        else:
+        elif not insertion.is_scheduled:
             responder.defer(partial(self._announce, given, insertion))
+        elif given.wants_result and self._codec.max_bytes >= MIN_PAYLOAD_BYTES:
+            self._held.add(insertion, responder)
+        else:
+            responder.respond(None)
 
     async def _announce(self, given: Submission, insertion: Insertion) -> None:
         """Also if the key was taken: an earlier submission may have been stored without reaching any scheduler."""

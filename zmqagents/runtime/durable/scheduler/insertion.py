@@ -27,12 +27,14 @@ class Insertion(MessageStore):
         self._records = records
         self.job = job
         """As it is written, once that has begun."""
-        self._on_written = on_written
+        self._on_written: Callable[[Insertion], None] | None = on_written
         self._write_ended: asyncio.Future[Sequence[bool]] | None = None
         self.is_applied = False
         self.is_scheduled = False
         """If it isn't, and the write has not failed, the stored job has to be announced."""
         self.error: StoreError | None = None
+        self.has_returned = False
+        """Whether the job's handler has."""
 
     def begin(self, job: DurableMessage | None = None, queue: str | None = None) -> asyncio.Future[Sequence[bool]]:
         """Start the write, unless it has begun; with ``queue``, into that instead of the job's own."""
@@ -50,7 +52,13 @@ class Insertion(MessageStore):
         except asyncio.CancelledError:  # together with the attempt, at a stop
             self.error = StoreError("the request was interrupted while the job was being stored")
         self.has_rejected = not self.is_applied
-        self._on_written(self)
+        on_written, self._on_written = self._on_written, None  # it holds the submission, and the job may run for hours
+        if on_written is not None:
+            on_written(self)
+
+    def note_return(self) -> None:
+        """See ``MessageStore``."""
+        self.has_returned = True
 
     async def await_insertion(self) -> None:
         """See ``MessageStore``."""

@@ -70,7 +70,7 @@ class Watchers:
         self._all[watcher] = None
         self.stand_ins += not is_home
         if not is_home and home is not None:  # the caller has to ask that one
-            self._loop.call_later(STAND_IN_S, self._notify_one, watcher, None)
+            self._loop.call_later(STAND_IN_S, self.notify_one, watcher, None)
         elif self._timer is None:
             self._timer = self._loop.call_later(STAND_IN_S, self._recheck)
         return watcher
@@ -101,7 +101,8 @@ class Watchers:
         finally:
             self.remove(watcher)
 
-    def _notify_one(self, watcher: Watcher, message: DurableMessage | None) -> None:
+    def notify_one(self, watcher: Watcher, message: DurableMessage | None) -> None:
+        """Call its ``on_change``, unless it has been notified or removed."""
         if self.remove(watcher):
             watcher.on_change(message)
 
@@ -112,7 +113,7 @@ class Watchers:
             wait_s = oldest.recheck_s - self._loop.time()
             self._timer = self._loop.call_later(max(wait_s, RECHECK_EVERY_S), self._recheck)
             if wait_s <= 0:
-                self._notify_one(oldest, None)
+                self.notify_one(oldest, None)
 
     def recent(self, key: str) -> DurableMessage | None:
         """The job, if it has just succeeded here. A quick job often ends before its caller asks for the result."""
@@ -132,20 +133,20 @@ class Watchers:
             if len(self._recent) > MAX_RECENT:
                 self._recent.popitem(last=False)
         for watcher in tuple(self._by_key.get(key, ())):
-            self._notify_one(watcher, message)
+            self.notify_one(watcher, message)
 
     def dispatched(self, key: str) -> None:
         """A host has been asked for an attempt."""
         for watcher in tuple(self._by_key.get(key, ())):
             if watcher.wants_dispatch:
-                self._notify_one(watcher, None)
+                self.notify_one(watcher, None)
 
     def homes_changed(self) -> None:
         """Wake those that have to wait elsewhere now."""
         self._recent.clear()
         for watcher in tuple(self._all):
             if self._home_of(watcher.agent) != watcher.home:
-                self._notify_one(watcher, None)
+                self.notify_one(watcher, None)
 
 
 # -- unfinished jobs -----------------------------------------------------------------------------------------------

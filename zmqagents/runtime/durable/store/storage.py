@@ -157,6 +157,9 @@ class MessageStore:
     async def await_insertion(self) -> None:
         """Return once ``has_rejected`` is final."""
 
+    def note_return(self) -> None:
+        """The handler has returned, and the attempt is about to commit."""
+
     async def get(self, key: str) -> DurableMessage | None:
         """The message with its body."""
         [record] = await self.store.get_records([key])
@@ -350,7 +353,8 @@ class Codec:
         """As ``encode``, for what only hosts read. It may also be anything that a state can hold, such as a date."""
         try:
             payload = self.encode(value)
-            self.decode(payload, response=True)  # else the error would come days later, in a replay
+            if type(value) is not str:  # any text that can be written can be read
+                self.decode(payload, response=True)  # else the error would come days later, in a replay
         except SerializationError as error:
             try:
                 payload = STATE_VALUE, "application/json", encode_state({"value": value})

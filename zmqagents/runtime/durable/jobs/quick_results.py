@@ -1,0 +1,106 @@
+"""Returns the result of a quick job with the response to its submission, which saves the request for it.
+
+A job is *quick* if its handler returns without waiting for anything, so that only the commit of its outcome is left.
+The home then holds the response for that commit. It does so only for a submitter that awaits its results at once, and
+would wait for that commit anyway. Any other response is sent when the job is stored, as by earlier releases.
+
+The result is only a prefetch: whenever it is missing, the caller asks for it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextvars import Context
+from functools import partial
+from typing import Any, Generic, TypeAlias, TypeVar
+
+from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.runtime.durable.core.message import DurableMessage
+from zmqagents.runtime.durable.scheduler.insertion import Insertion
+from zmqagents.runtime.durable.scheduler.watchers import Watcher, Watchers
+from zmqagents.runtime.operations.requests import Responder
+
+T = TypeVar("T")
+_Held: TypeAlias = dict[Responder[Any], Watcher]
+"""The responses that share a timer."""
+
+HOLD_S = 0.25  # the job is stored, so its submitter must not wait for a store that has stalled since
+MIN_TIMEOUT_S = 10 * HOLD_S  # a submission that has less time is not held
+MAX_BODY_BYTES = 8 << 10  # a larger result would delay the other responses of its poll
+MIN_PAYLOAD_BYTES = 256 << 10  # under a lower limit, the report might not fit, and so fail a successful submission
+
+
+class HeldResponses(Generic[T]):
+    """The home's end. ``report_of`` makes the response for a job that has succeeded."""
+
+    def __init__(self, watchers: Watchers, report_of: Callable[[DurableMessage], T]) -> None:
+        self._watchers = watchers
+        self._report_of = report_of
+        self._loop = asyncio.get_running_loop()
+        self._context = Context()
+        self._inserted: list[tuple[Insertion, Responder[T | None]]] = []
+
+    def add(self, insertion: Insertion, responder: Responder[T | None]) -> None:
+        """A job has just been stored. Respond with its report if it is quick, and otherwise with None."""
+        if not self._inserted:  # the attempts resume in this iteration of the event loop
+            self._loop.call_soon(self._hold_quick_jobs, context=self._context)
+        self._inserted.append((insertion, responder))
+
+    def _hold_quick_jobs(self) -> None:
+        inserted, self._inserted = self._inserted, []
+        held: _Held = {}
+        for insertion, responder in inserted:
+            if insertion.has_returned:
+                job = insertion.job
+                held[responder] = self._watchers.add(job.agent, job.key, partial(self._respond, held, responder))
+            else:
+                responder.respond(None)
+        if held:
+            self._loop.call_later(HOLD_S, self._release, held)
+
+    def _release(self, held: _Held) -> None:
+        for watcher in list(held.values()):
+            self._watchers.notify_one(watcher, None)
+
+    def _respond(self, held: _Held, responder: Responder[T | None], job: DurableMessage | None) -> None:
+        del held[responder]
+        responder.respond(self._report_of(job) if job is not None and _has_small_result(job) else None)
+
+
+def _has_small_result(job: DurableMessage) -> bool:
+    """The commit may have failed after all, or the job may have been cancelled."""
+    return job.status == "succeeded" and job.body is not None and len(job.body) <= MAX_BODY_BYTES
+
+
+class LatestSubmission(Generic[T]):
+    """The caller's end. A report is valid until the caller yields: after that, the job may have been deleted."""
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._context = Context()
+        self._job: tuple[AgentKey, str] | None = None
+        self._report: T | None = None
+        self._awaited_type = ""
+
+    def wants_result(self, agent: AgentKey) -> bool:
+        """Whether the latest submission was to this agent's type, and its caller has asked for the result at once."""
+        return agent_type_of(agent) == self._awaited_type
+
+    def accepted(self, agent: AgentKey, job_id: str, report: T | None) -> None:
+        """A submission is about to return to its caller."""
+        if self._job is None:
+            self._loop.call_soon(self._expire, context=self._context)
+        self._job = agent, job_id
+        self._report = report
+        self._awaited_type = ""
+
+    def result_of(self, agent: AgentKey, job_id: str) -> T | None:
+        """A caller asks for a job's result. Returns the report that came with its submission, if that is valid."""
+        if self._job != (agent, job_id):
+            return None
+        self._awaited_type = agent_type_of(agent)
+        return self._report
+
+    def _expire(self) -> None:
+        self._job = self._report = None
