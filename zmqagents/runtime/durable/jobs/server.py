@@ -345,9 +345,9 @@ class JobServer:
             return
         self._insert(given, responder)
 
-    async def _submit_after(self, check: Callable[[], Awaitable[None]], given: Submission) -> JobReport | None:
+    async def _submit_after(self, check: Callable[[], Awaitable[None]], given: Submission) -> None:
         await check()
-        return await SUBMIT_JOB.started_by(self._insert).perform(given)
+        await SUBMIT_JOB.started_by(self._insert).perform(given)
 
     async def _check_expected(self, given: Submission, unreadable: SerializationError) -> None:
         """The submitter gets the error, instead of an operator a dead letter, unless another release can read it."""
