@@ -99,6 +99,8 @@ class _Caller(Struct):
     """The latest poll, while its task has not started and it takes more operations."""
     next_poll_bytes: int = 0
     polls: int = 0
+    is_resuming: bool = False
+    """Whether a response has just ended several operations. The next ones of their callers can share a poll too."""
     brief: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(MAX_BRIEF))
 
 
@@ -128,7 +130,7 @@ class LongPolls:
             return await self._operations.ask(node_id, spec, argument)
         caller = self._callers.get(node_id) or self._new_caller(node_id)
         code = spec.code
-        is_alone = not caller.pending[code]
+        is_alone = not caller.pending[code] and not caller.is_resuming
         caller.pending[code] += 1
         try:
             if is_alone:
@@ -201,6 +203,7 @@ class LongPolls:
         response = await self._operations.ask(caller.node_id, LONG_POLL, poll)
         outcomes: list[tuple[int, _Outcome]] = [(number, bytes(result)) for number, result in response.results]
         outcomes += [(number, response.exceptions.get(number)) for number in response.failed]
+        caller.is_resuming = len(outcomes) > 1
         for number, outcome in outcomes:
             ended = caller.waiting.pop(number, None)
             if ended is not None and not ended.done():
@@ -208,6 +211,7 @@ class LongPolls:
 
     def _polled(self, caller: _Caller, session: str, task: asyncio.Task[None]) -> None:
         caller.polls -= 1
+        caller.is_resuming = False  # this callback runs after the callers that the poll has woken
         error = RuntimeNotStartedError(_STOPPED) if task.cancelled() else task.exception()
         if error is not None and session == caller.session:
             self._end_session(caller, error)
