@@ -166,6 +166,9 @@ class MessageStore:
     async def await_insertion(self) -> None:
         """Return once ``has_rejected`` is final."""
 
+    def note_return(self) -> None:
+        """The handler has returned, and the attempt is about to commit."""
+
     async def get(self, key: str) -> DurableMessage | None:
         """The message with its body."""
         [record] = await self.store.get_records([key])
@@ -197,11 +200,11 @@ class MessageStore:
         return [insertion, position_write(job, ABSENT), *tally_writes(job)] if self.has_index else [insertion]
 
     def submit(self, writes: Sequence[Write]) -> asyncio.Future[Sequence[bool]]:
-        """Start one transaction, without a task of its own. The future has any StoreError."""
+        """Start a transaction after which an attempt continues, without a task. The future has any StoreError."""
         if not isinstance(self.store, GroupCommit):
             return create_task(self.store.transact([Transaction(writes)]))
         try:
-            return self.store.submit([Transaction(writes)])
+            return self.store.submit([Transaction(writes)], has_sequel=True)
         except StoreError as error:
             refused: asyncio.Future[Sequence[bool]] = asyncio.get_running_loop().create_future()
             refused.set_exception(error)
@@ -381,7 +384,8 @@ class Codec:
         """As ``encode``, for what only hosts read. It may also be anything that a state can hold, such as a date."""
         try:
             payload = self.encode(value)
-            self.decode(payload, response=True)  # else the error would come days later, in a replay
+            if type(value) is not str:  # any text that can be written can be read
+                self.decode(payload, response=True)  # else the error would come days later, in a replay
         except SerializationError as error:
             try:
                 payload = STATE_VALUE, "application/json", encode_state({"value": value})
