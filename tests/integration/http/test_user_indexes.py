@@ -226,7 +226,7 @@ class TestFailover:
         with lost_writes(store):
             await chats(worker, [0])[0].send("Hello")
         assert await all_listed(client) == [("c000", "Hello")]
-        assert "can't be repeated" in caplog.text
+        assert "can't be repaired in full" in caplog.text
         await backfilled(worker)
         assert await all_listed(client) == [("c000", "Hello")]
 

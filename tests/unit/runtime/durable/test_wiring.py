@@ -20,4 +20,5 @@ NEED_RECORDS = {Operation.STORE_EVENT, Operation.ABSENT_SUBSCRIBERS, Operation.S
 async def test_every_operation_gets_a_response_unless_peers_know_not_to_ask(wired, data, create_store, unserved):
     host = await wired.host(state=create_store and create_store(data))
     served = set(lifecycle_of(host).running.operations.services)
-    assert set(Operation) - served == {Operation.ADOPT, *unserved}  # an agent's arrival bypasses the operations
+    # An agent's arrival bypasses the operations, and only a store on a server has sessions.
+    assert set(Operation) - served == {Operation.ADOPT, Operation.CHECK_SESSION, *unserved}
