@@ -7,7 +7,6 @@ import os
 import signal
 import tempfile
 from collections.abc import Iterator
-from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -15,7 +14,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 from tests import effort
-from tests.compatibility.releases import RELEASES, checkout, each_release
+from tests.compatibility.releases import checkout, each_release, shared
 from tests.integration.single_file import built_in
 from tests.timeouts import FACTOR
 
@@ -69,7 +68,7 @@ def pytest_collection_finish() -> None:
 @pytest.fixture(scope="session")
 def source_of(tmp_path_factory):
     """Returns the source of a release, for ``launch(..., source=source_of("0.2.0"))`` and ``run_python``."""
-    return cache(lambda version: checkout(RELEASES[version], tmp_path_factory.mktemp("release")))
+    return lambda version: shared(tmp_path_factory, checkout, version)
 
 
 @pytest.fixture(scope="session", params=each_release())

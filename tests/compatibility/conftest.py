@@ -1,10 +1,8 @@
 """These tests start processes as the integration tests do."""
 
-from functools import cache
-
 import pytest
 
-from tests.compatibility.releases import RELEASES, with_current_tests
+from tests.compatibility.releases import shared, with_current_tests
 from tests.integration.conftest import cluster, launch
 
 __all__ = ["cluster", "launch"]
@@ -13,7 +11,7 @@ __all__ = ["cluster", "launch"]
 @pytest.fixture(scope="session")
 def package_of(tmp_path_factory):
     """Returns the package of a release, as a source in which today's test programs run."""
-    return cache(lambda version: with_current_tests(RELEASES[version], tmp_path_factory.mktemp("release")))
+    return lambda version: shared(tmp_path_factory, with_current_tests, version)
 
 
 @pytest.fixture(scope="session")

@@ -3,12 +3,14 @@
 import os
 import subprocess
 import sys
+from contextlib import closing
 
 import pytest
 
 from tests.integration.processes import ROOT
 from tests.requirements import require
 from tests.timeouts import DEADLINE_S
+from zmqagents._platform.locks import FileLock
 
 RELEASES = {"0.1.0": "5ab7fc7", "0.2.0": "e8de1f9", "0.3.0": "093f5914", "0.4.0": "57919256"}
 """The commit of each version, oldest first."""
@@ -35,6 +37,17 @@ def with_current_tests(commit, folder):
     checkout(commit, folder, ["zmqagents"])
     for name in ("tests", "examples"):
         (folder / name).symlink_to(ROOT / name)
+    return folder
+
+
+def shared(tmp_path_factory, extract, version):
+    """The folder that ``extract`` fills once for all parallel test processes, which then also share its bytecode."""
+    base = tmp_path_factory.getbasetemp()
+    folder = (base.parent if "PYTEST_XDIST_WORKER" in os.environ else base) / f"{extract.__name__}-{version}"
+    with closing(FileLock(folder.with_name(f"{folder.name}.lock"))) as lock, lock:
+        if not (folder / "zmqagents").exists():
+            folder.mkdir(exist_ok=True)
+            extract(RELEASES[version], folder)
     return folder
 
 

@@ -18,7 +18,9 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 EXPECTED = [("created", "By the old worker"), ("changed", "changed"), ("large", "large"), ("unchanged", "unchanged")]
 
 
-@pytest.mark.parametrize(("release", "is_rolling"), [("0.4.0", False), ("0.4.0", True), ("0.3.0", False)])
+@pytest.mark.parametrize(
+    ("release", "is_rolling"), [("0.4.0", False), ("0.4.0", True), pytest.param("0.3.0", False, marks=pytest.mark.soak)]
+)
 async def test_listing_and_quota_have_what_an_old_worker_has_changed(
     cluster, launch, package_of, tmp_path, monkeypatch, *, release, is_rolling
 ):

@@ -69,6 +69,7 @@ class Host(crowd.Cell):
             super()._perform(effect)
 
 
+@pytest.mark.soak
 def test_first_calls_in_a_cluster_of_hundred_hosts_dial_only_the_called_hosts():
     with decoding_once():
         world = crowd.World(seed=3)

@@ -14,7 +14,7 @@ from tests.timeouts import DEADLINE_S
 ROOT = Path(__file__).resolve().parents[3]
 COMMAND = [sys.executable, "-m", "tools.chaos_program.main"]
 ENGINES, MODES = ("sqlite", "redis", "postgresql"), ("crashes", "partial", "deploy", "backlog", "sagas")
-BRIEF = [f"--pipeline sqlite --mode {mode} --seconds 2" for mode in MODES if mode != "backlog"]
+BRIEF = [f"--pipeline sqlite --mode {mode} --seconds 2" for mode in ("crashes", "partial", "sagas")]
 LONG = [f"--pipeline {engine} --mode {mode} --seconds 25" for engine in ENGINES for mode in MODES]
 LONG += [f"--pipeline {engine} --mode soak --seconds 60" for engine in ENGINES]
 

@@ -2,10 +2,12 @@
 
 import asyncio
 import itertools
+from contextlib import suppress
 
 from autogen_core import TopicId
 from autogen_core.exceptions import UndeliverableException
 
+import zmqagents
 from tests.compatibility import office
 from tests.integration.programs.reporting import SETTINGS, Commands, report
 from zmqagents import JsonSerializer, PeerLost, StateError, ZmqAgentRuntime
@@ -39,13 +41,22 @@ async def send_work(runtime, name, stop):
     return tasks
 
 
+async def result_of(turn):
+    """A caller of 0.2.0 doesn't find a running job that has steps, if a host of its release has become the home."""
+    while zmqagents.__version__.startswith("0.2."):
+        with suppress(zmqagents.JobNotFoundError):
+            return await turn.result()
+        await asyncio.sleep(0.05)
+    return await turn.result()
+
+
 async def converse(runtime, name, stop):
     """Submit turns, each of which must see all earlier ones. Returns their count."""
     assistant, said = RemoteAgent(runtime, "assistant", conversation=name), []
     while not stop.done():
         said.append(str(len(said)))
         turn = await retried(assistant.submit, said[-1], turn_id=said[-1])
-        assert (await turn.result()).chat_message.content == " ".join(said)
+        assert (await result_of(turn)).chat_message.content == " ".join(said)
         await asyncio.sleep(DURATION_S)
     return len(said)
 

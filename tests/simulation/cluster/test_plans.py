@@ -10,7 +10,7 @@ from tests.simulation.cluster.oracle import Waiver
 from tests.simulation.cluster.plan import FAULTS, SAVED, STORIES, WORKFLOWS, Plan, plan_of
 from tests.simulation.cluster.runner import ROOT, Simulator
 
-FIXED_SEEDS = range(60)
+FIXED_SEEDS = range(52)  # the fewest that have every story and fault
 FRESH_SEEDS = 100  # in each test of ``--all``
 
 
