@@ -71,7 +71,15 @@ class ConfirmedWrites:
 
     def committed(self, number: int, at_us: int, transactions: Iterable[Transaction]) -> None:
         """``transactions`` are as they are stored, with the chunks of large states."""
-        if logged := list(filter(_is_logged, transactions)):
+        logged = []
+        for transaction in transactions:
+            is_logged = bool(transaction.writes) or any(change.outcomes for change in transaction.changes)
+            if is_logged:
+                logged.append(transaction)
+            for key, _, value, _ in transaction.changes:
+                if value is not None and (row := self.rows.get(key)) is not None:
+                    row.is_logged = is_logged
+        if logged:
             self._log.add(number, Committed(at_us, logged), self._now_s())
 
     def changed(self, number: int, at_us: int, transaction: Transaction) -> None:
@@ -81,7 +89,6 @@ class ConfirmedWrites:
                 row.value = value
                 row.written = number
                 row.written_us = at_us
-                row.is_logged = _is_logged(transaction)
                 if any(not write.key.startswith(INTERNAL) for write in transaction.writes):  # unlike its summaries
                     row.coupled = number
 
@@ -177,7 +184,3 @@ def _final_digests(writes: Iterable[LoggedWrite]) -> dict[tuple[str, int], bytes
             changes = (one for transaction in write.transactions for one in transaction.changes)
             digests.update(((one.key, one.version), digest_of(one.value)) for one in changes if one.value is not None)
     return digests
-
-
-def _is_logged(transaction: Transaction) -> bool:
-    return bool(transaction.writes) or any(change.outcomes for change in transaction.changes)

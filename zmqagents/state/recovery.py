@@ -139,7 +139,7 @@ class Recovery:
                     await self.ask_peers()
                     self._must_ask = False
                     self.is_suspected = True
-                elif logs and self._age_s(logs) > PATIENCE_S + 2 * ASK_S + _replay_s(logs):
+                elif logs and self._age_s(logs) > PATIENCE_S + 2 * ASK_S + _replay_s(logs):  # their posters have died
                     self._merging = logs[0].key
                     raise LogsAdoptedError(_REPAIRING, committed=False)
                 elif logs:
@@ -188,6 +188,7 @@ class Recovery:
                     self._complete_s = started_s = _now_s()
                     self._must_ask = False
                     continue  # the peers have added their logs
+            # One process replays, and the others only if that one seems to have died.
             elif logs[0].key == self._merging or _now_s() >= self._complete_s + TAKE_OVER_S + _replay_s(logs):
                 self._replays_until_s = _now_s() + _replay_s(logs)
                 if await self._replay([log.key for log in logs]):

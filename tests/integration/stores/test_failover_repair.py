@@ -15,8 +15,9 @@ from tests.integration.clusters import eventually, within
 from tests.integration.stores.stored import live_row, opened, values
 from tests.replication import lost_writes
 from zmqagents import ZmqAgentRuntime, concurrency, step, wait_for_job
-from zmqagents.state import ABSENT, Change, StoredRecord, Transaction, Write
+from zmqagents.state import ABSENT, Change, StoredRecord, Transaction, Write, recovery
 from zmqagents.state.reads import INTERNAL_QUEUE
+from zmqagents.state.recovery import stored_rows
 
 pytestmark = pytest.mark.integration
 
@@ -149,6 +150,49 @@ async def test_agents_that_have_left_or_were_forgotten_are_repaired(url, caplog)
         assert await store.get_records(["job"]) == [None]
         assert await store.queued_records(INTERNAL_QUEUE, (0, ""), 9) == [], "its chunks are gone too"
     assert await values(url) == {"a/idle": b"saved"}
+    assert errors_in(caplog) == []
+
+
+async def test_process_that_has_lost_nothing_reads_only_after_the_repair(url):
+    async def ask_writer():
+        await writer.check_session()
+        return True
+
+    async with opened(url) as writer, opened(url) as reader:
+        await reader.transact([Transaction([job(1, "pending")])])
+        reader.recovery.ask_peers = ask_writer
+        await writer.open()
+        with lost_writes(url):
+            await writer.transact([Transaction([job(2, "finished")])])
+        await reader.engine.close()  # as a failover does
+        assert [record.queue for record in await reader.get_records(["job"])] == ["finished"]
+
+
+async def test_large_replay_outlasts_the_timeout_of_a_request(redis_server, monkeypatch):
+    async def slowly(*arguments):
+        await asyncio.sleep(0.6)
+        return await stored_rows(*arguments)
+
+    url = redis_server.fresh_url()
+    async with opened(url) as store:
+        await store.open()
+        with lost_writes(url):
+            await store.transact([Transaction([job(1, "pending")])])
+        monkeypatch.setattr(recovery, "stored_rows", slowly)
+        monkeypatch.setattr(recovery, "REPLAY_BYTES_PER_S", 1)
+        monkeypatch.setattr(store, "_timeout_s", 0.4)
+        assert [record.queue for record in await store.get_records(["job"])] == ["pending"]
+
+
+async def test_deleted_state_that_was_in_chunks_is_repaired_without_an_error(url, caplog):
+    async with opened(url) as store:
+        write = await live_row(store, "a/1")
+        await write(bytes(100_000))
+        with lost_writes(url):
+            await write(b"")
+            store.engine.release("a/1")
+        assert await store.get_records(["job"]) == [None]
+    assert await values(url) == {}
     assert errors_in(caplog) == []
 
 

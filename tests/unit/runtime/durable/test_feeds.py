@@ -71,7 +71,8 @@ async def test_token_waits_only_right_behind_another(caller, streams, pause_s, m
         assert max(delays_s) <= most_s + 0.002  # in virtual time
 
 
-async def test_part_of_a_lone_stream_leaves_before_its_job_goes_on(host, caller, monkeypatch):
+@pytest.mark.parametrize("streams", [1, 3])
+async def test_part_leaves_before_its_job_goes_on(host, caller, monkeypatch, streams):
     """The job may block the event loop next."""
     node, has_left = node_of(host), []
 
@@ -84,9 +85,9 @@ async def test_part_of_a_lone_stream_leaves_before_its_job_goes_on(host, caller,
         has_left.append(sent_bytes() > before and not node.has_output)
 
     monkeypatch.setattr(speakers, "send_part", send_and_check)
-    [job] = await submit(caller, Speech(5))
-    await shown(job.parts())
-    assert has_left[1:] == [True] * 4  # the first is the response to a request
+    jobs = await submit(caller, Speech(5), streams)
+    await asyncio.gather(*(shown(job.parts()) for job in jobs))
+    assert has_left[streams:] == [True] * 4 * streams  # a job's first part is the response to a request
 
 
 async def test_stalled_reader_holds_a_bounded_amount_and_delays_nobody(caller, monkeypatch):

@@ -102,17 +102,9 @@ class _OutgoingFeed:
         """Those that have a batch to send, the longest waiting first."""
         self.has_due = asyncio.Event()
 
-    @property
-    def is_lone(self) -> bool:
-        """Whether it has nothing to batch. Then a part leaves before its job goes on, which may block the event loop.
-
-        With several subscribers, that would cost each token a frame, and its job a second pass through its stack.
-        """
-        return len(self.subscribers) <= 1
-
     def add(self, number: int, buffer: PartBuffer, after: int) -> None:
         subscriber = self.subscribers[number] = _Subscriber(self, number, buffer, after, SUBSCRIPTION_BYTES)
-        buffer.call_when_due(after, subscriber.wake, pauses_sender=self.is_lone)
+        buffer.call_when_due(after, subscriber.wake)
 
     def remove(self, number: int) -> None:
         if (subscriber := self.subscribers.pop(number, None)) is not None:
@@ -137,7 +129,7 @@ class _OutgoingFeed:
             if is_last:
                 self.remove(subscriber.id)
             else:
-                subscriber.buffer.call_when_due(subscriber.after, subscriber.wake, pauses_sender=self.is_lone)
+                subscriber.buffer.call_when_due(subscriber.after, subscriber.wake)
         if not self.due:
             self.has_due.clear()
         return updates
@@ -164,8 +156,7 @@ class FeedServer:
                 await feed.has_due.wait()
                 if updates := feed.take(self._updates_bytes):
                     await sender.send(UnknownPayload("", content_types.JSON, encode_json(updates)))
-                if feed.is_lone:
-                    self._driver.send()
+                self._driver.send()  # before the job goes on, which may block the event loop
         finally:
             del self._feeds[name]
             for number in list(feed.subscribers):

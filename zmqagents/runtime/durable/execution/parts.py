@@ -66,14 +66,13 @@ class PartBuffer:
     def __init__(self, start: int, encode: Callable[[Any], Payload]) -> None:
         self._encode = encode
         self._first = (start - 1) * NUMBERS_PER_ATTEMPT + 1
-        self._readers: dict[Callable[[], None], bool] = {}
-        """What wakes those that wait for their next batch, and whether a sender then pauses for them."""
+        self._readers: dict[Callable[[], None], None] = {}
+        """What wakes those that wait for their next batch."""
         self._ended = False
         self._has_woken_reader = False
         self._pausing_senders = 0
         self._burst_parts = 0
-        self._burst_until_s: float | None = -math.inf
-        """None if the next part begins a burst."""
+        self._burst_until_s = -math.inf
         self._linger_until_s = -math.inf
         self._unread_bytes = 0
         """Of the parts that were added since the last batch."""
@@ -95,9 +94,6 @@ class PartBuffer:
         That depends on timing, so it is only for code inside a step. Elsewhere a replay could reorder tasks.
         """
         now_s = asyncio.get_running_loop().time()
-        if self._burst_until_s is None:
-            self._burst_parts = 0
-            self._burst_until_s = now_s + MAX_BURST_S
         self._burst_parts += 1
         is_awaited = self._has_woken_reader or self._unread_bytes >= LINGER_BYTES
         is_burst_over = self._burst_parts >= MAX_BURST_PARTS or now_s >= self._burst_until_s
@@ -143,17 +139,14 @@ class PartBuffer:
             self.forget_reader(due.set)
         return self.take(after, max_bytes)
 
-    def call_when_due(self, after: int, wake: Callable[[], None], *, pauses_sender: bool = True) -> None:
-        """Call ``wake`` once, when a reader with this last part should take its next batch; that may be now.
-
-        Without ``pauses_sender``, that reader's turn comes when the sender next awaits something, or its burst ends.
-        """
+    def call_when_due(self, after: int, wake: Callable[[], None]) -> None:
+        """Call ``wake`` once, when a reader with this last part should take its next batch; that may be now."""
         has_parts = self._index_after(after) < len(self._parts)
         is_new_or_behind = after < self._first
         if self._ended or (has_parts and is_new_or_behind):
             wake()
             return
-        self._readers[wake] = pauses_sender
+        self._readers[wake] = None
         if has_parts:
             self._wake_after_linger()
 
@@ -175,7 +168,6 @@ class PartBuffer:
         if parts:
             self._linger_until_s = asyncio.get_running_loop().time() + LINGER_S if has_caught_up else -math.inf
             self._unread_bytes = 0
-            self._burst_until_s = None  # the event loop has had its turn
         return PartsBatch(self._first + start, parts, self._ended and has_caught_up)
 
     def _index_after(self, after: int) -> int:
@@ -193,8 +185,8 @@ class PartBuffer:
             self._linger_timer.cancel()
             self._linger_timer = None
         readers, self._readers = self._readers, {}
-        for wake, pauses_sender in readers.items():
-            self._has_woken_reader |= pauses_sender
+        for wake in readers:
+            self._has_woken_reader = True
             wake()
 
 
