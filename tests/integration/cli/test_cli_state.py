@@ -7,6 +7,7 @@ import json
 import signal
 import subprocess
 import sys
+import threading
 from pathlib import Path
 
 import pytest
@@ -58,14 +59,20 @@ async def test_running_agent_starts_fresh_after_forget(cluster: Cluster, store: 
     assert await within(host.reminders(COUNTER)) == []
 
 
+def store_threads():
+    return {thread for thread in threading.enumerate() if thread.name == "zmqagents states.db"}
+
+
 async def test_claim_is_made_exported_and_released(cluster: Cluster, store: str) -> None:
     async def claim(*arguments):
         return await run("state", "claim", *arguments, ZMQAGENTS_STATE=store)
 
     await cluster.host(Counter, state=store)
     assert "no process of 'misspelt' is running" in (await claim("misspelt")).stderr
+    threads = store_threads()
     with pytest.raises(ConfigError, match="claimed by cluster 'misspelt'"):
         await cluster.host(Counter, state=store)
+    assert store_threads() == threads
     exported = (await run("state", "export", ZMQAGENTS_STATE=store)).stdout
     assert (await claim("other", "--release")).status == 1
     assert (await claim("--release")).stdout.endswith("is not claimed\n")

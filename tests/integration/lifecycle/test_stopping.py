@@ -346,6 +346,8 @@ def test_runtime_works_again_in_another_event_loop_however_the_first_has_ended(h
             asyncio.run(call())
     with pytest.raises(RuntimeNotStartedError):
         runtime.peers()
+    runtime = None
+    gc.collect()  # asyncio logs the tasks of a closed loop when they are freed, which must not be in another test
 
 
 def test_event_loop_may_end_while_a_runtime_stops(caplog: pytest.LogCaptureFixture) -> None:

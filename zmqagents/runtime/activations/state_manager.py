@@ -264,6 +264,8 @@ class StateManager:
     async def close(self) -> None:
         """Commit what is still pending, and end all activations; their instances stay as they are."""
         if not self.is_open:
+            if self.has_store:  # a start that was refused has connected to it
+                await self.store.close()
             return
         self._is_closing = True
         activations = list(self._activations.values())
