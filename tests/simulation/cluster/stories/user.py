@@ -43,7 +43,7 @@ class Visitor:
 
     @property
     def may_read_stale(self):
-        return any(fault.kind in (*PARTITIONS, "freeze") for fault in self.world.plan.faults)
+        return any(fault.kind in (*PARTITIONS, "isolate_for_good", "freeze") for fault in self.world.plan.faults)
 
     async def persevere(self, request, *arguments, **options):
         """Repeat an idempotent request until the cluster responds."""
