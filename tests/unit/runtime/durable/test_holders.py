@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from itertools import count
+from operator import attrgetter
 from unittest import mock
 
 import pytest
 from msgspec.structs import replace
 
 from tests.integration.clusters import eventually, node_of
+from tests.internals import limit_scheduler
 from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.books import NOTES, Book, Desk, Mailer, Note
 from tests.unit.runtime.durable.test_events import booked, stored
@@ -58,6 +61,54 @@ async def test_event_of_a_slow_handler_stays_with_its_holder(wired, start_host, 
     gates["go"].set()
     await eventually(lambda: not stored(data))
     assert (started, booked(data), "wasn't delivering" in caplog.text) == ([1], [1], False)
+
+
+async def test_late_write_of_a_publisher_waits_for_its_earlier_event(wired, start_host, data, event):
+    await start_host(Mailer)
+    publisher = await wired.host()
+    await publisher.publish_message(Note(0, gate="slow"), NOTES, durable=True)
+    [first] = stored(data)
+    late = replace(event, runner=first.runner, created_us=first.created_us + 1_000, due_ms=first.due_ms + 1)
+    await MessageStore(MemoryRecordStore(data)).put(late)
+    await asyncio.sleep(BOUND_S)
+    assert started == [0]
+    gates["slow"].set()
+    await asyncio.sleep(BOUND_S)
+    assert (started, stored(data)) == ([0, 1], [])
+
+
+@pytest.mark.parametrize("reader", ["home", "leader"])
+async def test_events_that_are_released_between_two_pages_stay_in_order(wired, start_host, data, monkeypatch, reader):
+    limit_scheduler(monkeypatch, page_size=2)
+    host = await start_host(Mailer)
+    for number in range(6):
+        await host.publish_message(Note(number, gate="go"), NOTES, durable=True)
+        await asyncio.sleep(0.01)
+    events = sorted(stored(data), key=attrgetter("rank"))
+    gates["go"].set()
+    await host.stop_when_idle()
+    started.clear()
+    holder = node_of(await wired.host()).node_id
+    hosts = [await start_host(Mailer) for _ in range(2)]
+    view = hosts[0]._lifecycle.running.view
+    key = next(
+        key
+        for key in map("mailer/{}".format, count())
+        if (view.home(key) == view.leader("mailer")) == (reader == "home")
+    )
+    store = MessageStore(MemoryRecordStore(data))
+    events = [await store.put(replace(event, agent=key, runner=holder)) for event in events]
+    read = MessageStore.pending
+
+    async def release_after_first_page(self, *arguments):
+        page = await read(self, *arguments)
+        while events and page.messages:
+            await store.put(replace(events.pop(0), runner=b""))
+        return page
+
+    monkeypatch.setattr(MessageStore, "pending", release_after_first_page)
+    await asyncio.sleep(BOUND_S)
+    assert started == list(range(6))
 
 
 @pytest.mark.parametrize("end", [Outbox.finish, Outbox.release])

@@ -14,14 +14,16 @@ import math
 from collections.abc import Awaitable, Callable, Container, Iterator
 from contextlib import contextmanager, suppress
 from itertools import islice
+from operator import attrgetter
 
 from msgspec.structs import replace
 
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.frames import Operation
-from zmqagents.protocol.wire.ids import NodeId
+from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.runtime.cluster.view import ClusterView
-from zmqagents.runtime.durable.core.message import DurableMessage
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind
+from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
@@ -107,10 +109,27 @@ class HolderAudit:
                 held = await self._operations.try_ask(holder, HELD_EVENTS, keys, timeout_s=TIMEOUT_S)
                 if isinstance(held, NoResponse):  # it is busy or lost, or of a release before 0.5.0
                     return
+                denied: dict[AgentKey, list[DurableMessage]] = {}
+                for event in events:
+                    if event.key not in held:
+                        denied.setdefault(event.agent, []).append(event)
                 with suppress(StoreError):
-                    await asyncio.gather(*(self._release(event) for event in events if event.key not in held))
+                    await asyncio.gather(*map(self._release_in_order, denied.values()))
         finally:
             del self._unchecked[holder]
+
+    async def _release_in_order(self, denied: list[DurableMessage]) -> None:
+        """Of one agent and holder. A publisher's write that has landed late must not overtake its earlier events."""
+        first = denied[0]
+        keys = {event.key for event in denied}
+        held_since_us = math.inf
+        async for page in self._store.with_prefix(MESSAGE.of(first.agent)):
+            for other in page:
+                if other.kind is Kind.EVENT and other.runner == first.runner and other.key not in keys:
+                    held_since_us = min(held_since_us, other.created_us)
+        # A scheduler's claim is released at once: the handler of an earlier event may be waiting for it.
+        free = [event for event in denied if event.started_ms or event.created_us < held_since_us]
+        await asyncio.gather(*map(self._release, sorted(free, key=attrgetter("rank"))))
 
     async def _release(self, event: DurableMessage) -> None:
         """The condition on its version fails if the holder has finished or taken it since it was read."""

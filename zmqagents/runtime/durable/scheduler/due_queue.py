@@ -242,6 +242,10 @@ class DueQueue:
         """See ``Sink``."""
         return self._owner.is_split()
 
+    def is_ours(self, message: DurableMessage) -> bool:
+        """See ``Sink``."""
+        return self._owner.is_ours(message)
+
     def is_full(self) -> bool:
         """See ``Sink``."""
         return len(self._waiting) >= self._limits.max_waiting or self._unspilled >= self._limits.max_unspilled

@@ -33,7 +33,7 @@ from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import HostedType
 from zmqagents.runtime.cluster.view import ClusterView
-from zmqagents.runtime.durable.core.message import DurableMessage
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import (
     Unblocked,
 )
@@ -117,6 +117,9 @@ class Sink(Protocol):
     def is_split(self) -> bool:
         """Whether messages may be stored without this host's knowledge."""
 
+    def is_ours(self, message: DurableMessage) -> bool:
+        """Whether this host schedules the message."""
+
     def is_full(self) -> bool:
         """Whether the scan has to pause until ``QueueReader.resume`` is called."""
 
@@ -160,6 +163,8 @@ class QueueReader:
         self._pass_length = 0
         self._pass_began_ms = 0
         self._next_pass_ms = 0
+        self._passed: dict[AgentKey, dict[NodeId, str]] = {}
+        """By agent and holder: the key of the last held event that this pass has passed over."""
 
     def rescan(self) -> None:
         """The homes may have changed: forget how far the queue was read."""
@@ -199,6 +204,13 @@ class QueueReader:
         """The leader has read a range. After a gap, or during a scan of its own, this host ignores it."""
         is_adjacent = batch.after_ms <= self.complete_ms and not self._is_scanning and not self._needs_preparation
         if is_adjacent and batch.is_complete and not self._sink.is_split():
+            if batch.after_ms < START[0]:
+                self._passed.clear()
+            if self._passed_before(batch.messages):  # only a scan can check on them
+                self.rewind(0)
+                self.scan()
+                return
+            self._note_passed(batch.messages)
             self._next_pass_ms = batch.next_pass_ms + self._limits.leader_grace_ms
             self.complete_ms = max(self.complete_ms, batch.until_ms)
             self._cursor = self.complete_ms + 1, ""
@@ -257,8 +269,13 @@ class QueueReader:
         start = self._cursor
         if start == START:
             self._pass_began_ms = self._now_ms()
+            self._passed.clear()
         self._was_rewound = False
         page = await self._storage.pending(self._agent_type, start, self._limits.page_size)
+        # A holder may have released its events since the earlier pages were read, and this page's would overtake them.
+        passed = self._passed_before(page.messages)
+        if passed and any(map(self._sink.is_ours, await self._storage.headers(passed))):
+            self.rewind(0)
         was_rewound_past_page = self._was_rewound and self._cursor < start
         if self._needs_preparation or was_rewound_past_page:  # during the read; using the page would leave a gap
             return True
@@ -285,12 +302,24 @@ class QueueReader:
         if self._sink.is_split():  # the pass may have missed what was stored later in its first millisecond
             read_ms = min(read_ms, self._pass_began_ms - 1)
         self.complete_ms = max(self.complete_ms, read_ms)
+        self._note_passed(messages)
         for message in messages:
             self._sink.offer(message, is_scanned=True)
         self._sink.release()
         if self._was_rewound:  # the sink holds enough of the future; ``sweep`` or the sink continues in time
             return self.complete_ms < self._now_ms()
         return end is not None
+
+    def _note_passed(self, messages: Sequence[DurableMessage]) -> None:
+        for message in messages:
+            if message.kind is Kind.EVENT and message.runner and not self._sink.is_ours(message):
+                self._passed.setdefault(message.agent, {})[message.runner] = message.key
+
+    def _passed_before(self, messages: Sequence[DurableMessage]) -> list[str]:
+        """The keys of held events that precede one of our events among these. A holder releases its own in order."""
+        later = [one for one in messages if one.kind is Kind.EVENT and one.agent in self._passed]
+        agents = dict.fromkeys(one.agent for one in later if self._sink.is_ours(one))
+        return [key for agent in agents for key in self._passed[agent].values()]
 
     def _lag(self) -> None:
         if not self.is_lagging:
