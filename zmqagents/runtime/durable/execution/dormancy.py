@@ -21,10 +21,12 @@ differently would need a third case, which earlier releases lack.
 from __future__ import annotations
 
 import asyncio
+import logging
 from contextlib import suppress
 from typing import cast
 
 from zmqagents.errors import StateError, StoreError
+from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.durable.core.message import DurableMessage
 from zmqagents.runtime.durable.core.transitions import Interrupted, Rechecked
@@ -33,8 +35,11 @@ from zmqagents.runtime.durable.execution.parts import lifetime_s
 from zmqagents.runtime.durable.execution.record import AttemptServices
 from zmqagents.runtime.durable.execution.steps import StepRunner
 from zmqagents.runtime.durable.store.storage import Swap
+from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.limits.pool import Contender
 from zmqagents.runtime.tasks import Tasks
+
+logger = logging.getLogger("zmqagents")
 
 MIN_ENTRIES = 20  # a shorter journal is replayed for about the cost of starting an attempt
 STAY_S = 0.01  # for each entry and start: about a hundred times the CPU time of replaying an entry
@@ -56,6 +61,7 @@ class DormantJobs:
         self._sizes: dict[Dormancy, int] = {}
         self._free_bytes = MAX_BYTES
         self._is_closed = False
+        self._logged_types: set[str] = set()
 
     def __len__(self) -> int:
         return len(self._sizes)
@@ -88,6 +94,14 @@ class DormantJobs:
         self._by_key[dormancy.attempt.key] = dormancy
         self._sizes[dormancy] = size_bytes
         self._free_bytes -= size_bytes
+        agent_type = without_uuids(agent_type_of(dormancy.attempt.handler.agent))
+        if agent_type not in self._logged_types:
+            self._logged_types.add(agent_type)
+            logger.info(
+                "Long jobs of %r stay in memory during short waits, so a `with` block around a wait stays entered."
+                " If one holds a lock or a connection that others need, acquire that inside a step instead",
+                agent_type,
+            )
 
     def discard(self, dormancy: Dormancy) -> None:
         """Its handler continues, or has ended."""

@@ -282,7 +282,8 @@ async def test_long_wait_ends_the_stay(host, monkeypatch):
     assert await job.result() == "7"
 
 
-async def test_job_that_polls_while_it_holds_a_lock_does_not_starve_others(host, monkeypatch):
+async def test_job_that_polls_while_it_holds_a_lock_does_not_starve_others(host, monkeypatch, caplog):
+    caplog.set_level("INFO", "zmqagents")
     monkeypatch.setattr(dormancy, "MAX_STAY_S", 1.0)
     lock = asyncio.Lock()
 
@@ -297,6 +298,7 @@ async def test_job_that_polls_while_it_holds_a_lock_does_not_starve_others(host,
     async with lock:
         seen.append("done")
     assert await job.result() == "None"
+    assert caplog.text.count("acquire that inside a step") == 1
 
 
 async def test_forgetting_its_agent_ends_a_dormant_handler(host):
