@@ -24,6 +24,7 @@ class Insertion(MessageStore):
     def __init__(self, records: MessageStore, job: DurableMessage, on_written: Callable[[Insertion], None]) -> None:
         self.store = records.store
         self.clock = records.clock
+        self.has_index = records.has_index
         self._records = records
         self.job = job
         """As it is written, once that has begun."""
