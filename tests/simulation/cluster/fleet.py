@@ -94,14 +94,13 @@ class Fleet:
 
     @property
     def has_unnoticed_split(self):
-        """Whether a worker has neither met another one that runs, nor learnt of a split from the store."""
-        started = (lifecycle_of(one.runtime).running for one in self.workers if one.process.is_alive and one.runtime)
-        views = [running.view for running in started if running is not None]
+        """Whether a worker that knows of no split hasn't met another one, or has been given up by a member client."""
+        workers, clients = _views_of(self.workers), _views_of(self.clients)
         return any(
-            not view.is_split and not view.is_member(other.own)
-            for view in views
-            for other in views
-            if other is not view
+            any(not view.is_member(other.own) for other in workers if other is not view)
+            or any(view.is_member(client.own) and not client.is_member(view.own) for client in clients)
+            for view in workers
+            if not view.is_split
         )
 
     def new_client(self, name):
@@ -195,3 +194,8 @@ class Fleet:
             self._world.disturb_for(pause_s + 1)
             self.add_worker()
             self._kernel.after(pause_s, self.stop, old[0], None, partial(self.deploy, old[1:], pause_s))
+
+
+def _views_of(nodes):
+    started = (lifecycle_of(one.runtime).running for one in nodes if one.process.is_alive and one.runtime)
+    return [running.view for running in started if running is not None]
