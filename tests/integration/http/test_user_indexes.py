@@ -20,6 +20,7 @@ from tests.integration.http.test_users import dump_of
 from tests.internals import lifecycle_of, registry_of
 from tests.replication import lost_writes
 from tests.twins.records import MemoryRecordStore, RecordData
+from zmqagents import PeerLost
 from zmqagents.cli.main import app
 from zmqagents.conversations import Conversation, host
 from zmqagents.conversations.hosting import agent
@@ -30,7 +31,9 @@ from zmqagents.runtime.durable.jobs.tally import MIN_FINISHED
 from zmqagents.runtime.durable.retention import purge
 from zmqagents.runtime.durable.scheduler import watchers
 from zmqagents.runtime.durable.store.schema import POSITIONS, TALLY, job_key_of_tally, summary_keys_of
+from zmqagents.runtime.inspection.summaries import LATEST_STATES, SUMMARIZE_STATES
 from zmqagents.runtime.inspection.summary_index import MIN_COUNTED
+from zmqagents.runtime.operations.requests import Operations
 from zmqagents.state.reads import ListQueue
 from zmqagents.state.records import Transaction, Write
 from zmqagents.state.sqlite import SqliteStore
@@ -103,6 +106,21 @@ def assert_flat(small, large):
     assert small["rows"] > 0
     assert large["rows"] <= small["rows"]
     assert large["bytes"] <= 1.1 * small["bytes"]
+
+
+@pytest.mark.parametrize("lost_operation", [LATEST_STATES, SUMMARIZE_STATES])
+async def test_listing_is_repeated_when_its_host_is_lost(serve, worker, monkeypatch, lost_operation):
+    client = await serve()
+    await fill(worker, range(2))
+    ask, losses = Operations.ask, [PeerLost("the worker was lost")]
+
+    async def ask_lossily(self, node_id, spec, *arguments, **options):
+        if spec is lost_operation and losses:
+            raise losses.pop()
+        return None if spec is LATEST_STATES else await ask(self, node_id, spec, *arguments, **options)
+
+    monkeypatch.setattr(Operations, "ask", ask_lossily)
+    assert (len((await client.get(CHAT)).json()["conversations"]), losses) == (2, [])
 
 
 @pytest.mark.parametrize("user", ["ann", None])

@@ -7,15 +7,16 @@ other agents, a custom store, and conversations whose index is incomplete.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Literal, TypeVar
 
 from msgspec import Struct
 
 from zmqagents.errors import StateError, StoreError, UnsupportedError
 from zmqagents.protocol.wire.frames import Operation
-from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import USER_INDEXES
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.summaries import StateSummary, summarizer_of
@@ -24,7 +25,8 @@ from zmqagents.runtime.durable.housekeeping import Chore, Housekeeper
 from zmqagents.runtime.durable.jobs.tally import JobTally
 from zmqagents.runtime.durable.store.schema import summary_keys_of
 from zmqagents.runtime.inspection.summary_index import SummaryIndex
-from zmqagents.runtime.operations.requests import Handler, Operations, OperationSpec
+from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
+from zmqagents.runtime.operations.rerouting import Rerouting
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.chunks import digests_in
 from zmqagents.state.store import Row
@@ -33,6 +35,7 @@ RequestT = TypeVar("RequestT")
 T = TypeVar("T")
 
 SUMMARIES_PAGE = 64  # rows read at a time; one in chunks has only its manifest
+RETRY_S = 0.1
 MAX_CACHED_SUMMARIES = 50_000  # about 30 MiB
 INDEX_CHECK_S = 60.0
 
@@ -109,13 +112,17 @@ class StateSummaries:
 
     async def of(self, prefix: str) -> list[StateSummary]:
         """All summaries, from a scan."""
-        host = await self._view.current_host(prefix, "listing conversations")  # always the same, for its cache
-        page = await self._operations.ask(host, SUMMARIZE_STATES, SummaryRequest(prefix, ""))
-        found = page.items
-        while page.has_more:
-            page = await self._operations.ask(host, SUMMARIZE_STATES, SummaryRequest(prefix, found[-1].agent))
-            found += page.items
-        return found
+
+        async def scan(host: NodeId) -> list[StateSummary]:
+            page = await self._operations.ask(host, SUMMARIZE_STATES, SummaryRequest(prefix, ""))
+            found = page.items
+            while page.has_more:
+                page = await self._operations.ask(host, SUMMARIZE_STATES, SummaryRequest(prefix, found[-1].agent))
+                found += page.items
+            return found
+
+        find_host = partial(self._view.current_host, feature="listing conversations")  # always the same, for its cache
+        return await self._read_at(find_host, prefix, scan)
 
     async def latest(self, request: LatestRequest) -> SummaryPage:
         """At least the summaries that the request asks for, in any order. Without an index, it has all of them."""
@@ -127,8 +134,22 @@ class StateSummaries:
         return await self._ask_index(request.prefix, STORED_BYTES, request)
 
     async def _ask_index(self, prefix: str, spec: OperationSpec[RequestT, T | None], request: RequestT) -> T | None:
-        home = await self._view.home_of(prefix)
-        return None if self._view.lacks(home, USER_INDEXES) else await self._operations.ask(home, spec, request)
+        async def ask(home: NodeId) -> T | None:
+            return None if self._view.lacks(home, USER_INDEXES) else await self._operations.ask(home, spec, request)
+
+        return await self._read_at(self._view.home_of, prefix, ask)
+
+    async def _read_at(
+        self, find_host: Callable[[str], Awaitable[NodeId]], prefix: str, read: Callable[[NodeId], Awaitable[T]]
+    ) -> T:
+        """If the host is lost, the read is repeated at the next one."""
+        rerouting = Rerouting(self._view.node, prefix, asyncio.get_running_loop().time(), RETRY_S)
+        while True:
+            host = await find_host(prefix)
+            try:
+                return await read(host)
+            except UNREACHABLE as error:
+                await rerouting.failed(host, error)
 
     # -- the indexes -------------------------------------------------------------------------------------------
 
