@@ -148,7 +148,8 @@ class JobOperations:
                 scope.add_failure(error, failed)
                 await self._steps.flush()
             raise
-        if self._control.is_recording:  # it needs no write of its own, since a repeat is harmless
+        may_be_skipped = self._control.phase is HandlerPhase.CANCELLING  # see ``_submit``; a retry must repeat it
+        if self._control.is_recording and not may_be_skipped:  # no write of its own, since a repeat is harmless
             entry.outcome = "done"
             journal.amend(entry)
 
@@ -166,11 +167,13 @@ class JobOperations:
                 await self._admit()
                 journal.append(entry := child)
             await self._steps.flush()
-        elif control.phase is HandlerPhase.CANCELLING and not control.is_behind():
+        elif control.phase is HandlerPhase.CANCELLING:
             # If the submission was cut off, ``cancel(children=True)`` has found no child. None may begin now.
             [stored] = await journal.read_jobs([key])
             if stored is None:
-                await control.admit()
+                if not control.is_behind():  # else the replay has to go on, to the steps that its clean-up undoes
+                    await control.admit()
+                return
         control.submitting += 1
         try:
             await request()
