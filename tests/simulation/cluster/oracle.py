@@ -16,7 +16,7 @@ from pathlib import Path
 from autogen_core.exceptions import UndeliverableException
 
 from zmqagents import DeliveryError
-from zmqagents.errors import StoreError
+from zmqagents.errors import InvalidAnswerError, JobError, StoreError
 from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.durable.store.schema import MESSAGE, key_of
 from zmqagents.runtime.durable.store.storage import message_of
@@ -29,6 +29,8 @@ ROLLED_BACK = ("ledger", "shop")
 
 DESPITE_LOST_WRITES = ("state differs from outcome", "two effects on ledger", "two effects on shop", "unhandled")
 """The starts of the rules that hold even if a failover can't be repaired."""
+TURN_REFUSALS = (InvalidAnswerError, JobError)
+"""What a turn then raises if its conversation has lost the request, or the turn, that it builds on."""
 
 
 class PlannedError(Exception):
@@ -263,8 +265,10 @@ class Oracle(logging.Handler):
         if "drain_timeout_s" in record.msg:
             self.excuses[self._kernel.current] = Waiver.DRAIN_ENDED
         self.check("no application yet" not in record.msg, "starting process drops input", record.msg)
-        if record.exc_info and not _is_expected(record.exc_info[1]):
-            self._unexpected(record.exc_info[1])
+        error = record.exc_info[1] if record.exc_info else None
+        is_due_to_lost_writes = self.has_lost_writes and type(error) in TURN_REFUSALS
+        if error is not None and not _is_expected(error) and not is_due_to_lost_writes:
+            self._unexpected(error)
 
     def _unexpected(self, error):
         frames = traceback.extract_tb(error.__traceback__, limit=sys.maxsize)
