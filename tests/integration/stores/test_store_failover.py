@@ -249,9 +249,14 @@ async def test_planned_failover_of_sentinel_loses_nothing(monkeypatch):
             return leader.ask("SENTINEL", "FAILOVER", "shop")
         return False
 
+    def is_promoted():
+        with suppress(redis.ConnectionError):  # Sentinel disconnects the replica's clients as it promotes it
+            return replica.ask("INFO")["role"] == "master"
+        return False
+
     async def failover():
         await eventually(is_ordered)
-        await eventually(lambda: replica.ask("INFO")["role"] == "master")
+        await eventually(is_promoted)
 
     with running(TcpRedis()) as primary, running(TcpRedis("--replicaof", "127.0.0.1", str(primary.port))) as replica:
         await eventually(replica.is_replicating)
