@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
+from time import monotonic
 from typing import Any
 
 from autogen_core import AgentId
@@ -17,6 +18,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from zmqagents.admin.inspection import InspectingRuntime
 from zmqagents.conversations import Conversation
 from zmqagents.conversations.order import is_turn
+from zmqagents.conversations.turn import agent_type
 from zmqagents.dashboard.server import Dashboard
 from zmqagents.devserver.sources import Sources
 from zmqagents.errors import JobNotFoundError
@@ -37,6 +39,7 @@ from zmqagents.runtime.runtime import internals_of
 
 APPROVER = "developer"
 MAX_BODY_BYTES = 32 << 20  # photos, in Base64
+GOSSIP_S = 5.0  # for a new worker's agent types to reach this process
 RETENTION_S = 30 * 86_400.0  # a turn's steps and traceback last as long as its job
 
 
@@ -88,6 +91,7 @@ class DevApp:
         self._title = title
         self._dashboard_path = dashboard_path
         self._starts = 0
+        self._started_s = 0.0
         self._settings = AppSettings(max_body_bytes=MAX_BODY_BYTES, retention_s=RETENTION_S)
         self._pages = assemble(runtime, self._settings, page_routes(self._site))
         self._dashboard = Router([Mount("/dashboard", dashboard.app)])
@@ -103,6 +107,7 @@ class DevApp:
         routes = [Route("/dev/failed/{name}/{id}", self._failed_turns), Route("/dev/origins", self._origins)]
         self._api = assemble(self._runtime, settings, routes)
         self._starts += 1
+        self._started_s = monotonic()
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Serve a request. Each of the apps checks its Host and Origin."""
@@ -119,7 +124,16 @@ class DevApp:
         await self._supervisor.wait_until_settled()
         if self._supervisor.phase == "failed":
             return self._refusing
+        await self._wait_for_hosted_types()
         return self._inbox if first_segment == "approvals" else self._api
+
+    async def _wait_for_hosted_types(self) -> None:
+        """A worker reports that it is ready over a pipe, which can be faster than the gossip of its types."""
+        inventory = self._supervisor.inventory
+        for hosted in (*inventory.agents, *map(agent_type, inventory.conversations)):
+            if (left_s := self._started_s + GOSSIP_S - monotonic()) > 0:
+                with suppress(TimeoutError):  # the worker has failed since; the request reports the missing host
+                    await self._runtime.wait_for_agents(hosted, 1, left_s)
 
     def _site(self) -> dict[str, Any]:
         supervisor = self._supervisor
