@@ -1,0 +1,38 @@
+"""The dev server's app, with a worker that reports itself ready before this process has heard of its types."""
+
+import asyncio
+from unittest import mock
+
+import httpx
+import pytest
+from starlette.responses import PlainTextResponse
+
+from tests.integration.clusters import eventually
+from zmqagents.devserver import app
+from zmqagents.runner.control import Inventory
+
+INVENTORIES = [Inventory(agents=("Help_desk",)), Inventory(conversations=("Help desk",))]
+
+
+@pytest.mark.parametrize("inventory", INVENTORIES)
+async def test_request_waits_for_the_types_of_a_new_worker(monkeypatch, inventory):
+    awaited, has_arrived = [], asyncio.Event()
+
+    async def wait_for_agents(agent_type, count, timeout_s):
+        awaited.append(agent_type)
+        await has_arrived.wait()
+
+    async def api(scope, receive, send):
+        await PlainTextResponse("", 200 if has_arrived.is_set() else 503)(scope, receive, send)
+
+    monkeypatch.setattr(app, "assemble", lambda *_: api)
+    monkeypatch.setattr(app, "GOSSIP_S", 3_600.0)
+    runtime = mock.Mock(wait_for_agents=wait_for_agents)
+    supervisor = mock.AsyncMock(phase="ready", inventory=inventory)
+    served = app.DevApp(runtime, supervisor, mock.AsyncMock(), mock.Mock(), title="", dashboard_path="")
+    served.worker_started()
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(served), base_url="http://localhost") as client:
+        request = asyncio.create_task(client.post("/agents/Help_desk/default/calls/Order"))
+        await eventually(lambda: awaited or request.done())
+        has_arrived.set()
+        assert ((await request).status_code, awaited) == (200, ["Help_desk"])
