@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -368,13 +368,14 @@ def _wrap_classes() -> None:
         return start(self, *arguments, **options)
 
     @wraps(resolve)
-    async def resolve_recorded(self: ToolManager[Any], requests: DeferredToolRequests) -> Any:
+    async def resolve_recorded(self: ToolManager[Any], requests: DeferredToolRequests, **options: Any) -> Any:
+        handle = partial(resolve, self, requests, **options)
         capabilities = capabilities_of(self.root_capability)
         for capability in capabilities:
             if isinstance(capability, StepRecorder):
                 has_handlers = any(map(handles_deferred_calls, capabilities))
-                return await capability.resolve(requests, lambda: resolve(self, requests), has_handlers=has_handlers)
-        return await resolve(self, requests)
+                return await capability.resolve(requests, handle, has_handlers=has_handlers)
+        return await handle()
 
     effects.wrap_context_methods()
     Agent.iter = start_recorded

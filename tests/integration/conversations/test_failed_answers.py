@@ -14,6 +14,11 @@ from zmqagents.conversations import Conversation, ask, host
 pytestmark = pytest.mark.integration
 
 
+def is_framework_note(part):
+    """Pydantic AI tells the model, in a user prompt, that it can't call a delegate's tool that the history names."""
+    return part.part_kind == "user-prompt" and part.content.startswith("<system>")
+
+
 class Shop:
     """Its model calls the tool that the user names, and then lists all results. ``faults`` replace those lists."""
 
@@ -28,7 +33,7 @@ class Shop:
         self.clerk = Agent(FunctionModel(self.respond), tools=[self.pay])
 
     async def respond(self, messages, info):
-        parts = [part for message in messages for part in message.parts]
+        parts = [part for message in messages for part in message.parts if not is_framework_note(part)]
         if parts[-1].part_kind == "user-prompt" and parts[-1].content != "report":
             return ModelResponse([ToolCallPart(parts[-1].content, {})])
         fault = self.faults.pop(0) if self.faults else None
