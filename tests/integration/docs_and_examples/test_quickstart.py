@@ -9,6 +9,7 @@ import subprocess
 import sys
 import uuid
 from collections.abc import Iterator
+from configparser import ConfigParser
 from pathlib import Path
 from subprocess import PIPE
 
@@ -65,6 +66,14 @@ def test_quick_start_answers_in_either_order_of_start(programs: Programs, order:
     assert started["coordinator.py"].returncode == 0
     started["worker.py"].send_signal(signal.SIGTERM)
     assert started["worker.py"].wait(timeout=DEADLINE_S) == 0
+
+
+def test_quick_start_lists_every_extra_for_users() -> None:
+    setup = ConfigParser()
+    setup.read(ROOT / "setup.cfg")
+    items = re.findall(r"^- .*", (ROOT / "docs/quickstart.md").read_text(), flags=re.MULTILINE)
+    listed = set(re.findall(r"`([\w-]+)`", "".join(items)))
+    assert listed == set(setup["options.extras_require"]) - {"bench", "dev", "docs", "test"}
 
 
 def test_examples_of_tests_pass_in_two_runs_at_once(programs: Programs, tmp_path: Path) -> None:

@@ -31,7 +31,8 @@ DEV_IN_ANOTHER_TERMINAL = f"""\
 curl -fs --retry 60 --retry-delay 1 --retry-all-errors localhost:8000/ | grep -i '<html'
 """
 CHAT_AND_STOP_DEV = """\
-curl -fs -X PUT localhost:8000/conversations/support/bob/turns/1 --json '{"text": "Please refund order 17."}'
+curl -fs -X PUT localhost:8000/conversations/support/bob/turns/1 \\
+  -H 'Content-Type: application/json' -d '{"text": "Please refund order 17."}'
 curl -fs localhost:8000/conversations/support/bob/turns/1/events | grep 'Refund order'
 kill $dev
 wait $dev
