@@ -15,7 +15,15 @@ from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
 from typing import Any
 
-from agent_framework import Executor, FunctionExecutor, Workflow, WorkflowAgent, WorkflowContext, WorkflowEvent
+from agent_framework import (
+    AgentExecutor,
+    Executor,
+    FunctionExecutor,
+    Workflow,
+    WorkflowAgent,
+    WorkflowContext,
+    WorkflowEvent,
+)
 
 from zmqagents.agent_framework import checkpoints
 from zmqagents.agent_framework.effects import UNSTORABLE, Holder, StepEffects, dump_record, load_record
@@ -33,6 +41,8 @@ path = ContextVar("zmqagents_executor", default="")
 """The ids of the running executors, from the outermost. It tells apart the steps of concurrent agents."""
 source = ContextVar("zmqagents_source", default="")
 """For parts: the innermost executor or tool."""
+is_forwarded = ContextVar("zmqagents_is_forwarded", default=True)
+"""Whether the updates of the running agent reach the caller. A workflow hides those of most of its agents."""
 
 _FRAMEWORKS_OWN = frozenset(vars(Executor("any", defer_discovery=True)))
 
@@ -49,7 +59,11 @@ def _recorded_handler(original: Callable[..., Any]) -> Callable[..., Any]:
             return handler
 
         async def handle(data: Any, context: WorkflowContext[Any, Any]) -> None:
-            with setting(path, f"{path.get()} {self.id}"), setting(source, self.id):
+            with (
+                setting(path, f"{path.get()} {self.id}"),
+                setting(source, self.id),
+                setting(is_forwarded, _forwards_updates(self, context)),
+            ):
                 # Release 0.3.0 has recorded the steps within a handler without one around them.
                 if not _is_applications(self) or turn.notes.is_legacy:
                     await handler(data, context)
@@ -59,6 +73,12 @@ def _recorded_handler(original: Callable[..., Any]) -> Callable[..., Any]:
         return handle
 
     return find_handler
+
+
+def _forwards_updates(executor: Executor, context: WorkflowContext[Any, Any]) -> bool:
+    classify = getattr(context._runner_context, "classify_yielded_output", None)
+    is_output = classify is None or classify(executor.id) is not None
+    return isinstance(executor, AgentExecutor) and is_output
 
 
 def _is_applications(executor: Executor) -> bool:

@@ -35,13 +35,21 @@ class TurnText:
         self._is_workflow = isinstance(agent, WorkflowAgent)
         self._sent: list[str] = []
         self._held: list[TextDelta] = []
+        self._message_ids: dict[str, str] = {}
+        """Of each source's latest text."""
         self.is_guarded = False
 
     async def send(self, update: AgentResponseUpdate) -> None:
         """Emit the text of an update, or hold it back."""
         if not update.text:
             return
-        part = TextDelta(update.text, (update.author_name or "") if self._is_workflow else "")
+        source = (update.author_name or "") if self._is_workflow else ""
+        if source and update.message_id and update.message_id != self._message_ids.get(source):
+            self._message_ids[source] = update.message_id
+            await self._send(TextDelta("", source))
+        await self._send(TextDelta(update.text, source))
+
+    async def _send(self, part: TextDelta) -> None:
         if self.is_guarded:
             self._held.append(part)
         else:
@@ -50,12 +58,11 @@ class TurnText:
 
     async def finish(self, response: AgentResponse[Any]) -> None:
         """The response has passed all middleware. That of a workflow consists of its updates."""
-        parts = self._held
-        if parts and not self._is_workflow:
-            parts = [TextDelta(response.text.removeprefix("".join(self._sent)))]
-        for part in parts:
-            if part.text:
+        if self._is_workflow:
+            for part in self._held:
                 await self._turn.emit(part)
+        elif self._held and (rest := response.text.removeprefix("".join(self._sent))):
+            await self._turn.emit(TextDelta(rest))
 
 
 def install_patches() -> None:

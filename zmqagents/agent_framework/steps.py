@@ -34,7 +34,7 @@ from zmqagents.agent_framework.effects import Holder, StepEffects, dump_record, 
 from zmqagents.agent_framework.unfinished import counted_once
 from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.context import TurnContext, current_context
-from zmqagents.conversations.messages import ToolCall, ToolResult, Usage
+from zmqagents.conversations.messages import ToolCall, ToolResult, Usage, shows_dialogue, unstreamed_message
 from zmqagents.conversations.model_streams import may_require_stream, warn_of_missing_usage
 from zmqagents.conversations.objects import iterate_with, setting
 from zmqagents.conversations.private_names import require_names
@@ -119,7 +119,15 @@ class _ModelCall:
 
     async def run(self) -> ChatResponse[Any]:
         response: ChatResponse[Any] = await self._turn.step(self._name, self._request, **self._how)
+        await self._show(response, is_streamed=False)
         return response
+
+    async def _show(self, response: ChatResponse[Any], *, is_streamed: bool) -> None:
+        """Add the response of a workflow's agent to the dialogue, unless the caller gets it as updates."""
+        is_team_member = bool(executors.path.get()) and guardrails.current_text.get() is not None  # not in a tool
+        has_updates = is_streamed and executors.is_forwarded.get()
+        if is_team_member and not has_updates and shows_dialogue() and response.text:
+            await self._turn.emit(unstreamed_message(response.text, executors.source.get()))
 
     async def _request(self) -> Any:
         try:
@@ -156,6 +164,7 @@ class _ModelCall:
                 if _usage_of(step.result) == Usage():
                     warn_of_missing_usage(self._turn)
         self._response = step.result
+        await self._show(step.result, is_streamed=True)
 
     def finalize(self, updates: Any) -> ChatResponse[Any]:
         return self._response or ChatResponse.from_updates(updates)

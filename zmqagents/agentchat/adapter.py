@@ -16,6 +16,7 @@ from autogen_agentchat.messages import (
     MultiModalMessage,
     StructuredMessage,
     TextMessage,
+    ThoughtEvent,
     ToolCallExecutionEvent,
     ToolCallRequestEvent,
 )
@@ -38,7 +39,9 @@ from zmqagents.conversations.messages import (
     TurnInput,
     TurnPart,
     TurnResponse,
+    shows_dialogue,
     to_json,
+    unstreamed_message,
 )
 from zmqagents.conversations.objects import setting
 
@@ -111,20 +114,46 @@ class AgentChatAdapter(Adapter[Participant]):
 
     async def run(self, turn: TurnContext) -> TurnResult:
         """See Adapter."""
-
-        async def send(event: BaseAgentEvent | BaseChatMessage) -> None:
-            for part in _parts_of(event, "" if event.source == self.agent.name else event.source):
-                await turn.emit(part)
-
         task = await _task_of(turn.input)
-        message, state = await self.using(turn.state, turn.token, lambda agent: _run_task(agent, task, turn, send))
+        parts = _TurnParts(turn, self.agent.name)
+        message, state = await self.using(turn.state, turn.token, lambda agent: _run_task(agent, task, turn, parts))
         if isinstance(message, MultiModalMessage):  # its images may need encoding
             return TurnResult(state, await asyncio.to_thread(neutral, message))
         return TurnResult(state, TurnResponse() if message is None else neutral(message))
 
 
+class _TurnParts:
+    """Emits the parts for AgentChat's events."""
+
+    def __init__(self, turn: TurnContext, own_name: str) -> None:
+        self._turn = turn
+        self._own_name = own_name
+        self._streaming: set[str] = set()
+        """The sources that have streamed some of their next message."""
+
+    async def send(self, event: BaseAgentEvent | BaseChatMessage) -> None:
+        """Takes any event or message."""
+        source = "" if event.source == self._own_name else event.source
+        for part in self._texts_of(event, source):
+            await self._turn.emit(part)
+        for part in _tool_parts_of(event, source):
+            await self._turn.emit(part)
+
+    def _texts_of(self, event: BaseAgentEvent | BaseChatMessage, source: str) -> Iterator[TurnPart]:
+        has_streamed = source in self._streaming
+        if isinstance(event, ModelClientStreamingChunkEvent) and event.content:
+            if source and not has_streamed:
+                yield TextDelta("", source)
+            self._streaming.add(source)
+            yield TextDelta(event.content, source)
+        elif isinstance(event, BaseChatMessage | ThoughtEvent) and not has_streamed and shows_dialogue():
+            yield unstreamed_message(text_of(event) if isinstance(event, BaseChatMessage) else event.content, source)
+        elif isinstance(event, BaseChatMessage | ToolCallRequestEvent):
+            self._streaming.discard(source)
+
+
 async def _run_task(
-    agent: Participant, task: str | BaseChatMessage, turn: TurnContext, send: Send
+    agent: Participant, task: str | BaseChatMessage, turn: TurnContext, parts: _TurnParts
 ) -> BaseChatMessage | None:
     """Run it as its user would: through ``run_stream``, which a subclass may override."""
     options = {**turn.options, "task": task, "cancellation_token": turn.token}
@@ -132,7 +161,7 @@ async def _run_task(
         messages = [TextMessage(content=task, source="user") if isinstance(task, str) else task]
         if (addressed := await gaps.addressed(agent, messages)) is not messages:
             options["task"] = addressed
-        response = await _run_team(agent, options, send)
+        response = await _run_team(agent, options, parts.send, holds_last=False)
         return None if response is None else response.chat_message
     result = None
     with setting(speaker, agent):
@@ -140,8 +169,8 @@ async def _run_task(
             async for event in stream:
                 if isinstance(event, TaskResult):
                     result = event
-                else:
-                    await send(event)
+                elif not isinstance(event, BaseChatMessage) or event.source != "user":  # the task comes back first
+                    await parts.send(event)
     message = None if result is None else _last_chat_message(result.messages)
     if message is None:
         raise RuntimeError(f"{agent.name} did not respond: its on_messages_stream has to end with a Response")
@@ -154,7 +183,7 @@ async def respond(
     """Respond as the member of a team would. None if a team has ended without a message."""
     if isinstance(agent, Team):
         task = list(await gaps.addressed(agent, messages)) or None
-        return await _run_team(agent, {"task": task, "cancellation_token": token}, send)
+        return await _run_team(agent, {"task": task, "cancellation_token": token}, send, holds_last=True)
     response = None
     with setting(speaker, agent):
         async with aclosing(agent.on_messages_stream(messages, token)) as stream:
@@ -168,8 +197,8 @@ async def respond(
     return response
 
 
-async def _run_team(team: Team, options: Mapping[str, Any], send: Send) -> Response | None:
-    """The team's last message is its response."""
+async def _run_team(team: Team, options: Mapping[str, Any], send: Send, *, holds_last: bool) -> Response | None:
+    """The team's last message is its response. With ``holds_last``, ``send`` gets all but that."""
     said: list[BaseAgentEvent | BaseChatMessage] = []
     last: BaseChatMessage | None = None  # not sent ahead, as it may be the response
     async with aclosing(team.run_stream(**{**options, "output_task_messages": False})) as stream:
@@ -180,7 +209,7 @@ async def _run_team(team: Team, options: Mapping[str, Any], send: Send) -> Respo
             if last is not None:
                 await send(last)
                 last = None
-            if isinstance(message, BaseChatMessage):
+            if holds_last and isinstance(message, BaseChatMessage):
                 last = message
             else:
                 await send(message)
@@ -241,10 +270,8 @@ def neutral(message: BaseChatMessage) -> TurnResponse:
     return TurnResponse(text_of(message), files=tuple(file_of(one) for one in contents if isinstance(one, Image)))
 
 
-def _parts_of(event: BaseAgentEvent | BaseChatMessage, source: str) -> Iterator[TurnPart]:
-    if isinstance(event, ModelClientStreamingChunkEvent):
-        yield TextDelta(event.content, source)
-    elif isinstance(event, ToolCallRequestEvent):
+def _tool_parts_of(event: BaseAgentEvent | BaseChatMessage, source: str) -> Iterator[TurnPart]:
+    if isinstance(event, ToolCallRequestEvent):
         for call in event.content:
             arguments: Any = call.arguments
             with suppress(ValueError):

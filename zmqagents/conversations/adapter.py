@@ -128,6 +128,14 @@ class Adapter(ABC, Generic[AgentT]):
         """Return the keys that a message's ``data`` can set, which ``input_keys`` may list; None if unknown."""
         return ()
 
+    def data_schema(self, keys: Collection[str] | None) -> dict[str, Any] | None:  # noqa: ARG002
+        """Return the JSON Schema of a message's ``data`` if the agent takes no text, for the form of ``zmqagents dev``.
+
+        Args:
+            keys: The host's ``input_keys``, to which it is limited.
+        """
+        return None
+
     def unrecorded(self) -> Iterable[str]:
         """Name the model and tool calls that don't become steps. ``host`` logs them once."""
         return ()

@@ -9,6 +9,7 @@ holds whatever the model has cost.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from datetime import datetime
@@ -155,7 +156,11 @@ class HistoryEntry:
 
 @dataclass(frozen=True)
 class TextDelta:
-    """The next characters of the agent's text."""
+    """The next characters of the agent's text.
+
+    An adapter emits an empty one where a message of its source begins, so that a chat page can tell speakers who talk
+    at once from those who take turns. ``Conversation`` doesn't yield those.
+    """
 
     text: str
     source: str = field(default="", compare=False)
@@ -196,6 +201,20 @@ class CustomEvent:
 
 
 TurnPart: TypeAlias = TextDelta | ToolCall | ToolResult | CustomEvent
+
+DIALOGUE_VARIABLE = "ZMQAGENTS_DEV_DIALOGUE"
+"""``zmqagents dev`` sets it for its workers."""
+
+
+def shows_dialogue() -> bool:
+    """Whether adapters emit ``unstreamed_message``s. What a team says among itself is not meant for its end users."""
+    return DIALOGUE_VARIABLE in os.environ
+
+
+def unstreamed_message(text: str, source: str) -> CustomEvent:
+    """A whole message that no ``TextDelta`` has carried. Only the chat page shows it as text."""
+    return CustomEvent({"zmqagents.message": text}, source)
+
 
 _PARTS: dict[str, type[TurnPart]] = {"text": TextDelta, "tool_call": ToolCall, "tool_result": ToolResult}
 _KINDS = {cls: kind for kind, cls in _PARTS.items()}
@@ -311,6 +330,8 @@ class ConversationQuery:
     force: bool = False
     stopping: str = ""
     """Announces that this turn is about to be cancelled with ``keep=True``."""
+    data_schema: bool = False
+    """Asks for the view's ``data_schema``."""
 
 
 @dataclass
@@ -329,6 +350,8 @@ class ConversationView:
     """Those of the files that the agent takes; empty from a worker of release 0.3.0."""
     requester: str | None = None
     """The id of the user whose turn has made the open requests."""
+    data_schema: dict[str, Any] | None = None
+    """Of the ``data`` that an HTTP client may send, if the agent takes no text."""
 
 
 @dataclass

@@ -11,10 +11,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from zmqagents.config import VARIABLES, Settings
+from zmqagents.conversations.messages import DIALOGUE_VARIABLE
 from zmqagents.errors import ZmqAgentsError
 from zmqagents.state.urls import url_of
 
 DATA_DIRECTORY = ".zmqagents"
+WORKER = "worker"  # its instance id
 DRAIN_S = 0.2  # a job that is cut off continues on the next worker
 
 _HARMLESS = {VARIABLES["traces"]}
@@ -34,7 +36,7 @@ class Project:
         return {
             "cluster": self.cluster,
             "state": url_of(self.store),
-            "instance_id": "worker",
+            "instance_id": WORKER,
             "discovery": "none",
             "seeds": (),
             "broker_url": "",
@@ -52,10 +54,11 @@ class Project:
         }
 
     def export(self, seed: str) -> None:
-        """Make a runtime or a command that the application starts itself join this cluster."""
+        """Make a runtime or a command that the application starts itself join this cluster, and report dialogues."""
         for name, value in (("cluster", self.cluster), ("state", url_of(self.store)), ("discovery", "none")):
             os.environ[VARIABLES[name]] = value
         os.environ[VARIABLES["seeds"]] = seed
+        os.environ[DIALOGUE_VARIABLE] = "1"
 
 
 def clear_environment() -> list[str]:

@@ -20,7 +20,7 @@ from zmqagents.errors import InvalidAnswerError
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.approvers import check_reviews, why_unguarded
 from zmqagents.langgraph.context import context_for
-from zmqagents.langgraph.inputs import ROOT, graph_input, input_keys_of
+from zmqagents.langgraph.inputs import ROOT, data_schema_of, graph_input, input_keys_of
 from zmqagents.langgraph.parts import StreamUsageCheck
 from zmqagents.langgraph.requests import BREAKPOINT, requests_of, resumption_of
 from zmqagents.langgraph.run import GraphRun
@@ -72,6 +72,11 @@ class LangGraphAdapter(Adapter[Graph]):
         """Return the keys of the graph's input, except ``messages``. An ``@entrypoint`` may take any."""
         keys = input_keys_of(self.agent)
         return keys - {"messages", ROOT} if keys - {ROOT} else None
+
+    def data_schema(self, keys: Collection[str] | None) -> dict[str, Any] | None:
+        """Return that of an input without ``messages``, unless a subclass builds the input itself."""
+        has_own_input = type(self).input_of is not LangGraphAdapter.input_of
+        return None if has_own_input else data_schema_of(self.agent, keys)
 
     def run_options(self, turn: TurnContext) -> Mapping[str, Any]:  # noqa: ARG002
         """Return further arguments for ``astream``. Those from the ``options`` of ``host`` take precedence."""

@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import base64
 import json
+from collections.abc import Collection
 from typing import Any
 
 from langchain_core.messages import HumanMessage
+from langgraph.channels import BaseChannel
 from langgraph.graph.state import CompiledStateGraph
+from pydantic import PydanticUndefinedAnnotation, PydanticUserError, TypeAdapter
 
 from zmqagents.conversations import File, TurnContext
 from zmqagents.langgraph.tasks import Graph
@@ -23,6 +26,28 @@ def input_keys_of(graph: Graph) -> set[str]:
     if isinstance(graph, CompiledStateGraph):
         return set(graph.builder.schemas[graph.builder.input_schema])
     return graph.channels.keys() & {"messages"}
+
+
+def data_schema_of(graph: Graph, allowed_keys: Collection[str] | None) -> dict[str, Any] | None:
+    """See ``Adapter.data_schema``. No key is required, since the input is often the whole state, with the results."""
+    keys = input_keys_of(graph)
+    if not isinstance(graph, CompiledStateGraph) or keys & {"messages", ROOT}:
+        return None
+    properties: dict[str, Any] = {}
+    definitions: dict[str, Any] = {}
+    for key, channel in graph.builder.schemas[graph.builder.input_schema].items():
+        if isinstance(channel, BaseChannel) and (allowed_keys is None or key in allowed_keys):
+            properties[key] = _schema_of(channel.UpdateType)
+            definitions |= properties[key].pop("$defs", {})
+    return {"type": "object", "properties": properties, "$defs": definitions}
+
+
+def _schema_of(annotation: Any) -> dict[str, Any]:
+    """Each key has its own, since Pydantic refuses a whole state for one class that it doesn't know."""
+    try:
+        return TypeAdapter(annotation).json_schema()
+    except (PydanticUserError, PydanticUndefinedAnnotation):
+        return {}
 
 
 def graph_input(graph: Graph, turn: TurnContext) -> Any:

@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from itertools import count
@@ -11,16 +12,16 @@ from typing import Any, Protocol
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
-from langchain_core.messages import ToolMessage
+from langchain_core.messages import ToolMessage, convert_to_messages
 from langchain_core.outputs import LLMResult
 from langgraph.constants import TAG_NOSTREAM
 from langgraph.errors import GraphBubbleUp
 from langgraph.types import Command
 
 from zmqagents.conversations import CustomEvent, TextDelta, ToolCall, ToolResult, TurnContext, Usage
-from zmqagents.conversations.messages import TurnPart, to_json
+from zmqagents.conversations.messages import TurnPart, to_json, unstreamed_message
 from zmqagents.conversations.model_streams import hint_at_stream
-from zmqagents.langgraph.tasks import current_task
+from zmqagents.langgraph.tasks import Task, current_task
 
 
 class PutPart(Protocol):
@@ -67,6 +68,8 @@ class PartCollector(BaseCallbackHandler):
     def on_llm_new_token(self, token: Any, *, run_id: UUID, chunk: Any = None, **kwargs: Any) -> None:
         call = self._models.get(run_id)
         if call is not None and (text := token if chunk is None else chunk.text):
+            if not call.has_streamed:
+                self._put(TextDelta("", call.source))
             call.has_streamed = True
             self._put(TextDelta(str(text), call.source), run_id)
 
@@ -75,6 +78,7 @@ class PartCollector(BaseCallbackHandler):
             return
         call.busy_sources.remove(call.source)
         if not call.has_streamed and (text := response.generations[0][0].text):
+            self._put(TextDelta("", call.source))
             self._put(TextDelta(str(text), call.source))
 
     def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
@@ -104,6 +108,65 @@ class PartCollector(BaseCallbackHandler):
     def _end_tool(self, run_id: UUID, result: Any, *, is_error: bool) -> None:
         call, is_hidden = self._tools.pop(run_id)
         self._put(ToolResult(call.id, call.name, None if is_hidden else result, is_error, call.source))
+
+
+class WrittenMessages(BaseCallbackHandler):
+    """Adds to the dialogue what nodes write to ``messages`` without a model. It must precede the ``TaskTracker``."""
+
+    run_inline = True
+
+    def __init__(self, put: PutPart) -> None:
+        self._put = put
+        self._inputs: dict[UUID, list[Any]] = {}
+        """The messages that each run has got. It may return them again, as a subgraph does."""
+        self._silent: set[Task] = set()
+        """Those within which a model has the tag ``nostream``."""
+
+    def on_chain_start(self, serialized: Any, inputs: Any, *, run_id: UUID, **kwargs: Any) -> None:
+        self._inputs[run_id] = _messages_in(inputs)
+
+    def on_chat_model_start(self, *args: Any, tags: list[str] | None = None, **kwargs: Any) -> None:
+        if TAG_NOSTREAM in (tags or ()) and (task := current_task()) is not None:
+            self._silent.update(task.and_outer())
+
+    def on_chain_end(self, outputs: Any, *, run_id: UUID, **kwargs: Any) -> None:
+        earlier = self._inputs.pop(run_id, [])
+        task = current_task()
+        if task is None or task.run_id != run_id or task in self._silent:
+            return
+        known = {_identity_of(one) for one in earlier}
+        texts = [_speech_of(one) for one in _messages_in(outputs) if _identity_of(one) not in known]
+        parts = task.parts.joined()
+        streamed: dict[str, str] = defaultdict(str)
+        for part in parts:
+            if isinstance(part, TextDelta):
+                streamed[part.source] += part.text
+        for text in filter(None, texts):
+            said = unstreamed_message(text, task.source)
+            if said not in parts and not any(text in one for one in streamed.values()):
+                self._put(said)
+
+
+def _messages_in(values: Any) -> list[Any]:
+    """Those of a node's input or update, in whichever form it has them."""
+    if isinstance(values, Command):
+        values = values.update
+    given = values.get("messages") if isinstance(values, dict) else getattr(values, "messages", None)
+    return list(given) if isinstance(given, list) else [given]
+
+
+def _identity_of(message: Any) -> object:
+    """Only ``add_messages`` gives each message an id."""
+    return getattr(message, "id", None) or id(message)
+
+
+def _speech_of(given: Any) -> str:
+    """The text of an agent's message. Supervisors pass those on as a ``HumanMessage`` with a name."""
+    try:
+        [message] = convert_to_messages([given])
+    except (NotImplementedError, ValueError, TypeError, KeyError):  # the key may hold anything
+        return ""
+    return str(message.text) if message.type == "ai" or (message.type == "human" and message.name) else ""
 
 
 def _source_of(metadata: Mapping[str, Any] | None) -> str:

@@ -25,12 +25,13 @@ from langgraph.pregel.protocol import StreamProtocol
 from langgraph.runtime import Runtime
 
 from zmqagents.conversations import ToolCall, ToolResult, TurnContext
+from zmqagents.conversations.messages import shows_dialogue
 from zmqagents.langgraph import internals, legacy
 from zmqagents.langgraph.context import ContextLog
 from zmqagents.langgraph.entries import Entry, in_force, invalid_answers
 from zmqagents.langgraph.hooks import Hooks, current_hooks, is_in_turn
 from zmqagents.langgraph.logging_saver import LoggingSaver
-from zmqagents.langgraph.parts import PartCollector, UsageCounter
+from zmqagents.langgraph.parts import PartCollector, UsageCounter, WrittenMessages
 from zmqagents.langgraph.questions import Questions
 from zmqagents.langgraph.recorder import Recorder, TaskGate
 from zmqagents.langgraph.saver import Place, TurnSaver
@@ -139,6 +140,8 @@ class GraphRun:
                 with legacy.recording(graph, self.turn, self.saver):
                     yield {"configurable": configurable, "callbacks": handlers}
                 return
+            if shows_dialogue():
+                handlers.append(WrittenMessages(self._recorder.put))
             if context is not None:
                 self._recorder.context = ContextLog(context)
                 entries = in_force(self._log, self.turn.state or {})

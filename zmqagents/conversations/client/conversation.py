@@ -151,8 +151,9 @@ class Conversation:
             with self._explaining_refusal(message):
                 agent = await self.agent_id()
                 async with self._runtime.stream(message, agent, timeout_s=timeout_s, user=user) as parts:
-                    async for part in parts:
-                        yield part.read()
+                    async for sent in parts:
+                        if (part := sent.read()) != _MESSAGE_START:
+                            yield part
                     response = await parts.answer()
             if not response.behind:
                 yield _read(response)
@@ -440,13 +441,26 @@ class SubmittedTurn(TurnHandle[TurnResponse]):
             after: The number of the last part already read, to resume after it.
             with_status: Also yield a ``JobStatus`` whenever the turn starts to wait for a retry or an earlier turn.
         """
+        is_restarted, missed = False, 0  # a part that is skipped passes them on to the next
         async for part in (await self.job()).parts(after, with_status=with_status):
             if isinstance(part, JobStatus):
                 yield part
-            elif isinstance(part.message, ConversationPart):
-                yield replace(part, message=part.message.read())
-            else:  # a tool has called send_part, or the turn was submitted as a text
-                yield replace(part, message=TextDelta(part.message)) if isinstance(part.message, str) else part
+                continue
+            is_restarted, missed = is_restarted or part.restarted, part.missed + (0 if part.restarted else missed)
+            message = _part_of(part.message)
+            if not isinstance(message, TextDelta) or message != _MESSAGE_START:
+                yield replace(part, message=message, restarted=is_restarted, missed=missed)
+                is_restarted, missed = False, 0
+
+
+_MESSAGE_START = TextDelta("")
+
+
+def _part_of(message: Any) -> Any:
+    if isinstance(message, ConversationPart):
+        return message.read()
+    # A tool has called send_part, or the turn was submitted as a text.
+    return TextDelta(message) if isinstance(message, str) else message
 
 
 def _check_against(view: ConversationView, request: TurnRequest, name: str, agent: AgentId, user: User | None) -> None:

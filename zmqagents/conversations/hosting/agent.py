@@ -154,6 +154,8 @@ class ConversationAgent(LoadedConversation):
         editable = admission.editable_requests(transcript, can_edit_arguments=adapter.can_edit_arguments)
         view = ConversationView(turns, transcript.requests, adapter.can_keep, editable)
         view.media_types = list(self.hosting.media_types or adapter.media_types)
+        if message.data_schema:
+            view.data_schema = adapter.data_schema(self.hosting.input_keys)
         requester = transcript.phase.requester
         view.requester = None if requester is None else requester.id
         if message.replaces:

@@ -37,13 +37,13 @@ def send_turn_part(tool_errors: ToolErrors, part: TurnPart) -> Awaitable[None]:
 
 
 def _is_plain_text(part: TurnPart) -> TypeGuard[TextDelta]:
-    """Nothing enforces the annotations."""
-    return isinstance(part, TextDelta) and isinstance(part.text, str) and type(part.source) is str  # type: ignore[redundant-expr]
+    """Nothing enforces the annotations. An empty text begins a message, which joining would erase."""
+    return isinstance(part, TextDelta) and isinstance(part.text, str) and part.text != "" and type(part.source) is str  # type: ignore[redundant-expr]
 
 
 async def send_text(_: ToolErrors, part: TurnPart) -> None:
     """Stream a part to a caller that has sent a plain string, and takes only text."""
-    if isinstance(part, TextDelta):
+    if isinstance(part, TextDelta) and part.text != "":
         await (_send_piece(part.text, str) if _is_plain_text(part) else send_part(part.text))
 
 
