@@ -6,8 +6,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
+from itertools import pairwise
 from time import monotonic
-from typing import Any
+from typing import Any, cast
+from uuid import uuid4
 
 from autogen_core import AgentId
 from starlette.requests import Request
@@ -17,6 +19,8 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 
 from zmqagents.admin.inspection import InspectingRuntime
 from zmqagents.conversations import Conversation
+from zmqagents.conversations.client.handles import query
+from zmqagents.conversations.messages import ConversationQuery
 from zmqagents.conversations.order import is_turn
 from zmqagents.conversations.turn import agent_type
 from zmqagents.dashboard.server import Dashboard
@@ -28,14 +32,16 @@ from zmqagents.http.page import page_routes
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import route
 from zmqagents.http.settings import AppSettings
-from zmqagents.http.turns import input_of
+from zmqagents.http.turns import input_of, replaced_by
 from zmqagents.runner.reloading import ReloadingSupervisor
 from zmqagents.runtime.context import User
+from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.durable.jobs.handle import Job
 from zmqagents.runtime.durable.store.approvals import OpenRequest, read_all
-from zmqagents.runtime.durable.store.schema import APPROVALS
-from zmqagents.runtime.inspection.stored import request_summary_of
+from zmqagents.runtime.durable.store.schema import APPROVALS, key_of
+from zmqagents.runtime.inspection.stored import details_of, readable, request_summary_of
 from zmqagents.runtime.runtime import internals_of
+from zmqagents.state.group_commit import GroupCommit
 
 APPROVER = "developer"
 MAX_BODY_BYTES = 32 << 20  # photos, in Base64
@@ -93,7 +99,8 @@ class DevApp:
         self._starts = 0
         self._started_s = 0.0
         self._settings = AppSettings(max_body_bytes=MAX_BODY_BYTES, retention_s=RETENTION_S)
-        self._pages = assemble(runtime, self._settings, page_routes(self._site))
+        self._inspector = dashboard.inspector
+        self._pages = assemble(runtime, self._settings, [Route("/page/steps", self._steps), *page_routes(self._site)])
         self._dashboard = Router([Mount("/dashboard", dashboard.app)])
         self._inbox = assemble(runtime, replace(self._settings, authenticate=runtime.approver))
         refusal = route("/{path:path}", **dict.fromkeys(("GET", "POST", "PUT", "DELETE"), self._refuse))
@@ -104,7 +111,11 @@ class DevApp:
         """Serve what the new worker hosts, with none of the old one's schemas."""
         inventory = self._supervisor.inventory
         settings = replace(self._settings, agents=inventory.agents, conversations=inventory.conversations)
-        routes = [Route("/dev/failed/{name}/{id}", self._failed_turns), Route("/dev/origins", self._origins)]
+        routes = [
+            Route("/dev/failed/{name}/{id}", self._failed_turns),
+            Route("/dev/origins", self._origins),
+            Route("/dev/input/{name}", self._input),
+        ]
         self._api = assemble(self._runtime, settings, routes)
         self._starts += 1
         self._started_s = monotonic()
@@ -161,9 +172,44 @@ class DevApp:
     async def _failed_turns(self, request: Request) -> Response:
         """What the history lacks: the turns that have failed, and the agent under which the dashboard finds steps."""
         agent = await Conversation(self._runtime, request.path_params["name"], request.path_params["id"]).agent_id()
-        turns = [
-            {"id": job.id, "input": await input_of(job), "finished": job.listed_status.finished}
-            async for job in self._runtime.jobs(agent, state="failed")
-            if is_turn(job) and job.listed_status is not None
-        ]
+        jobs = [job async for job in self._runtime.jobs(agent) if is_turn(job)]  # newest first
+        turns = []
+        for later, job in pairwise([None, *jobs]):
+            if job is None or job.listed_status is None or job.listed_status.state != "failed":
+                continue
+            # If a regeneration has failed, the turn that it was to replace still stands, and the next try names that.
+            replaces = await replaced_by(job) or job.id
+            if later is None or await replaced_by(later) not in (job.id, replaces):
+                finished = job.listed_status.finished
+                turns.append({"id": job.id, "input": await input_of(job), "finished": finished, "replaces": replaces})
         return json_response({"agent": str(agent), "turns": turns})
+
+    async def _input(self, request: Request) -> Response:
+        """The schema of an agent that takes data instead of text. Only a conversation can be asked, so it makes one."""
+        probe = Conversation(self._runtime, request.path_params["name"], f"probe-{uuid4().hex}")
+        try:
+            view = await query(self._runtime, await probe.agent_id(), ConversationQuery(data_schema=True))
+        finally:
+            await probe.delete()
+        return json_response({"schema": view.data_schema})
+
+    async def _steps(self, request: Request) -> Response:
+        """A job as the dashboard reports it, but with whole payloads, and the signals that no approver has to send."""
+        agent, job_id = request.query_params.get("agent", ""), request.query_params.get("job", "")
+        view = await self._inspector.view(agent, job_id)
+        if view.store_error is not None:
+            raise ProblemError("unavailable", view.store_error)
+        records = internals_of(self._runtime).records()
+        message = None if records is None else await records.get(key_of(agent, Kind.JOB, job_id))
+        if view.job is None or records is None or message is None:
+            return json_response({"job": None})
+        job = await details_of(cast("GroupCommit", records.store), message, readable, brief=readable, max_entries=None)
+        # Only a host knows the steps that are running, and the first report has them.
+        payloads = {(one.kind, one.name, one.started): one.payload for one in job.timeline}
+        job.timeline = view.job.timeline
+        for one in job.timeline:
+            one.payload = payloads.get((one.kind, one.name, one.started))
+        for approval in (one.approval for one in await self._runtime.open_requests()):
+            if approval.job is not None and approval.job.key == message.key:
+                job.awaited_signals = [name for name in job.awaited_signals if name != approval.name]
+        return json_response({"job": job})

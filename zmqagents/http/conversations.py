@@ -29,7 +29,15 @@ from zmqagents.http.bodies import invalid_field, json_response, read_struct
 from zmqagents.http.jobs import JobDocument, document_of, job_events
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import app_path, route
-from zmqagents.http.turns import ConversationService, history_since, input_of, open_requests, part_of, response_of
+from zmqagents.http.turns import (
+    ConversationService,
+    history_since,
+    input_of,
+    open_requests,
+    part_of,
+    replaced_by,
+    response_of,
+)
 
 PART_EVENTS = {TextDelta: "text", ToolCall: "tool_call", ToolResult: "tool_result", CustomEvent: "custom"}
 
@@ -89,6 +97,8 @@ class ActiveTurn(Struct):
 
     id: str
     input: TurnInput
+    replaces: str | UnsetType = UNSET
+    """The turn that it regenerates or edits."""
 
 
 class ConversationDocument(Struct):
@@ -126,7 +136,7 @@ class ConversationRoutes:
         history = await chat.history()
         finished = {entry.turn_id for entry in history}
         job = next((job for job in jobs if job.id not in finished), None)
-        active = None if job is None else ActiveTurn(job.id, await input_of(job))
+        active = None if job is None else ActiveTurn(job.id, await input_of(job), await replaced_by(job) or UNSET)
         return json_response(ConversationDocument(history, list(open_requests(history)), active))
 
     async def _delete(self, request: Request) -> Response:

@@ -19,10 +19,11 @@ from zmqagents.http.settings import AppSettings
 
 _STATIC = Path(__file__).with_name("static")
 _FILES = {
-    **{file.name: file for file in _STATIC.iterdir()},
+    **{file.name: file for file in _STATIC.iterdir() if file.is_file()},
+    "markdown-it.js": _STATIC / "vendor" / "markdown-it.esm.min.mjs",
     "lit-html.js": _STATIC.parent.parent / "dashboard" / "static" / "vendor" / "lit-html.js",
 }
-_MEDIA_TYPES = {".html": "text/html", ".js": "text/javascript", ".css": "text/css"}
+_MEDIA_TYPES = {".html": "text/html", ".js": "text/javascript", ".mjs": "text/javascript", ".css": "text/css"}
 _HEADERS = {
     # No image from another site: its URL could be a model's, and carry the conversation there.
     "content-security-policy": "default-src 'self'; img-src 'self' data:; base-uri 'none'; frame-ancestors 'none'",

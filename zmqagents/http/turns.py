@@ -174,6 +174,11 @@ async def input_of(job: Job) -> TurnInput:
     return TurnInput(message) if isinstance(message, str) else load(TurnInput, getattr(message, "input", {}))
 
 
+async def replaced_by(job: Job) -> str:
+    """The id of the turn that this one replaces, or an empty text."""
+    return getattr(await job.message(), "replaces", "")
+
+
 def response_of(result: UnknownPayload) -> TurnResponse:
     """The result of a turn's job; empty if it is a framework's own."""
     if result.type_name == ConversationResponse.__name__:

@@ -39,6 +39,7 @@ from zmqagents.http.turns import (
     open_requests,
     part_of,
     prompt_of,
+    replaced_by,
     response_of,
 )
 from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
@@ -180,7 +181,7 @@ class RunStream:
 
     async def _history_before(self, job: Job) -> list[HistoryEntry]:
         """Without the turns that this one replaces."""
-        ends = (job.id, getattr(await job.message(), "replaces", ""))
+        ends = (job.id, await replaced_by(job))
         history = await self._chat.history()
         return history[: next((index for index, entry in enumerate(history) if entry.turn_id in ends), len(history))]
 

@@ -4,8 +4,8 @@ import { follow, path, read, request } from "./api.js";
 import { html } from "./lit-html.js";
 import { requestCard } from "./requests.js";
 import { fieldOf } from "./schema.js";
-import { Steps, unwrapped } from "./steps.js";
-import { asLine, code, keyed, redraw, sentence } from "./view.js";
+import { Steps } from "./steps.js";
+import { asLine, code, keyed, preview, redraw, redrawNextFrame, sentence, submitOnEnter } from "./view.js";
 
 const SHOWN_JOBS = 10;
 const UNFINISHED = ["queued", "running", "waiting"];
@@ -92,7 +92,7 @@ export class AgentPanel {
       restart: () => (job.parts = []),
       part: ({ value }) => {
         job.parts.push(value);
-        redraw();
+        redrawNextFrame();
       },
       done: () => this.#list(),
       lost: () => (this.#stream = null),
@@ -112,6 +112,7 @@ export class AgentPanel {
 
   #send(event) {
     event.preventDefault();
+    if (this.isSending) return; // Enter submits the form even if its button is disabled
     let body;
     try {
       body = this.messages.get(this.chosen).field.read(event.target);
@@ -123,10 +124,11 @@ export class AgentPanel {
   }
 
   view(inbox) {
+    const isListed = id => this.jobs.some(job => job.status.id === id);
     return html`<div class="panel"><div class="column">
       ${this.messages ? this.#form() : html`<p class="empty">Loading…</p>`}
-      ${inbox.viewOf(this.agent)}
-      ${this.jobs.map(job => keyed(job.url, this.#jobView(job)))}
+      ${inbox.viewOf(asked => asked.agent === this.agent && !isListed(asked.job))}
+      ${this.jobs.map(job => keyed(job.url, this.#jobView(job, inbox)))}
     </div></div>`;
   }
 
@@ -141,7 +143,7 @@ export class AgentPanel {
       this.key = event.target.value || "default";
       this.#list();
     };
-    return html`<form class="call" @submit=${event => this.#send(event)}>
+    return html`<form class="call" @submit=${event => this.#send(event)} @keydown=${submitOnEnter}>
       <div class="row">
         <label><span>Message type</span><select @change=${choose}>
           ${[...this.messages.keys()].map(name => html`<option .selected=${name === this.chosen}>${name}</option>`)}
@@ -149,21 +151,22 @@ export class AgentPanel {
         <label><span>Agent key</span><input .value=${this.key} @change=${address}></label>
       </div>
       <small>${message.description}</small>
-      ${keyed(`${this.name} ${this.chosen} ${message.version}`, message.field.view)}
+      ${keyed(`${this.name} ${this.chosen} ${message.version}`, message.field.view({}))}
       <div class="row"><output>${this.note}</output><button class="primary" ?disabled=${this.isSending}>Send</button></div>
     </form>`;
   }
 
-  #jobView({ url, status, parts, steps }) {
+  #jobView({ url, status, parts, steps }, inbox) {
     const isUnfinished = UNFINISHED.includes(status.state);
-    const signals = status.waiting_for.filter(wait => wait.kind === "signal");
+    const signals = isUnfinished ? (steps.job?.awaited_signals ?? []) : []; // those without approvers
     return html`<article class="job">
-      <header><b>${steps.job?.message_type}</b><span class="preview">${asLine(unwrapped(steps.job?.message ?? ""))}</span></header>
+      <header><b>${steps.job?.message_type}</b>${preview(steps.job?.message ?? "")}</header>
       ${parts.map(part => html`<small class="custom">${asLine(part)}</small>`)}
       ${status.state === "succeeded" ? code(status.response) : null}
       ${status.state === "failed" ? steps.failure(status.error.detail) : null}
-      ${signals.map(({ name }) => requestCard(`${url} ${name}`, { kind: "signal", text: name }, body =>
-        this.#act(`${url}/signals/${encodeURIComponent(name)}`, { method: "POST", body }), "Signal"))}
+      ${signals.map(name => requestCard(`${url} ${name}`, { kind: "signal", text: name }, body =>
+        this.#act(`${url}/signals/${encodeURIComponent(name)}`, { method: "POST", body })))}
+      ${inbox.viewOf(asked => asked.agent === this.agent && asked.job === status.id)}
       <footer>
         <span class=${isUnfinished ? "working" : ""}>${status.state}</span>${steps.button()}
         ${isUnfinished ? html`<button class="quiet" @click=${() => this.#act(url, { method: "DELETE" })}>Stop</button>` : null}

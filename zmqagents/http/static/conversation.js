@@ -1,45 +1,66 @@
-// One conversation. The server has all of it, so a reload of the page or of the worker loses nothing.
+// One conversation: its turns as the server has them, and the message that is being written.
 
-import { RETRY_MS, follow, newId, path, read, request, session } from "./api.js";
+import { RETRY_MS, newId, path, read, request, session } from "./api.js";
+import { Draft } from "./draft.js";
+import { fieldOf } from "./schema.js";
 import { Steps } from "./steps.js";
-import { redraw, sentence } from "./view.js";
+import { forget } from "./storage.js";
+import { Transcript } from "./transcript.js";
+import { focusComposer, redraw, sentence } from "./view.js";
+
+const PAGE_TURNS = 30; // each that is shown takes a request for its events
+
+/** By agent and worker. */
+const forms = new Map();
 
 export class Conversation {
   isLoaded = false;
   /** The id of its agent, which only dev reveals. */
   agent = null;
-  /** Finished turns: {id, input, response}, or {id, input} for one that has failed. */
+  /** For an agent that takes data instead of text, which only dev reveals: as `fieldOf`, with a `version`. */
+  form = null;
+  /** Finished turns: {id, input, finished, response}. One that has failed has `replaces` instead of a response. */
   turns = [];
   requests = [];
-  /** The unfinished turn: {id, input, parts, state}. */
+  /** The unfinished turn: {id, input, replaces, transcript}. */
   active = null;
   /** The answers so far, by request id. They are sent together. */
   answers = {};
-  draft = { text: "", files: [] };
   note = "";
   loadError = "";
   isSending = false;
-  /** Whether Regenerate was refused, as it is if tools have finished in the turn. */
-  needsForce = false;
+  /** Whether a regeneration or an edit was refused, as it is if tools have finished in the turn. */
+  refused = false;
 
+  #message;
+  #edit;
   #events = null;
+  #replay = null;
   #refreshes = 0;
+  #isClosed = false;
   #isStale = false;
   #unsent = null;
+  #shownCount = PAGE_TURNS;
   #steps = new Map();
-  #replaced = new Map();
+  /** Of finished turns, by `#keyOf`. */
+  #transcripts = new Map();
+  /** Of those that this page has followed to their end, by id, until the server lists them. */
+  #followed = new Map();
 
   constructor(name, id, changed) {
     this.name = name;
     this.id = id;
     this.changed = changed;
     this.url = path("conversations", name, id);
+    this.#message = new Draft(`${this.url}/draft`);
+    this.#edit = new Draft(`${this.url}/edit`);
     this.refresh();
   }
 
   close() {
-    this.#refreshes = NaN; // no refresh is the latest any more
+    this.#isClosed = true;
     this.#events?.close();
+    this.#replay?.close();
   }
 
   /** Called every second. An approver's decision continues the conversation without this page. */
@@ -52,80 +73,124 @@ export class Conversation {
     return this.isLoaded && !this.isSending && !this.active && !this.requests.length;
   }
 
+  /** An edit hides the new message, and leaves it as it is. */
+  get draft() {
+    return this.#edit.replaces ? this.#edit : this.#message;
+  }
+
+  get hasEarlierTurns() {
+    return this.turns.length > this.#shownCount;
+  }
+
+  /** The latest finished turns. The active one hides what it replaces: a message, and the answers that followed it. */
+  get shownTurns() {
+    const { id, replaces } = this.active ?? {};
+    const turns = this.turns.slice(-this.#shownCount).filter(turn => turn.id !== id);
+    const replaced = turns.findIndex(turn => turn.id === replaces);
+    if (replaced < 0) return turns;
+    return turns.slice(0, Math.max(turns.findLastIndex((turn, index) => index <= replaced && !turn.input.answers), 0));
+  }
+
+  showEarlier() {
+    this.#shownCount += PAGE_TURNS;
+    this.#loadTranscripts();
+    redraw();
+  }
+
   stepsOf(turn) {
     if (!turn || !this.agent) return null;
     if (!this.#steps.has(turn.id)) this.#steps.set(turn.id, new Steps(this.agent, turn.id));
     return this.#steps.get(turn.id);
   }
 
-  /** The history has no tool calls, so those that this tab has seen are stored in it. */
-  partsOf(turn) {
-    return (turn.parts ??= JSON.parse(sessionStorage.getItem(`${this.url}/${turn.id}`)) ?? []);
+  transcriptOf(turn) {
+    return turn.transcript ?? this.#transcripts.get(this.#keyOf(turn)) ?? new Transcript();
+  }
+
+  /** An id can be used again after a deletion, and a failed turn can be retried. */
+  #keyOf(turn) {
+    return `${this.url}/${turn.id} ${turn.finished}`;
   }
 
   async refresh() {
     const number = ++this.#refreshes;
     this.#isStale = false;
-    const { ok, status, body: stored } = await request(this.url);
+    const [{ ok, status, body: stored }, form] = await Promise.all([request(this.url), formOf(this.name)]);
     const failed = session.site.dev ? await read(path("dev", "failed", this.name, this.id)) : { turns: [] };
-    if (number !== this.#refreshes) return;
+    if (number !== this.#refreshes || this.#isClosed) return;
     this.loadError = ok ? "" : `The conversation can't be read: ${stored.detail}.`;
     if (!ok || !failed) {
       this.#isStale = status !== 500; // each try would log the agent's exception again
       return redraw();
     }
     this.agent = failed.agent;
+    if (form !== undefined) this.form = form;
     this.turns = turnsOf(stored.history, failed.turns);
     this.requests = stored.requests;
     this.isLoaded = true;
     for (const turn of failed.turns) {
       if (!this.stepsOf(turn).job?.last_error) this.stepsOf(turn).load();
     }
-    this.#follow(stored.active_turn);
+    // An open stream has the last parts to come, even if its turn has finished. Its end refreshes again.
+    const isFollowing = this.active && this.#events.readyState !== EventSource.CLOSED;
+    if (!isFollowing) this.#follow(stored.active_turn);
+    this.#loadTranscripts();
     redraw();
   }
 
   #follow(turn) {
-    if (turn && turn.id === this.active?.id && this.#events.readyState !== EventSource.CLOSED) return;
     this.#events?.close();
     if (this.stepsOf(this.active)?.isOpen) this.stepsOf(this.active).load();
-    this.active = turn && { ...turn, parts: [], state: "queued" };
+    this.active = turn && { ...turn, transcript: new Transcript() };
     if (!turn) return;
     const active = this.active;
-    const on = apply => data => {
-      apply(data);
-      redraw();
-    };
-    this.#events = follow(`${this.url}/turns/${encodeURIComponent(turn.id)}`, {
-      status: on(({ state }) => (active.state = state)),
-      restart: on(() => (active.parts = [])),
-      gap: on(() => active.parts.push({ kind: "text", text: "…" })),
-      text: on(delta => addText(active.parts, delta)),
-      tool_call: on(call => addTool(active.parts, call)),
-      tool_result: on(result => addTool(active.parts, { ...result, hasEnded: true })),
-      custom: on(({ data }) => active.parts.push({ kind: "custom", data })),
+    this.#events = active.transcript.follow(this.#urlOf(turn), {
       done: outcome => this.#finish(active, outcome),
       lost: () => setTimeout(() => this.refresh(), RETRY_MS),
     });
   }
 
-  async #finish({ id, input, parts }, { state, error }) {
-    try {
-      sessionStorage.setItem(`${this.url}/${id}`, JSON.stringify(parts));
-    } catch {
-      // The storage is full. The turn is then shown without its tool calls.
-    }
+  #urlOf(turn) {
+    return `${this.url}/turns/${encodeURIComponent(turn.id)}`;
+  }
+
+  async #finish({ id, input, replaces, transcript }, { state, error }) {
+    this.#followed.set(id, transcript);
     if (state === "cancelled") this.note = "Stopped.";
     if (state === "failed" && !session.site.dev) this.note = sentence(error.detail);
     this.stepsOf({ id })?.load(); // for its warnings
     await this.refresh();
-    if (state !== "succeeded" && !this.turns.some(turn => turn.id === id)) this.#restoreDraft(input);
+    if (this.#isClosed) return;
+    const isRolledBack = state !== "succeeded" && !this.turns.some(turn => turn.id === id);
+    const draft = replaces ? this.#edit : this.#message;
+    if (isRolledBack && !input.answers && draft.isEmpty) draft.load(input, this.form, replaces);
     this.changed();
   }
 
-  #restoreDraft({ text = "", files = [] }) {
-    if (!this.draft.text && !this.draft.files.length) this.draft = { text, files: [...files] };
-    redraw();
+  /** Takes each from this page or the browser's storage if it can. The others are read one at a time, newest first. */
+  #loadTranscripts() {
+    const isMissing = turn => !this.#transcripts.has(this.#keyOf(turn));
+    for (const turn of this.shownTurns.filter(isMissing)) {
+      const followed = this.#followed.get(turn.id);
+      this.#followed.delete(turn.id);
+      const hasSucceeded = Boolean(turn.response) && !turn.response.stopped;
+      const isOfEarlierRun = hasSucceeded && followed?.state !== "succeeded"; // somebody has retried it since
+      if (followed && !isOfEarlierRun) followed.remember(this.#keyOf(turn));
+      const transcript = (!isOfEarlierRun && followed) || Transcript.recall(this.#keyOf(turn));
+      if (transcript) this.#transcripts.set(this.#keyOf(turn), transcript);
+    }
+    const turn = this.shownTurns.findLast(isMissing);
+    if (!turn || this.#replay) return;
+    const replayed = new Transcript();
+    const proceed = transcript => {
+      this.#transcripts.set(this.#keyOf(turn), transcript);
+      transcript.remember(this.#keyOf(turn));
+      this.#replay = null;
+      this.#loadTranscripts();
+      redraw();
+    };
+    // A turn has no events if it was a call, or if its job has expired.
+    this.#replay = replayed.follow(this.#urlOf(turn), { done: () => proceed(replayed), lost: () => proceed(new Transcript()) });
   }
 
   async #submit(body) {
@@ -133,29 +198,37 @@ export class Conversation {
     const content = JSON.stringify(body);
     const id = this.#unsent?.content === content ? this.#unsent.id : newId();
     this.isSending = true;
-    this.needsForce = false;
+    this.refused = false;
     this.note = "";
     redraw();
-    const response = await request(`${this.url}/turns/${id}`, { method: "PUT", body });
+    const response = await request(this.#urlOf({ id }), { method: "PUT", body });
     this.#unsent = response.status === 0 ? { id, content } : null;
     this.isSending = false;
-    if (response.ok) {
+    if (response.ok && !this.#isClosed) {
       this.#refreshes++; // one that is under way doesn't know this turn
       this.requests = [];
-      this.#replaced.set(id, body.replaces);
       this.#follow({ id, input: body, replaces: body.replaces });
-    } else {
+    } else if (!response.ok) {
       this.note = `Not sent: ${sentence(response.body.detail)}`;
+      if (response.body.code === "not-replaceable" && !body.force) await this.#offerForce(body.replaces);
     }
     redraw();
-    return response;
+    return response.ok;
   }
 
-  async send() {
-    const { text, files } = this.draft;
-    if (!this.canSend || !(text.trim() || files.length)) return;
-    this.draft = { text: "", files: [] };
-    if (!(await this.#submit({ text, files })).ok) this.#restoreDraft({ text, files });
+  async #offerForce(replaces) {
+    await this.refresh(); // the other reason is a turn that another client has added
+    this.refused = this.#replaceable === replaces;
+    if (this.refused) this.note = "Tools have run in this turn, and may run again.";
+  }
+
+  /** Sends the draft, with the `data` that its form has. It stays a draft until the server has it. */
+  async send(data, { force = false } = {}) {
+    const { draft } = this;
+    const { text, files } = this.form ? { text: "", files: [] } : draft;
+    if (!this.canSend || !(text.trim() || files.length || data !== undefined)) return;
+    const replacing = draft.replaces ? { replaces: draft.replaces, force } : {};
+    if (await this.#submit({ text, files, data, ...replacing })) draft.clear(text);
   }
 
   async answer(id, value) {
@@ -168,33 +241,55 @@ export class Conversation {
     await this.#submit({ answers });
   }
 
-  /** The message that Regenerate or Try again would send: the latest one, unless the history has dropped its contents. */
+  /** The message that can be sent again or edited: the latest one, unless the history has dropped its contents. */
   get repeatable() {
     const last = this.turns.at(-1);
-    if (!this.canSend || !last || (!last.response && last.input.answers)) return null;
+    if (!this.canSend || this.#edit.replaces || !last || (!last.response && last.input.answers)) return null;
     const message = last.response ? this.turns.findLast(turn => turn.response && !turn.input.answers) : last;
     return message?.input.truncated ? null : message;
+  }
+
+  get #replaceable() {
+    const last = this.turns.at(-1);
+    return last?.replaces ?? last?.id;
   }
 
   async regenerate({ force = false } = {}) {
     if (!this.repeatable) return;
     const { text, files, data } = this.repeatable.input;
-    const last = this.turns.at(-1);
-    // If a regeneration has failed, the turn that it was to replace still stands.
-    const replaces = (!last.response && this.#replaced.get(last.id)) || last.id;
-    const { body } = await this.#submit({ text, files, data, replaces, force });
-    if (body.code === "not-replaceable" && !force) {
-      await this.refresh(); // the other reason is a turn that another client has added
-      this.needsForce = this.turns.at(-1)?.id === last.id;
-      if (this.needsForce) this.note = "Tools have run in this turn, and may run again.";
-      redraw();
+    await this.#submit({ text, files, data, replaces: this.#replaceable, force });
+  }
+
+  edit() {
+    this.refused = false;
+    this.note = "";
+    this.#edit.load(this.repeatable.input, this.form, this.#replaceable);
+    queueMicrotask(focusComposer);
+  }
+
+  cancelEdit() {
+    this.refused = false;
+    this.note = "";
+    this.#edit.reset();
+  }
+
+  /** Resolves to whether it is gone, from the server and from this browser. */
+  async delete() {
+    const { ok, body } = await request(this.url, { method: "DELETE" });
+    if (ok) {
+      this.close();
+      forget(key => key.includes(`${this.url}/`));
+    } else {
+      this.note = `Not deleted: ${sentence(body.detail)}`;
     }
+    redraw();
+    return ok;
   }
 
   /** Stops the active turn, or dismisses the open requests. */
   async stop() {
     const turn = this.active ?? this.turns.findLast(one => one.response);
-    const url = `${this.url}/turns/${encodeURIComponent(turn.id)}`;
+    const url = this.#urlOf(turn);
     let response = await request(`${url}?keep=true`, { method: "DELETE" });
     if (response.body.code === "not-implemented") response = await request(url, { method: "DELETE" });
     if (!response.ok && response.body.code !== "job-finished") this.note = `Not stopped: ${sentence(response.body.detail)}`;
@@ -213,14 +308,16 @@ function turnsOf(history, failed) {
   return turns.sort((one, other) => Date.parse(one.finished) - Date.parse(other.finished));
 }
 
-function addText(parts, { text, source }) {
-  const last = parts.at(-1);
-  if (last?.kind === "text" && last.source === source) last.text += text;
-  else parts.push({ kind: "text", text, source });
-}
-
-function addTool(parts, members) {
-  const call = parts.findLast(part => part.kind === "tool" && part.id === members.id && !part.hasEnded);
-  if (call) Object.assign(call, members);
-  else parts.push({ kind: "tool", ...members });
+/** Null for an agent that takes text; undefined if the worker can't be asked. */
+async function formOf(name) {
+  if (!session.site.dev) return null;
+  const key = `${name} ${session.site.dev.starts}`;
+  if (!forms.has(key)) forms.set(key, read(path("dev", "input", name)));
+  const described = await forms.get(key);
+  if (!described) {
+    forms.delete(key);
+    return undefined;
+  }
+  const { schema } = described;
+  return schema && { ...fieldOf(schema, schema), version: JSON.stringify(schema) };
 }

@@ -7,7 +7,7 @@ import { chatView } from "./chat.js";
 import { Conversation } from "./conversation.js";
 import { html } from "./lit-html.js";
 import { Inbox } from "./requests.js";
-import { code, mount, redraw } from "./view.js";
+import { code, focusComposer, iconButton, mount, redraw } from "./view.js";
 
 const PAGE_SIZE = 50;
 const MAX_LISTED = 1000;
@@ -41,7 +41,15 @@ function navigate() {
     list();
   }
   redraw();
-  queueMicrotask(() => document.querySelector(".composer textarea")?.focus());
+  queueMicrotask(focusComposer);
+}
+
+const startConversation = name => (location.hash = link({ chat: name, id: newId() }));
+
+async function deleteConversation(chat) {
+  if (!confirm("Delete this conversation? That can't be undone.") || !(await chat.delete())) return;
+  listing.conversations = listing.conversations.filter(({ id }) => id !== chat.id);
+  if (shown === chat) startConversation(chat.name);
 }
 
 async function list() {
@@ -64,7 +72,8 @@ async function readSite() {
     session.site = site;
     document.title = site.title;
     shown?.refresh();
-    navigate();
+    // A server that has just started knows no agents yet. What is shown stays, with all that was typed into it.
+    if (!shown || (site.dev?.phase ?? "ready") === "ready") navigate();
   }
   redraw();
 }
@@ -85,6 +94,7 @@ function page() {
   if (session.needsToken) return signIn();
   const { dev } = session.site;
   const phase = isOnline ? dev?.phase : "offline";
+  const canDelete = shown instanceof Conversation && (shown.turns.length > 0 || shown.active || shown.loadError);
   const toggleMenu = () => {
     isMenuOpen = !isMenuOpen;
     redraw();
@@ -93,6 +103,7 @@ function page() {
     <header class="top">
       <button class="menu" aria-expanded=${isMenuOpen} @click=${toggleMenu}>Menu</button>
       <h1><span>${session.site.title}</span>${shown ? html`<span>${shown.name}</span>` : null}</h1>
+      ${canDelete ? iconButton("trash", "Delete conversation", () => deleteConversation(shown)) : null}
       ${dev ? html`<span class="phase ${phase}" role="status">${PHASES[phase]}</span>
         <a href=${dev.dashboard} target="_blank">Dashboard</a>` : null}
     </header>
@@ -121,7 +132,7 @@ function navigation() {
     ${conversations.map(name => entry({ chat: name }, isChat && shown.name === name, html`<span>${name}</span>`))}
     ${agents.map(name => entry({ agent: name }, !isChat && shown?.name === name, html`<span>${name}</span><small>Core</small>`))}
     ${isChat ? html`<h2>Conversations</h2>
-      <button @click=${() => (location.hash = link({ chat: shown.name, id: newId() }))}>New conversation</button>
+      <button @click=${() => startConversation(shown.name)}>New conversation</button>
       ${listing.conversations.map(({ id, title, updated }) =>
         entry({ chat: shown.name, id }, id === shown.id, html`<span>${title || id}</span><small>${when(updated)}</small>`))}
       ${listing.next && listed < MAX_LISTED ? html`<button class="quiet" @click=${more}>Show older ones</button>` : null}` : null}

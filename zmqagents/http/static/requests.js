@@ -4,43 +4,69 @@ import { parse, path, read, request, session } from "./api.js";
 import { html } from "./lit-html.js";
 import { asText, code, keyed, redraw, reject, sentence } from "./view.js";
 
+const TITLES = { approval: "Approval", question: "Question", signal: "Signal" };
+
 /** A form for one request. `answer` gets the value as the API takes it. */
-export function requestCard(key, asked, answer, heading) {
-  const isApproval = asked.kind === "approval";
+export function requestCard(key, asked, answer, heading = TITLES[asked.kind]) {
   const hasArguments = asked.arguments !== null && asked.arguments !== undefined;
-  const isEditable = isApproval && hasArguments && asked.editable !== false;
+  const { view, read } = FORMS[asked.kind](asked, hasArguments);
 
   function submit(event) {
     event.preventDefault();
     const fields = event.target.elements;
-    const jsonField = fields.json?.checked ? fields.reply : fields.edited;
     try {
-      answer(isApproval ? decision(asked, fields, event.submitter.value === "yes") : reply(fields));
+      answer(read(fields, event.submitter.value));
     } catch (error) {
+      const jsonField = fields.reply ?? fields.edited;
       jsonField.closest("details")?.setAttribute("open", "");
       reject(jsonField, error.message);
     }
   }
 
-  // Enter in the reason would press the first button, and approve what the person may be about to decline.
-  const ignoreEnter = event => event.key === "Enter" && event.preventDefault();
-  const controls = isApproval
-    ? html`<input name="reason" aria-label="Reason" placeholder="Reason (optional)" @keydown=${ignoreEnter}>
-        <button class="primary" value="yes">Approve</button>
-        <button value="no">Decline</button>`
-    : html`<input name="reply" aria-label="Answer" placeholder="Your answer" required autocomplete="off">
-        <label class="check"><input type="checkbox" name="json" ?checked=${asked.kind === "signal"}> JSON</label>
-        <button class="primary">Answer</button>`;
   return keyed(key, html`<form class="request" @submit=${submit}>
-    <small>${heading ?? (isApproval ? "Approval" : "Question")}${asked.tool ? html` · <code>${asked.tool}</code>` : null}</small>
+    <small>${heading}${asked.tool ? html` · <code>${asked.tool}</code>` : null}</small>
     <p>${asked.text || (asked.tool ? `May ${asked.tool} run?` : "The agent waits for an answer.")}</p>
     ${hasArguments ? code(asked.arguments) : null}
-    ${isEditable ? html`<details><summary>Edit the arguments</summary>
-      <textarea name="edited" aria-label="Arguments" rows="4" .defaultValue=${asText(asked.arguments)}></textarea>
-    </details>` : null}
-    <div class="row">${controls}</div>
+    ${view}
   </form>`);
 }
+
+// Enter in a field would press the first button, and approve what the person may be about to decline.
+const ignoreEnter = event => event.key === "Enter" && event.preventDefault();
+
+const verdicts = html`<button class="primary" value="yes">Approve</button><button value="no">Decline</button>`;
+
+/** By the request's kind. `read` takes the fields and the value of the button, and throws if a field has invalid JSON. */
+const FORMS = {
+  approval: (asked, hasArguments) => ({
+    view: html`
+      ${hasArguments && asked.editable !== false ? html`<details><summary>Edit the arguments</summary>
+        <textarea name="edited" aria-label="Arguments" rows="4" .defaultValue=${asText(asked.arguments)}></textarea>
+      </details>` : null}
+      <div class="row">
+        <input name="reason" aria-label="Reason" placeholder="Reason (optional)" @keydown=${ignoreEnter}>${verdicts}
+      </div>`,
+    read: (fields, button) => decision(asked, fields, button === "yes"),
+  }),
+  question: () => ({
+    view: html`<div class="row">
+      <input name="reply" aria-label="Answer" placeholder="Your answer" required autocomplete="off">
+      <label class="check"><input type="checkbox" name="json"> JSON</label>
+      <button class="primary">Answer</button>
+    </div>`,
+    read: fields => (fields.json.checked ? parse(fields.reply.value) : fields.reply.value),
+  }),
+  // It takes no reason: the job gets the value as it is, and an object that declines would be truthy.
+  signal: asked => ({
+    view: html`
+      <details ?open=${!asked.group}><summary>Send another value</summary><div class="row">
+        <input name="reply" aria-label="Value" placeholder="JSON" autocomplete="off" @keydown=${ignoreEnter}>
+        <button value="json">Send value</button>
+      </div></details>
+      <div class="row">${verdicts}<small>The job gets <code>true</code> or <code>false</code>.</small></div>`,
+    read: (fields, button) => (button === "json" ? parse(fields.reply.value) : button === "yes"),
+  }),
+};
 
 function decision(asked, { reason, edited }, approved) {
   const extras = {};
@@ -48,8 +74,6 @@ function decision(asked, { reason, edited }, approved) {
   if (approved && edited && edited.value !== asText(asked.arguments)) extras.arguments = parse(edited.value);
   return Object.keys(extras).length ? { approved, ...extras } : approved;
 }
-
-const reply = fields => (fields.json.checked ? parse(fields.reply.value) : fields.reply.value);
 
 export class Inbox {
   /** In dev, each has its `agent` and `job` too. */
@@ -76,9 +100,9 @@ export class Inbox {
     this.decided();
   }
 
-  /** The requests of the agent that the page shows. */
-  viewOf(agent) {
-    const own = this.approvals.filter(asked => agent && asked.agent === agent);
+  /** Some of the requests of the agent that the page shows. Only dev knows their agents. */
+  viewOf(isWanted) {
+    const own = this.approvals.filter(asked => asked.agent && isWanted(asked));
     if (!own.length) return null;
     return html`<aside class="inbox" aria-label="Waiting for your decision">${this.#cards(own, asked => [asked.job && `job ${asked.job}`])}</aside>`;
   }

@@ -1,15 +1,8 @@
-// A job's steps, warnings and traceback, from the dashboard. Only `zmqagents dev` has them.
+// A job's steps, warnings and traceback. Only `zmqagents dev` has them.
 
 import { parse, read, session } from "./api.js";
 import { html } from "./lit-html.js";
-import { asLine, code, redraw } from "./view.js";
-
-function dashboardUrl(route, parameters) {
-  const url = new URL(session.site.dev.dashboard, location.href);
-  url.pathname += route;
-  for (const [name, value] of Object.entries(parameters)) url.searchParams.set(name, value);
-  return url;
-}
+import { asText, code, copyButton, memo, preview, redraw } from "./view.js";
 
 const duration = seconds => (seconds < 1 ? `${Math.round(seconds * 1000)} ms` : `${seconds.toFixed(1)} s`);
 
@@ -23,9 +16,13 @@ export class Steps {
     this.id = id;
   }
 
+  get #query() {
+    return new URLSearchParams({ agent: this.agent, job: this.id });
+  }
+
   async load() {
-    const view = await read(dashboardUrl("inspect", { agent: this.agent, job: this.id }));
-    if (view && !view.store_error) this.job = view.job;
+    const view = await read(`page/steps?${this.#query}`);
+    if (view) this.job = view.job;
     redraw();
   }
 
@@ -56,22 +53,20 @@ export class Steps {
     if (!this.isOpen) return null;
     if (this.job === undefined) return html`<p class="steps faint">Loading…</p>`;
     if (this.job === null) return html`<p class="steps faint">No steps are stored: it was a call, or has expired.</p>`;
-    const link = `${session.site.dev.dashboard}#${new URLSearchParams({ agent: this.agent, job: this.id })}`;
-    return html`<div class="steps">
+    return memo(`steps ${this.#query}`, [this.job], () => html`<div class="steps">
       ${this.job.timeline.filter(entry => entry.kind !== "submitted").map(row)}
-      <a href=${link} target="_blank">Open in the dashboard</a>
-    </div>`;
+      <a href="${session.site.dev.dashboard}#${this.#query}" target="_blank">Open in the dashboard</a>
+    </div>`);
   }
 }
 
-/** A payload arrives as the text of its JSON, and adapters store a framework's JSON as a text within that. */
-export function unwrapped(value) {
-  if (typeof value === "string" && /^\s*["[{]/.test(value)) {
+/** Adapters store a framework's JSON as a text, and models send a tool's arguments as one. */
+function unwrapped(value) {
+  if (typeof value === "string" && /^\s*[[{]/.test(value)) {
     try {
       return unwrapped(parse(value));
     } catch {
-      const isAbridged = value.endsWith(" ...");
-      return isAbridged ? value.replace(/^"/, "").replace(/\\(["\\])/g, "$1") : value;
+      return value;
     }
   }
   if (Array.isArray(value)) return value.map(unwrapped);
@@ -86,9 +81,10 @@ function row({ kind, name, status, duration_s: seconds, detail, payload }) {
   return html`<details class=${status.startsWith("failed") ? "failed" : ""}>
     <summary>
       <b title=${name}>${label}</b>
-      <span class="preview">${detail || (hasPayload ? asLine(payload) : "")}</span>
+      ${preview(detail || (hasPayload ? payload : ""))}
       <span>${status}${seconds === null ? "" : ` · ${duration(seconds)}`}</span>
     </summary>
-    ${detail ? code(detail) : null}${hasPayload ? code(payload) : null}
+    ${detail ? code(detail) : null}
+    ${hasPayload ? html`<div class="copyable">${code(payload)}${copyButton(asText(payload))}</div>` : null}
   </details>`;
 }

@@ -1,0 +1,126 @@
+// The form below a conversation: a message with files and data, or the input of an agent that takes only data.
+
+import { parse } from "./api.js";
+import { html } from "./lit-html.js";
+import { memo, redraw, reject, submitOnEnter } from "./view.js";
+
+export function composer(chat) {
+  const { draft, form } = chat;
+  const canStop = Boolean(chat.active || chat.requests.length);
+  const pressed = event => {
+    submitOnEnter(event);
+    if (event.key !== "Escape") return;
+    if (chat.active) chat.stop();
+    else if (draft.replaces) chat.cancelEdit();
+  };
+  const received = event => {
+    const { files } = event.clipboardData ?? event.dataTransfer;
+    if (!files.length) return;
+    event.preventDefault();
+    if (!form) attach(chat, [...files]);
+  };
+  const chosen = ({ target }) => {
+    attach(chat, [...target.files]);
+    target.value = "";
+  };
+  return html`<form class="composer column" @submit=${event => send(chat, event)} @keydown=${pressed}
+    @paste=${received} @drop=${received} @dragover=${event => event.preventDefault()}>
+    <div class="row">
+      <output>${status(chat)}</output>
+      ${chat.refused ? html`<button type="button" class="quiet" @click=${() => force(chat)}>
+        ${draft.replaces ? "Send anyway" : "Regenerate anyway"}</button>` : null}
+      ${draft.replaces ? html`<button type="button" class="quiet" @click=${() => chat.cancelEdit()}>Cancel</button>` : null}
+    </div>
+    <div class="box">
+      ${form ? null : messageFields(chat)}
+      ${draft.hasJson ? jsonField(draft) : form && dataFields(draft, form)}
+      <div class="row">
+        ${form ? null : html`<label class="option">Attach files<input type="file" multiple @change=${chosen}></label>`}
+        <button type="button" class="option" aria-pressed=${draft.hasJson}
+          @click=${() => draft.change({ hasJson: !draft.hasJson })}>${form ? "As JSON" : "Add data"}</button>
+        <button type="button" ?hidden=${!canStop} @click=${() => chat.stop()}>${chat.active ? "Stop" : "Dismiss"}</button>
+        <button class="primary" ?disabled=${!chat.canSend}>Send</button>
+      </div>
+    </div>
+  </form>`;
+}
+
+function messageFields({ draft, name }) {
+  const remove = file => draft.change({ files: draft.files.filter(other => other !== file) });
+  return html`
+    <div class="files">
+      ${draft.files.map(file => html`<button type="button" class="chip" aria-label="Remove ${file.name}"
+        @click=${() => remove(file)}>${file.name ?? file.media_type} ×</button>`)}
+    </div>
+    <textarea class="text" aria-label="Message" placeholder="Message ${name}" rows="1" .value=${draft.text}
+      @input=${event => draft.change({ text: event.target.value })}></textarea>`;
+}
+
+function jsonField(draft) {
+  return html`<textarea class="json" name="json" aria-label="Data as JSON" placeholder='{"key": "value"}' rows="2"
+    spellcheck="false" .value=${draft.json} @input=${event => draft.change({ json: event.target.value })}></textarea>`;
+}
+
+/** Drawn only once, since setting the value of a number that is half typed would erase it. */
+function dataFields(draft, form) {
+  const typed = ({ target }) => draft.change({ fields: { ...draft.fields, [target.name]: target.value } });
+  const key = `${draft.version} ${form.version}`;
+  return memo(key, [], () => html`<div class="fields" @input=${typed}>${form.view(draft.fields)}</div>`);
+}
+
+function send(chat, event) {
+  event.preventDefault();
+  submit(chat, event.target, {});
+}
+
+/** The message may have been edited further since it was refused. */
+function force(chat) {
+  if (chat.draft.replaces) submit(chat, document.querySelector(".composer"), { force: true });
+  else chat.regenerate({ force: true });
+}
+
+function submit(chat, element, options) {
+  let data;
+  try {
+    data = dataOf(chat, element);
+  } catch {
+    return; // the field shows why
+  }
+  chat.send(data, options);
+  document.querySelector(".log").scrollTo(0, Number.MAX_SAFE_INTEGER);
+}
+
+function dataOf({ draft, form }, element) {
+  if (!draft.hasJson) return form?.read(element);
+  try {
+    return draft.json.trim() ? parse(draft.json) : undefined;
+  } catch (error) {
+    reject(element.elements.json, error.message);
+    throw error;
+  }
+}
+
+function status(chat) {
+  if (chat.note || chat.loadError) return chat.note || chat.loadError;
+  if (chat.isSending) return "Sending…";
+  if (chat.draft.replaces) return "Editing your last message.";
+  if (chat.active || !chat.requests.length) return "";
+  const isOwn = chat.requests.some(asked => !asked.approvers);
+  return isOwn ? "Waiting for your answer." : `Waiting for one of the ${chat.requests[0].approvers}.`;
+}
+
+async function attach(chat, files) {
+  const { draft } = chat;
+  for (const file of files) {
+    const reader = new FileReader();
+    reader.readAsDataURL(file);
+    await new Promise(resolve => (reader.onloadend = resolve));
+    if (reader.error) {
+      chat.note = `${file.name} can't be read.`;
+      continue;
+    }
+    const content = reader.result.split(";base64,")[1] ?? "";
+    draft.change({ files: [...draft.files, { media_type: file.type || "application/octet-stream", content, name: file.name }] });
+  }
+  redraw();
+}
