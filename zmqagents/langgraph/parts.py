@@ -111,7 +111,7 @@ class PartCollector(BaseCallbackHandler):
 
 
 class WrittenMessages(BaseCallbackHandler):
-    """Adds to the dialogue what nodes write to ``messages`` without a model. It must precede the ``TaskTracker``."""
+    """Adds to the dialogue what nodes write to ``messages`` without a model."""
 
     run_inline = True
 
@@ -129,10 +129,10 @@ class WrittenMessages(BaseCallbackHandler):
         if TAG_NOSTREAM in (tags or ()) and (task := current_task()) is not None:
             self._silent.update(task.and_outer())
 
-    def on_chain_end(self, outputs: Any, *, run_id: UUID, **kwargs: Any) -> None:
+    def task_returned(self, task: Task, run_id: UUID, outputs: Any) -> None:
+        """The ``TaskTracker`` calls it while the task still runs. In a subgraph, handlers have no fixed order."""
         earlier = self._inputs.pop(run_id, [])
-        task = current_task()
-        if task is None or task.run_id != run_id or task in self._silent:
+        if task in self._silent:
             return
         known = {_identity_of(one) for one in earlier}
         texts = [_speech_of(one) for one in _messages_in(outputs) if _identity_of(one) not in known]

@@ -116,7 +116,9 @@ class GraphRun:
     async def recording(self, graph: Graph, context: Any) -> AsyncIterator[RunnableConfig]:
         """Surrounds the graph's run, and yields its config."""
         leave_tasks()
-        tracker = None if self.is_legacy else TaskTracker(self._recorder)
+        written = WrittenMessages(self._recorder.put) if shows_dialogue() else None
+        returned = None if written is None else written.task_returned
+        tracker = None if self.is_legacy else TaskTracker(self._recorder, returned)
         collector = PartCollector(legacy.put if self.is_legacy else self._recorder.put)
         counter = UsageCounter(self.turn.add_usage)
         handlers: list[BaseCallbackHandler] = [collector, counter]
@@ -140,8 +142,8 @@ class GraphRun:
                 with legacy.recording(graph, self.turn, self.saver):
                     yield {"configurable": configurable, "callbacks": handlers}
                 return
-            if shows_dialogue():
-                handlers.append(WrittenMessages(self._recorder.put))
+            if written is not None:
+                handlers.append(written)
             if context is not None:
                 self._recorder.context = ContextLog(context)
                 entries = in_force(self._log, self.turn.state or {})

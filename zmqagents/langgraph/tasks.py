@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
@@ -221,8 +221,9 @@ class TaskTracker(BaseCallbackHandler):
     run_inline = True  # so that it sets the variable in the context that the task inherits
     raise_error = True
 
-    def __init__(self, listener: TaskListener) -> None:
+    def __init__(self, listener: TaskListener, returned: Callable[[Task, UUID, Any], None] | None = None) -> None:
         self._listener = listener
+        self._returned = returned
         self._tasks: dict[str, Task] = {}
         self._tries: dict[UUID, Task] = {}
         self._calls: dict[UUID, tuple[Task, str]] = {}
@@ -272,6 +273,8 @@ class TaskTracker(BaseCallbackHandler):
         self._runs.end(run_id)
         task = self._tries.pop(run_id, None)
         if task is not None and task.run_id == run_id:  # a try that has timed out may end after the next has begun
+            if self._returned is not None:
+                self._returned(task, run_id, outputs)
             task.output = outputs
             task.input = task.input_items = None
             task.run_id = None
