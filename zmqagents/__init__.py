@@ -39,6 +39,7 @@ if TYPE_CHECKING:
         SerializationError,
         StateError,
         StateVersionError,
+        StoreError,
         UnsupportedError,
         ZmqAgentsError,
     )
@@ -125,6 +126,7 @@ __all__ = [
     "StateError",
     "StateVersionError",
     "Stats",
+    "StoreError",
     "Stream",
     "UnsupportedError",
     "User",

@@ -83,6 +83,7 @@ async def host(
     expire_s: float | None = None,
     version: int | None = None,
     migrate: Migrate | None = None,
+    approvers: Mapping[str, str] | None = None,
 ) -> None:
     """Serve an Agent Framework agent under its name, for ``RemoteAgent`` and ``Conversation``.
 
@@ -101,11 +102,12 @@ async def host(
         expire_s: Delete a named conversation after it has been unused for this long.
         version: The version of the state of named conversations, as in ``@persistent``.
         migrate: Takes the session of a named conversation, as a dictionary, and its earlier version.
+        approvers: For tools that the framework asks to approve: the group that decides, by the tool's name.
 
     Raises:
         TypeError: ``agent`` is neither an agent nor a function that returns one, or sessions would share a workflow.
         ValueError: The agent has no name, or the name is taken.
-        ConfigError: An option is invalid.
+        ConfigError: An option is invalid, or an entry of ``approvers`` can't be enforced.
     """
     check_per_agent(per_agent)
     await registration.host(
@@ -121,6 +123,7 @@ async def host(
         expire_s=expire_s,
         version=version,
         migrate=migrate,
+        approvers=approvers,
     )
 
 

@@ -46,6 +46,7 @@ async def host(
     expire_s: float | None = None,
     version: int | None = None,
     migrate: Migrate | None = None,
+    approvers: Mapping[str, str] | None = None,
 ) -> None:
     """Serve an AgentChat agent or team under its name, for ``RemoteAgent`` and ``Conversation``.
 
@@ -65,10 +66,12 @@ async def host(
         expire_s: Delete a conversation after it has been unused for this long.
         version: The version of the agent's state, as in ``@persistent``.
         migrate: Takes what the agent's ``save_state`` returned in an earlier version, and that version.
+        approvers: As in ``zmqagents.conversations.host``. AgentChat's tools ask for no approval, so an entry is an
+            error: call ``ask(..., approvers=)`` in the tool.
 
     Raises:
         TypeError: ``agent`` is neither an agent or team, nor a function that returns one.
-        ConfigError: An option is invalid.
+        ConfigError: An option is invalid, or an entry of ``approvers`` can't be enforced.
     """
     check_per_agent(per_agent)
     await registration.host(
@@ -84,6 +87,7 @@ async def host(
         expire_s=expire_s,
         version=version,
         migrate=migrate,
+        approvers=approvers,
     )
 
 

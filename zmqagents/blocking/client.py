@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from datetime import tzinfo
 from functools import partial
 from typing import Any, TypeVar
 
@@ -21,6 +22,7 @@ from zmqagents.conversations.client.conversation import Conversation
 from zmqagents.errors import RuntimeNotStartedError
 from zmqagents.runtime.context import User
 from zmqagents.runtime.durable.jobs.client import Retry
+from zmqagents.runtime.durable.reminders import Reminder
 from zmqagents.runtime.events.dead_letters import DeadLetter
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
@@ -237,6 +239,48 @@ class BlockingClient:
         thread = self._connect()
         for job in iterate(thread, thread.runtime.jobs(agent, state=state, after=after)):
             yield BlockingJob(self._connect, job)
+
+    def remind(
+        self,
+        agent: AgentId,
+        message: Any,
+        *,
+        in_s: float = 0.0,
+        every_s: float | None = None,
+        cron: str | None = None,
+        timezone: str | tzinfo | None = None,
+        name: str | None = None,
+    ) -> str:
+        """Send a message to the agent later, or periodically, as ``ZmqAgentRuntime.remind`` does.
+
+        Args:
+            agent: The recipient. The hosts of its type need a store.
+            message: The message for the agent's handler.
+            in_s: The delay before the first delivery.
+            every_s: The period, if the reminder repeats.
+            cron: A schedule such as ``"0 2 * * *"``, in place of ``in_s`` and ``every_s``.
+            timezone: The IANA time zone of ``cron``. The default is UTC.
+            name: Replaces the agent's reminder of this name.
+
+        Returns:
+            The reminder's name.
+
+        Raises:
+            StateError: There is no store, or it failed.
+        """
+        return self._run(
+            lambda runtime: runtime.remind(
+                agent, message, in_s=in_s, every_s=every_s, cron=cron, timezone=timezone, name=name
+            )
+        )
+
+    def cancel_reminder(self, agent: AgentId, name: str) -> bool:
+        """Cancel a reminder of the agent, and return whether it existed."""
+        return self._run(lambda runtime: runtime.cancel_reminder(agent, name))
+
+    def reminders(self, agent: AgentId) -> list[Reminder]:
+        """The agent's pending reminders, by name."""
+        return self._run(lambda runtime: runtime.reminders(agent))
 
     def conversation(self, name: str, id: str) -> BlockingConversation:  # noqa: A002
         """Return a conversation with a hosted agent, as ``zmqagents.conversations.Conversation`` does.

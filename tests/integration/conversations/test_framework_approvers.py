@@ -99,6 +99,15 @@ async def test_host_refuses_a_tool_that_is_misspelt_or_never_asks(there, framewo
         await host(there, scripted(framework).plain, name="shop", approvers={tool: "managers"})
 
 
+@pytest.mark.parametrize("framework", ["agentchat", "agent_framework"])
+async def test_frameworks_own_host_checks_its_approvers(there, framework):
+    agent = scripted(framework).plain()
+    if not agent.name:
+        agent.name = "shop"
+    with pytest.raises(ConfigError, match="can't be enforced for the tool 'work'"):
+        await import_module(f"zmqagents.{framework}").host(there, agent, approvers={"work": "managers"})
+
+
 def delegating(framework, clerk):
     async def delegate() -> str:
         """Lets the clerk refund."""

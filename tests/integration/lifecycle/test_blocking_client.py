@@ -126,6 +126,18 @@ async def test_job_is_followed_cancelled_and_retried_by_another_client(connect, 
     await to_thread(work)
 
 
+async def test_reminders_are_set_listed_and_cancelled(connect):
+    def work():
+        client = connect()
+        assert client.remind(CLERK, 5, in_s=3_600, every_s=60, name="hourly") == "hourly"
+        client.remind(CLERK, 6, cron="0 2 1 1 *", timezone="Europe/Berlin", name="yearly")
+        assert [(one.name, one.every_s) for one in client.reminders(CLERK)] == [("hourly", 60), ("yearly", None)]
+        assert [client.cancel_reminder(CLERK, "hourly") for _ in range(2)] == [True, False]
+        assert [one.name for one in client.reminders(CLERK)] == ["yearly"]
+
+    await to_thread(work)
+
+
 async def test_job_is_resumed_and_cancelled_with_its_children(connect, host):
     async def parent(agent):
         await agent.runtime.submit("never", ACTOR, job_id="child", in_s=3_600)
