@@ -11,7 +11,9 @@ import pytest
 
 from tests.timeouts import DEADLINE_S
 from zmqagents.devserver.sources import Sources
+from zmqagents.errors import ConfigError
 from zmqagents.runner.control import Footprint
+from zmqagents.runner.env_file import load_env_file
 from zmqagents.runner.footprint import stamp_of
 from zmqagents.runner.tracebacks import folded
 
@@ -50,6 +52,55 @@ async def test_file_that_was_read_counts_unless_the_application_writes_it(tmp_pa
     files = [tmp_path / name for name in (".env", "ledger.json", "generated.py")]
     footprint = Footprint(read={str(one): stamp_of(str(one)) for one in files[:2]}, written=set(map(str, files[1:])))
     assert await edits_of(tmp_path, lambda: list(map(write, files)), footprint) == [".env"]
+
+
+@pytest.mark.parametrize("name", [".env", "src/.env"])
+async def test_env_file_counts_when_it_appears(tmp_path, name):
+    assert await edits_of(tmp_path, lambda: write(tmp_path / name)) == [name]
+
+
+async def test_named_env_file_counts_also_outside_the_project(tmp_path):
+    (tmp_path / "project").mkdir()
+    edits, file = asyncio.Queue(), tmp_path / "keys"
+    watching = asyncio.create_task(Sources(tmp_path / "project", Footprint, edits.put_nowait, str(file)).watch())
+    try:
+        for text in ("A=1", "A=22"):
+            write(file, text)
+            assert await asyncio.wait_for(edits.get(), DEADLINE_S) == [file]
+    finally:
+        watching.cancel()
+        with suppress(asyncio.CancelledError):
+            await watching
+
+
+async def test_new_file_counts_in_a_listed_folder_unless_the_application_or_an_editor_has_made_it(tmp_path):
+    write(tmp_path / "faq/old.md")
+    names = ["faq/old.md", "faq/new.md", "faq/own.md", "faq/.new.md.swp", "faq/new.md~", "faq/tea/a.md", "other.md"]
+    footprint = Footprint(listed={str(tmp_path / "faq")}, written={str(tmp_path / "faq/own.md")})
+    edits = await edits_of(tmp_path, lambda: [write(tmp_path / name, "new") for name in names], footprint)
+    assert edits == ["faq/new.md", "faq/tea"]
+
+
+@pytest.fixture
+def environment(monkeypatch):
+    monkeypatch.setattr(os, "environ", {"SHELL_WINS": "shell"})
+    return os.environ
+
+
+def test_env_file_sets_neither_the_shells_variables_nor_those_of_zmqagents(tmp_path, environment):
+    text = 'KEY="a b"\r\nexport SHELL_WINS=file\r\nURL=${SHELL_WINS}/v1 # note\r\nZMQAGENTS_STATE=redis://db\r\n'
+    (tmp_path / ".env").write_bytes(text.encode("utf-8-sig"))
+    assert load_env_file(tmp_path / ".env") == ["ZMQAGENTS_STATE"]
+    del environment["PYTEST_CURRENT_TEST"]
+    assert environment == {"KEY": "a b", "SHELL_WINS": "shell", "URL": "shell/v1"}
+
+
+def test_env_file_that_is_missing_or_in_another_encoding_is_an_error(tmp_path, environment):
+    with pytest.raises(ConfigError, match="No such file"):
+        load_env_file(tmp_path / ".env")
+    (tmp_path / ".env").write_bytes("KEY=secret".encode("utf-16"))
+    with pytest.raises(ConfigError, match=r"it is not UTF-8 text$"):
+        load_env_file(tmp_path / ".env")
 
 
 async def test_bytecode_of_an_edit_within_the_same_second_is_discarded(tmp_path):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import logging
+import shlex
 import signal
 import socket
 from importlib import import_module
@@ -25,9 +26,10 @@ from zmqagents.endpoints import is_loopback, split_bind
 from zmqagents.errors import ConfigError, ZmqAgentsError
 from zmqagents.runner.control import AppSpec
 from zmqagents.runner.loading import parse_reference
+from zmqagents.state.urls import url_of
 
 
-def develop(setup: str, bind: str, app_dir: Path, *, verbose: bool) -> None:
+def develop(setup: str, bind: str, app_dir: Path, env_file: Path | None, *, verbose: bool) -> None:
     """Run until SIGINT or SIGTERM. Raises typer.Exit if it can't."""
     log_to_stderr("%(asctime)s %(levelname)s %(message)s")
     if verbose:
@@ -42,10 +44,18 @@ def develop(setup: str, bind: str, app_dir: Path, *, verbose: bool) -> None:
             )
         if not app_dir.resolve().is_relative_to(Path.cwd()):
             raise ConfigError(f"--app-dir {app_dir}: only edits below the working directory reload, so start it there")
-        application = AppSpec(setup, "zmqagents:create_distributed_runtime", str(app_dir.resolve()), verbose)
+        application = AppSpec(
+            setup,
+            "zmqagents:create_distributed_runtime",
+            str(app_dir.resolve()),
+            verbose,
+            env_file=None if env_file is None else str(env_file.resolve()),
+        )
         with importing_extra("dev-server"):  # before zmqagents.http would name its own, smaller extra
             for package in ("watchfiles", "jsonschema_rs", "sse_starlette", "uvicorn"):
                 import_module(package)
+            if env_file is not None:  # an installation for an earlier release lacks it
+                import_module("dotenv")
         if ignored := clear_environment():
             print_note(f"ignoring {', '.join(ignored)}: the development server has its own cluster and store")
         with open_project(Path.cwd()) as project, listen(host, port) as listener:
@@ -73,8 +83,6 @@ async def _serve(project: Project, application: AppSpec, host: str, listener: so
             server = DevServer(project, application, runtime, store.opened, host=host, say=print_note)
             typer.echo(f"http://{host}:{listener.getsockname()[1]}")
             print_note("open this address for the chat page and the dashboard; edits reload; Ctrl-C stops the server")
-            print_note(
-                f"store: {project.store.relative_to(project.directory)}; other commands join with"
-                f" --cluster {project.cluster} --seed {runtime.endpoint()}"
-            )
+            options = ["--cluster", project.cluster, "--seed", runtime.endpoint(), "--state", url_of(project.store)]
+            print_note(f"other commands join with {shlex.join(options)}")
             await server.run(listener, stop_requested)

@@ -19,6 +19,7 @@ from typer.core import TyperGroup
 from zmqagents._secrets import without_arguments
 from zmqagents._version import __version__
 from zmqagents.cli import approvals, jobs, state
+from zmqagents.cli.join_options import accept_join_options
 from zmqagents.cli.options import AgentArgument, AsJson, Cluster, KeyFile, MessageType, Verbose, takes_options
 from zmqagents.cli.serve import DEFAULT_BIND, ServeOptions, serve_agents
 from zmqagents.cli.session import run
@@ -29,6 +30,10 @@ from zmqagents.errors import ConfigError
 
 class _Commands(TyperGroup):
     """Masks secrets in usage errors, which repeat the argument at fault."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        accept_join_options(self)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         self._arguments = tuple(args)
@@ -83,6 +88,7 @@ Examples:
 _DEV_EXAMPLES = """\b
 Examples:
   zmqagents dev app:setup
+  zmqagents dev app:setup --env-file .env
   zmqagents dev shop.agents:setup --bind 127.0.0.1:8001
 """
 _PEERS_EXAMPLES = """\b
@@ -196,6 +202,14 @@ def dev(
         str, typer.Option(metavar="HOST:PORT", help="Where to listen, on loopback; port 0 selects a free one.")
     ] = DEFAULT_BIND,
     app_dir: AppDir = Path(),
+    env_file: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="PATH",
+            dir_okay=False,
+            help="Load this file's variables into each worker. The shell's win, and ZMQAGENTS_* are ignored.",
+        ),
+    ] = None,
     verbose: Verbose = False,
 ) -> None:
     """Develop agents: a worker that reloads on every edit, with a chat page, the HTTP API and the dashboard.
@@ -205,7 +219,7 @@ def dev(
     """
     from zmqagents.cli.dev import develop
 
-    develop(setup, bind, app_dir, verbose=verbose)
+    develop(setup, bind, app_dir, env_file, verbose=verbose)
 
 
 @app.command("run", epilog=_RUN_EXAMPLES)

@@ -16,7 +16,6 @@ from zmqagents.errors import ZmqAgentsError
 from zmqagents.state.urls import url_of
 
 DATA_DIRECTORY = ".zmqagents"
-WORKER = "worker"  # its instance id
 DRAIN_S = 0.2  # a job that is cut off continues on the next worker
 
 _HARMLESS = {VARIABLES["traces"]}
@@ -36,7 +35,7 @@ class Project:
         return {
             "cluster": self.cluster,
             "state": url_of(self.store),
-            "instance_id": WORKER,
+            "instance_id": "worker",
             "discovery": "none",
             "seeds": (),
             "broker_url": "",

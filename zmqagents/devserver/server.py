@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import secrets
+import shlex
 import socket
 from collections.abc import Callable
 from pathlib import Path
@@ -16,13 +17,16 @@ from zmqagents.dashboard.server import LOOPBACK, Dashboard
 from zmqagents.devserver.app import DevApp, DevRuntime
 from zmqagents.devserver.project import DRAIN_S, Project
 from zmqagents.devserver.sources import Sources
+from zmqagents.errors import ZmqAgentsError
 from zmqagents.http.server import serve
 from zmqagents.runner.control import AppSpec
+from zmqagents.runner.footprint import ENV_FILE
 from zmqagents.runner.process import Timeouts
 from zmqagents.runner.release import ReleasePaths
 from zmqagents.runner.reloading import ReloadingSupervisor
 from zmqagents.runner.slots import Slots
 from zmqagents.runner.tracebacks import fold_logged_tracebacks
+from zmqagents.runtime.durable.hosts.heartbeats import announce_stop_of
 
 START_TIMEOUT_S = 120.0
 SHUTDOWN_S = 1  # for requests in flight, whose worker has stopped by then
@@ -43,7 +47,10 @@ class DevServer:
         say: Callable[[str], None],
     ) -> None:
         self._say = say
-        self._verbose = application.verbose
+        self._project = project
+        self._application = application
+        self._open_store = open_store
+        self._has_named_env_file = False
         self._edited_s: float | None = monotonic()
         if not application.verbose:
             fold_logged_tracebacks()
@@ -56,8 +63,11 @@ class DevServer:
             Timeouts(START_TIMEOUT_S, DRAIN_S, None),
             before_start=lambda: self._sources.discard_bytecode(),  # noqa: PLW0108 - it doesn't exist yet
             settled=self._settled,
+            killed=self._excuse_work,
         )
-        self._sources: Sources = Sources(project.directory, lambda: self._supervisor.footprint, self._edited)
+        self._sources: Sources = Sources(
+            project.directory, lambda: self._supervisor.footprint, self._edited, application.env_file
+        )
         runtime.last_edit = lambda: self._sources.last_edit
         token = secrets.token_urlsafe(16)
         self._dashboard = Dashboard(
@@ -76,7 +86,7 @@ class DevServer:
         """Serve until the event is set, or a part fails."""
         close_requested = asyncio.Event()
         serving = create_task(
-            serve(self._app, listener, close_requested, access_log=self._verbose, shutdown_s=SHUTDOWN_S)
+            serve(self._app, listener, close_requested, access_log=self._application.verbose, shutdown_s=SHUTDOWN_S)
         )
         tasks = [create_task(work) for work in (self._supervisor.run(), self._sources.watch(), stop_requested.wait())]
         try:
@@ -98,12 +108,34 @@ class DevServer:
         self._edited_s = monotonic()
         self._supervisor.reload()
 
+    async def _excuse_work(self, instance_id: str) -> None:
+        """The next worker would count the kill as a crash, and make a job a dead letter after the third."""
+        try:
+            async with self._open_store() as (store, _):
+                await announce_stop_of(store, self._project.cluster, instance_id)
+        except ZmqAgentsError as error:
+            self._say(f"the reload counts as a crash for the jobs that were running: {error}")
+
+    def _name_unread_env_file(self) -> None:
+        """Once, and with every failed start, whose likeliest cause is a missing key."""
+        supervisor = self._supervisor
+        if self._application.env_file is not None or (self._has_named_env_file and supervisor.phase != "failed"):
+            return
+        for folder in (self._project.directory, Path(self._application.directory)):
+            file = folder / ENV_FILE
+            if file.is_file() and str(file) not in supervisor.footprint.read:
+                name = file.relative_to(self._project.directory)
+                self._say(f"the application has not read {name}; to load it, add --env-file {shlex.quote(str(name))}")
+                self._has_named_env_file = True
+                return
+
     def _settled(self) -> None:
         supervisor = self._supervisor
         edited_s = self._edited_s
         self._edited_s = None
         if supervisor.phase == "failed":
             self._say(f"{supervisor.error}\nthe application is not running; saving a file starts it again")
+            self._name_unread_env_file()
             return
         self._app.worker_started()
         inventory = supervisor.inventory
@@ -111,6 +143,7 @@ class DevServer:
         hosted = "; ".join(f"{kind}: {', '.join(names)}" for kind, names in kinds.items() if names)
         when = "restarted" if edited_s is None else f"ready in {monotonic() - edited_s:.1f} s"
         self._say(f"{when} ({hosted or 'no agents'})")
+        self._name_unread_env_file()
 
 
 def _without_job_traceback(record: logging.LogRecord) -> bool:

@@ -1,8 +1,8 @@
 """Finds the edits that need a reload.
 
-Those are edits of the project's Python files, and of the other files that the application has read while starting,
-such as ``.env`` or a prompt. Files that it writes itself don't count: a tool that saves a script would be cut off by
-the reload, and run again.
+Those are edits of the project's Python and ``.env`` files, edits of the other files that the application has read while
+starting, such as a prompt, and new files in the folders that it has listed then. Files that it writes itself don't
+count: a tool that saves a script would be cut off by the reload, and run again.
 
 ``watchfiles`` only says when to look. A request looks too, because it may arrive before the event of an earlier edit.
 """
@@ -16,11 +16,12 @@ from contextlib import aclosing, suppress
 from datetime import datetime, timezone
 from importlib.util import cache_from_source
 from pathlib import Path
+from typing import NamedTuple
 
 from watchfiles import awatch
 
 from zmqagents.runner.control import Footprint, Stamp
-from zmqagents.runner.footprint import is_tool_directory, stamp_of
+from zmqagents.runner.footprint import is_source, is_tool_directory, stamp_of
 
 QUIET_MS = 30  # an editor saves in several steps
 MAX_DELAY_MS = 300  # if files keep changing
@@ -28,16 +29,28 @@ FIRST_LOOK_MS = 1_000
 POLL_S = 0.5  # while it can't watch
 
 
+class _Scan(NamedTuple):
+    names: dict[str, set[str]]
+    """What each folder contains, without hidden files and editors' backups."""
+    stamps: dict[str, Stamp]
+    """Of the files that matter whether or not the application opens them."""
+
+
 class Sources:
     """Calls ``edited`` with the files that have changed. ``footprint`` returns that of the present worker."""
 
     def __init__(
-        self, directory: Path, footprint: Callable[[], Footprint], edited: Callable[[list[Path]], None]
+        self,
+        directory: Path,
+        footprint: Callable[[], Footprint],
+        edited: Callable[[list[Path]], None],
+        env_file: str | None = None,
     ) -> None:
         self._directory = directory
         self._footprint = footprint
         self._edited = edited
-        self._directories, self._stamps = self._scan()
+        self._env_file = env_file
+        self._names, self._stamps = self._scan()
         self._uncompiled: set[str] = set()
         self._looking = asyncio.Lock()
 
@@ -56,12 +69,12 @@ class Sources:
         """Until cancelled. Each folder is watched singly, so that a virtual environment costs no watches."""
         while True:
             try:
-                await self._watch(self._directories)
+                await self._watch(set(self._names))
             except OSError:  # a folder was deleted after the scan, or the system has no watches left
                 await asyncio.sleep(POLL_S)
             await self.look()
 
-    async def _watch(self, directories: set[Path]) -> None:
+    async def _watch(self, directories: set[str]) -> None:
         """Until the project has other folders."""
         events = awatch(
             *directories,
@@ -79,23 +92,29 @@ class Sources:
                 if changes or is_first:
                     await self.look()
                 is_first = False
-                if self._directories != directories:
+                if self._names.keys() != directories:
                     return
 
     async def look(self) -> None:
         """Report the edits since the last look, if there are any."""
         async with self._looking:
-            self._directories, stamps = await asyncio.to_thread(self._scan)
+            names, stamps = await asyncio.to_thread(self._scan)
             changed = {path for path in {*stamps, *self._stamps} if stamps.get(path) != self._stamps.get(path)}
             self._stamps = stamps
             self._uncompiled |= changed
             footprint = self._footprint()
+            for folder in footprint.listed & names.keys():
+                changed |= {str(Path(folder, name)) for name in names[folder] - self._names.get(folder, set())}
+            self._names = names
             for path, known in footprint.read.items():
                 if (stamp := stamp_of(path)) != known:
                     footprint.read[path] = stamp
                     changed.add(path)
             if edited := sorted(changed - footprint.written):
-                self._edited([Path(path).relative_to(self._directory) for path in edited])
+                self._edited([self._shortened(Path(path)) for path in edited])
+
+    def _shortened(self, path: Path) -> Path:
+        return path.relative_to(self._directory) if path.is_relative_to(self._directory) else path
 
     def discard_bytecode(self) -> None:
         """Python reuses it if the new source has the same size, and was saved within the same second."""
@@ -103,14 +122,21 @@ class Sources:
             with suppress(OSError):
                 Path(cache_from_source(self._uncompiled.pop())).unlink()
 
-    def _scan(self) -> tuple[set[Path], dict[str, Stamp]]:
-        directories = set()
-        stamps = {}
+    def _scan(self) -> _Scan:
+        scan = _Scan({}, {})
         for parent, children, files in os.walk(self._directory):
-            directories.add(Path(parent))
             children[:] = [name for name in children if not is_tool_directory(Path(parent, name))]
-            for name in files:
-                if name.endswith(".py") and not name.startswith("."):  # editors have hidden lock files
-                    path = str(Path(parent, name))
-                    stamps[path] = stamp_of(path)
-        return directories, stamps
+            scan.names[parent] = {name for name in (*children, *files) if not _is_scratch_file(name)}
+            for name in filter(is_source, files):
+                path = str(Path(parent, name))
+                scan.stamps[path] = stamp_of(path)
+        if self._env_file is not None:
+            scan.stamps[self._env_file] = stamp_of(self._env_file)
+            folder = Path(self._env_file).parent
+            if folder.is_dir():  # it may be hidden, or outside the project, and must be watched all the same
+                scan.names.setdefault(str(folder), set())
+        return scan
+
+
+def _is_scratch_file(name: str) -> bool:
+    return name.startswith((".", "#")) or name.endswith("~")

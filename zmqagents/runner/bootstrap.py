@@ -16,6 +16,7 @@ import msgspec
 
 from zmqagents._platform.children import hold_lifeline, kill_own_group
 from zmqagents.runner.control import MAX_ERROR_CHARS, START, STOP, VARIABLE, Launch, Report, encode
+from zmqagents.runner.env_file import load_env_file
 from zmqagents.runner.footprint import FootprintRecorder, preload
 from zmqagents.runner.loading import describe_error, load
 
@@ -51,6 +52,18 @@ class RunnerConnection:
         kill_own_group()
 
 
+def _wait_as_spare(runner: RunnerConnection, modules: tuple[str, ...]) -> FootprintRecorder:
+    """Prepare all that an edit of the application can't outdate. The variables come first: frameworks read them."""
+    env_file = runner.launch.application.env_file
+    ignored = [] if env_file is None else load_env_file(Path(env_file))
+    preload(modules)
+    runner.start_requested.wait()
+    if ignored:
+        sys.stderr.write(f"ignoring {', '.join(ignored)} in {env_file}: the development server has its own settings\n")
+    importlib.invalidate_caches()  # files may have been created while it waited
+    return FootprintRecorder(Path.cwd(), runner.send)
+
+
 def main() -> int:
     """Run the application, and return the exit status."""
     hold_lifeline()
@@ -61,12 +74,9 @@ def main() -> int:
     application = runner.launch.application
     directory = os.path.realpath(application.directory)  # late imports stay within this release
     recorder = None
-    if runner.launch.preload is not None:
-        preload(runner.launch.preload)
-        runner.start_requested.wait()
-        importlib.invalidate_caches()  # files may have been created while it waited
-        recorder = FootprintRecorder(Path.cwd(), runner.send)
     try:
+        if runner.launch.preload is not None:
+            recorder = _wait_as_spare(runner, runner.launch.preload)
         sys.path.insert(0, directory)
         setup, factory = load(application.setup), load(application.factory)
         from zmqagents.runner.worker import serve  # noqa: PLC0415 - imports AutoGen

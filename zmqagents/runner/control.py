@@ -35,6 +35,8 @@ class AppSpec(msgspec.Struct, frozen=True):
     verbose: bool = False
     monitored: bool = False
     """Whether to keep checking that the store is writable, which takes a write each time."""
+    env_file: str | None = None
+    """For a worker of ``zmqagents dev``: the variables to load before it imports anything else."""
 
 
 class Launch(msgspec.Struct, frozen=True):
@@ -63,14 +65,17 @@ class Footprint(msgspec.Struct):
     """Those of frameworks, which the next worker can import ahead of time."""
     read: dict[str, Stamp] = {}
     """The project's files that it has read while starting, as they were then."""
+    listed: set[str] = set()
+    """The project's folders that it has listed while starting."""
     written: set[str] = set()
-    """Those of its source and input files that it writes itself."""
+    """The files that it writes itself, if they would otherwise count as edits."""
 
     def add(self, other: Footprint) -> None:
         """Merge a later report."""
         self.inventory = other.inventory or self.inventory
         self.modules += other.modules
         self.read |= other.read
+        self.listed |= other.listed
         self.written |= other.written
 
 

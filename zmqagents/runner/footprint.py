@@ -30,6 +30,11 @@ _FRAMEWORKS = (
 )
 _TOOL_DIRECTORIES = {"__pycache__", "node_modules", "site-packages"}
 _WRITING = os.O_WRONLY | os.O_RDWR
+# They list every folder on Python's path, in search of modules and of installed packages.
+_IMPORTERS = ("importlib.", "_frozen_importlib_external.", "importlib_metadata.", "pkg_resources.")
+_SQLITE_SUFFIXES = ("", "-journal", "-shm", "-wal")  # it creates these files without an audit event
+
+ENV_FILE = ".env"
 
 
 def stamp_of(path: str) -> Stamp:
@@ -46,6 +51,11 @@ def is_tool_directory(directory: Path) -> bool:
     if directory.name.startswith(".") or directory.name in _TOOL_DIRECTORIES:
         return True
     return any(stamp_of(str(directory / marker)) for marker in ("pyvenv.cfg", "conda-meta"))
+
+
+def is_source(name: str) -> bool:
+    """Whether a file of this name matters even if the application hasn't opened it."""
+    return name == ENV_FILE or (name.endswith(".py") and not name.startswith("."))  # editors have hidden lock files
 
 
 def preload(modules: Iterable[str]) -> None:
@@ -65,6 +75,7 @@ class FootprintRecorder:
         self._send = send
         self._is_starting = True
         self._read: set[str] = set()
+        self._listed: set[str] = set()
         self._written: set[str] = set()
         self._imported: set[str] = set()
         """The application's code. A change of it is an edit, even if the application has made it."""
@@ -89,34 +100,54 @@ class FootprintRecorder:
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if event == "open":
             path, _, flags = arguments
-            is_writing = bool(flags & _WRITING)
-        elif event == "os.rename":
-            path = arguments[1]
-            is_writing = True
-        else:
-            return
-        is_descriptor = isinstance(path, int)
-        if is_descriptor or not (is_writing or self._is_starting):
-            return
-        with suppress(OSError):  # the working directory is gone; that must not fail the application's call
-            self._note(os.path.abspath(os.fsdecode(path)), is_writing=is_writing)  # noqa: PTH100 - links stay as they are
+            if flags & _WRITING:
+                self._note(self._note_write, path)
+            elif self._is_starting:
+                self._note(self._note_read, path)
+        elif event in {"os.rename", "os.link", "os.symlink"}:
+            self._note(self._note_write, arguments[1])
+        elif event == "os.mkdir":
+            self._note(self._note_write, arguments[0])
+        elif event == "sqlite3.connect":
+            self._note(self._note_database, arguments[0])
+        elif event in {"os.listdir", "os.scandir"} and self._is_starting:
+            caller = sys._getframe(1).f_globals.get("__name__")  # noqa: SLF001 - it is documented
+            if not f"{caller}.".startswith(_IMPORTERS):
+                self._note(self._note_listing, os.curdir if arguments[0] is None else arguments[0])
 
-    def _note(self, path: str, *, is_writing: bool) -> None:
-        is_source = path.endswith(".py")
-        may_be_input = is_source or self._is_starting or path in self._read
-        if not may_be_input or path in self._written or path in self._imported:
-            return
-        if not path.isprintable() or not self._is_in_project(path):  # an undecodable name has no JSON
-            return
-        if is_writing:
-            self._written.add(path)
-            self._report(Footprint(written={path}))
-        elif not is_source and path not in self._read and not Path(path).is_dir():
+    def _note(self, note: Callable[[str], None], path: Any) -> None:
+        # Neither a descriptor nor a working directory that is gone may fail the application's call.
+        with suppress(TypeError, OSError):
+            absolute = os.path.abspath(os.fsdecode(path))  # noqa: PTH100 - links stay as they are
+            if absolute.isprintable():  # an undecodable name has no JSON
+                note(absolute)
+
+    def _note_read(self, path: str) -> None:
+        is_known = path.endswith(".py") or path in self._read or path in self._written
+        if not is_known and self._is_in_project(path) and not Path(path).is_dir():
             self._read.add(path)
             self._report(Footprint(read={path: stamp_of(path)}))
 
+    def _note_listing(self, folder: str) -> None:
+        if folder not in self._listed and self._is_project_folder(folder):
+            self._listed.add(folder)
+            self._report(Footprint(listed={folder}))
+
+    def _note_write(self, path: str) -> None:
+        folder, name = os.path.split(path)
+        may_be_input = is_source(name) or self._is_starting or path in self._read or folder in self._listed
+        if may_be_input and path not in self._written and path not in self._imported and self._is_in_project(path):
+            self._written.add(path)
+            self._report(Footprint(written={path}))
+
+    def _note_database(self, path: str) -> None:
+        for suffix in _SQLITE_SUFFIXES:
+            self._note_write(path + suffix)
+
     def _is_in_project(self, file: str) -> bool:
-        folder = os.path.dirname(file)  # noqa: PTH120 - pathlib is too slow for thousands of modules
+        return self._is_project_folder(os.path.dirname(file))  # noqa: PTH120 - pathlib is too slow for all modules
+
+    def _is_project_folder(self, folder: str) -> bool:
         if folder not in self._folders:
             path = Path(folder)
             below = [one for one in (path, *path.parents) if self._directory in one.parents]

@@ -10,11 +10,12 @@ leave old classes and tasks behind.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from time import monotonic
 from typing import Literal
 
-from zmqagents.runner.control import AppSpec, Footprint, Inventory
+from zmqagents.runner.control import AppSpec, Footprint, Inventory, Stamp
+from zmqagents.runner.footprint import stamp_of
 from zmqagents.runner.process import Timeouts, WorkerProcess
 from zmqagents.runner.release import ReleasePaths
 from zmqagents.runner.slots import Slots
@@ -26,7 +27,10 @@ Phase = Literal["starting", "ready", "failed"]
 
 
 class ReloadingSupervisor(Supervisor):
-    """Calls ``before_start`` between two workers, and ``settled`` when one is ready or has failed."""
+    """Calls ``before_start`` between two workers, and ``settled`` when one is ready or has failed.
+
+    It awaits ``killed`` with the instance id of a worker that it has killed, before it starts the next.
+    """
 
     def __init__(
         self,
@@ -37,6 +41,7 @@ class ReloadingSupervisor(Supervisor):
         *,
         before_start: Callable[[], None],
         settled: Callable[[], None],
+        killed: Callable[[str], Awaitable[None]],
     ) -> None:
         super().__init__(application, release, slots, timeouts)
         self.phase: Phase = "starting"
@@ -48,8 +53,11 @@ class ReloadingSupervisor(Supervisor):
         """That of the latest worker."""
         self._before_start = before_start
         self._settled = settled
+        self._killed = killed
         self._modules: dict[str, None] = {}
         self._spare: WorkerProcess | None = None
+        self._spare_variables: Stamp = None
+        """The version of ``--env-file`` that the spare has loaded."""
 
     def reload(self) -> None:
         """Replace the worker. From now on, ``wait_until_settled`` waits for its successor."""
@@ -98,7 +106,13 @@ class ReloadingSupervisor(Supervisor):
         return worker
 
     def _live_spare(self) -> WorkerProcess:
+        env_file = self._application.env_file
+        variables = None if env_file is None else stamp_of(env_file)
+        if self._spare is not None and variables != self._spare_variables:
+            self._spare.kill()  # its frameworks have read the former values
+            self._spare = None
         if self._spare is None or self._spare.has_exited:
+            self._spare_variables = variables
             self._spare = self._spawn(0, tuple(self._modules))
         return self._spare
 
@@ -129,7 +143,10 @@ class ReloadingSupervisor(Supervisor):
         self._live_spare()
 
     async def _end(self, worker: WorkerProcess) -> None:
+        has_failed = worker.has_exited or bool(worker.report.error)  # then its work may be to blame
         worker.stop()
         await self._until_at_most(lambda: worker.has_exited, KILL_AFTER_S)
         worker.kill()
         await worker.wait()
+        if worker.status and not has_failed:
+            await self._killed(worker.instance_id)

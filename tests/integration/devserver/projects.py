@@ -36,8 +36,8 @@ class DevProject:
         assert old in text
         self.write(name, text.replace(old, new))
 
-    async def start(self):
-        command = [sys.executable, "-m", "zmqagents", "dev", "app:setup", "--bind", "127.0.0.1:0"]
+    async def start(self, *options):
+        command = [sys.executable, "-m", "zmqagents", "dev", "app:setup", "--bind", "127.0.0.1:0", *options]
         with self._log.open("w") as log:
             self.process = subprocess.Popen(command, cwd=self.folder, env=self.environment, stdout=log, stderr=log)  # noqa: ASYNC220
         [self.url] = await self.printed(r"(?m)^(http://\S+)\n")

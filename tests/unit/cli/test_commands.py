@@ -6,6 +6,7 @@ import subprocess
 import sys
 
 import pytest
+import typer
 from typer.testing import CliRunner
 
 import zmqagents
@@ -89,3 +90,20 @@ def test_invalid_setting_is_reported_and_exits_with_2(environment: dict[str, str
     result = CliRunner().invoke(app, ["peers"], env=environment)
     assert result.exit_code == 2
     assert result.stderr.startswith("ConfigError: ")
+
+
+def commands_of(group, *path):
+    for name, command in group.commands.items():
+        yield from commands_of(command, *path, name) if hasattr(command, "commands") else [((*path, name), command)]
+
+
+def test_every_command_for_a_cluster_or_store_accepts_the_options_that_dev_prints() -> None:
+    commands = commands_of(typer.main.get_command(app))
+    options = {path: {name for one in command.params for name in one.opts} for path, command in commands}
+    lacking = [path for path, names in options.items() if not {"--cluster", "--seed", "--state"} <= names]
+    assert lacking == [("dev",), ("keygen",)]
+
+
+def test_seed_without_a_store_does_not_open_the_default_store() -> None:
+    result = CliRunner().invoke(app, ["jobs", "list", "--seed", "tcp://127.0.0.1:1"], env={"ZMQAGENTS_STATE": ""})
+    assert (result.exit_code, "name it with --state" in result.output) == (2, True)

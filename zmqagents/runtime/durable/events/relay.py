@@ -166,7 +166,8 @@ class EventRelay:
             return None
         agent = latest.agent
         is_foreign = latest.runner not in (b"", self._view.own)
-        if is_foreign and await self._liveness.status_of(latest) is RunnerStatus.ALIVE:
+        status = await self._liveness.status_of(latest) if is_foreign else None
+        if status is RunnerStatus.ALIVE:
             if self._liveness.is_beyond_split(latest.runner):  # else it may be dead, and then the order must hold
                 self._let_claimed_pass(agent, place)
             return None
@@ -174,20 +175,20 @@ class EventRelay:
             return None
         with ExitStack() as attempt:
             attempt.callback(self._liveness.release, agent)
-            swap = await self._claim(latest)
+            swap = await self._claim(latest, is_orphan=status is RunnerStatus.LOST)
             if not swap.applied and swap.latest is not None:  # its holder may only have released it once more
                 return None
             reservation.push(attempt.pop_all())
             return swap
 
-    async def _claim(self, message: DurableMessage) -> Swap:
+    async def _claim(self, message: DurableMessage, *, is_orphan: bool) -> Swap:
+        """An orphan may be to blame for the loss of its holder. A holder that was being stopped leaves no orphans."""
         try:
             event = event_of(message)
         except (ValueError, DecodeError) as error:
             return await self.dead_letter(message, f"its record can't be read: {error}")
         if message.runner == self._view.own:
             self._audit.report(message)
-        is_orphan = message.runner not in (b"", self._view.own)
         if message.crashes >= MAX_CRASHES or message.failures >= MAX_REPORTED_LOSSES:
             [receipt] = await self._store.store.get_records([RECEIPT.of(message.agent) + base_of(event.token or "")])
             return await (self.dead_letter(message, POISON) if receipt is None else self._store.swap(message, None))

@@ -545,6 +545,18 @@ async def live_clusters(store: GroupCommit) -> list[str]:
     return sorted(clusters)
 
 
+async def announce_stop_of(store: GroupCommit, cluster: str, instance_id: str) -> None:
+    """As ``Liveness.announce_stop``, for a supervisor that has killed a worker whose event loop was blocked."""
+    async for page in by_prefix(store.list_records, HEARTBEAT.prefix, _PAGE):
+        for record in page:
+            with suppress(msgspec.DecodeError):  # the claim
+                heartbeat = msgspec.msgpack.decode(record.header, type=StoreHeartbeat)
+                has_ended = heartbeat.stopping or record.due_ms < heartbeat.written_ms
+                if (heartbeat.cluster, heartbeat.instance_id) == (cluster, instance_id) and not has_ended:
+                    stopping = _record_of(replace(heartbeat, stopping=True), record.due_ms)
+                    await store.transact([Transaction([Write(record.key, record.version, stopping)])])
+
+
 async def may_have_unindexed_writers(store: GroupCommit) -> bool:
     """Whether a process of a release before 0.5.0 has a heartbeat that it has not ended. It may only be frozen."""
     async for page in by_prefix(store.list_records, HEARTBEAT.prefix, _PAGE, ends_at_short_page=True):

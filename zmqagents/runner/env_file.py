@@ -1,0 +1,28 @@
+"""The file of ``zmqagents dev --env-file``."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from zmqagents.errors import ConfigError
+
+_RESERVED = "ZMQAGENTS_"  # the file may be meant for production, and would point the worker at its store
+
+
+def load_env_file(path: Path) -> list[str]:
+    """Set the variables that aren't set yet, and return the names of those that are ignored. Raises ConfigError."""
+    from dotenv import load_dotenv  # noqa: PLC0415 - only the dev server has it
+
+    inherited = set(os.environ)
+    try:
+        with path.open(encoding="utf-8-sig") as file:  # Notepad may write a byte order mark
+            load_dotenv(stream=file)
+    except OSError as error:
+        raise ConfigError(f"--env-file {path}: {error.strerror}") from None
+    except ValueError:  # as for UTF-16, which is what PowerShell's `>` writes; its message would quote secrets
+        raise ConfigError(f"--env-file {path}: it is not UTF-8 text") from None
+    ignored = sorted(name for name in os.environ.keys() - inherited if name.startswith(_RESERVED))
+    for name in ignored:
+        del os.environ[name]
+    return ignored
