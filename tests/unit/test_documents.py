@@ -22,7 +22,7 @@ DOCUMENTS = sorted(
 LINE = 120
 PAGES = sorted((ROOT / "docs").glob("*.md"))
 MAX_PAGES = 35
-MAX_WORDS = 32_000
+MAX_PROSE_WORDS = 28_000
 # The version, an alias for programs of 0.1.0, and what zmqagents.state exports for the rest of the package.
 UNDOCUMENTED = {"__version__", "Figures", "OUTCOMES_KEPT_S", "default_url", "describe_store", "file_of", "open_store"}
 
@@ -61,7 +61,7 @@ def test_links_of_a_document_lead_to_files_and_headings_that_exist(document: Pat
 
 def test_manual_stays_within_its_page_and_word_limits() -> None:
     assert len(PAGES) <= MAX_PAGES
-    assert sum(len(page.read_text().split()) for page in PAGES) <= MAX_WORDS, "as counted by wc -w docs/*.md"
+    assert sum(len(prose(page).split()) for page in PAGES) <= MAX_PROSE_WORDS
 
 
 def test_pages_that_source_files_mention_exist() -> None:
