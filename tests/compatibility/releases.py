@@ -7,6 +7,7 @@ from contextlib import closing
 
 import pytest
 
+from tests.cache import cached
 from tests.integration.processes import ROOT
 from tests.requirements import require
 from tests.timeouts import DEADLINE_S
@@ -17,6 +18,8 @@ RELEASES = {"0.1.0": "5ab7fc7", "0.2.0": "e8de1f9", "0.3.0": "093f5914", "0.4.0"
 
 ONLY_IN_SOAKS = {"0.2.0"}  # its jobs and stored work have tests of their own
 PRERELEASE = "f3eb68a"  # claims wire protocol 1, but encodes frames differently
+# The latest Pydantic AI that a release works with. 0.4.0 wraps a method to which 2.84 passes another argument.
+LAST_PYDANTIC_AI = {"0.4.0": "2.82.0"}
 
 
 def each_release():
@@ -40,6 +43,17 @@ def with_current_tests(commit, folder):
     return folder
 
 
+def link_pydantic_ai(version, source):
+    """Put that version of Pydantic AI beside the package, from where its programs import first."""
+
+    def install(folder):
+        pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-deps", "--no-compile", "--target", folder]
+        subprocess.run([*pip, f"pydantic-ai-slim=={version}", f"pydantic-graph=={version}"], check=True)
+
+    for entry in cached(f"pydantic-ai-alone-{version}", install).glob("pydantic_*"):
+        (source / entry.name).symlink_to(entry)
+
+
 def shared(tmp_path_factory, extract, version):
     """The folder that ``extract`` fills once for all parallel test processes, which then also share its bytecode."""
     base = tmp_path_factory.getbasetemp()
@@ -48,6 +62,8 @@ def shared(tmp_path_factory, extract, version):
         if not (folder / "zmqagents").exists():
             folder.mkdir(exist_ok=True)
             extract(RELEASES[version], folder)
+            if version in LAST_PYDANTIC_AI:
+                link_pydantic_ai(LAST_PYDANTIC_AI[version], folder)
     return folder
 
 
