@@ -80,7 +80,7 @@ async def test_reloaded_page_shows_the_whole_answer_and_can_approve_a_refund(bac
         browser = await playwright.chromium.launch(executable_path=require_tool("chromium"), args=["--no-sandbox"])
         page, errors = await browser.new_page(), []
         page.on("pageerror", lambda error: errors.append(str(error)))
-        messages = page.get_by_role("log").locator("p.message, .request p")
+        messages = page.get_by_role("log").locator(".message, .request p")
         await page.goto(backend.url)
         await page.get_by_label("Message").fill(question)
         await page.get_by_role("button", name="Send").dblclick()

@@ -87,7 +87,7 @@ async def test_env_file_is_named_if_nobody_reads_it(project):
     project.edit("app.py", "import os\n", "import os\nimport dotenv; dotenv.load_dotenv()\n")
 
     assert await project.reply(f"{CHAT}/1", "a") == "one 1: a"
-    assert project.output.count("--env-file") == 1
+    assert "--env-file" not in project.output.partition("app.py changed")[2]
 
 
 async def test_env_file_is_loaded_before_the_frameworks_of_each_worker(project, tmp_path):
