@@ -20,6 +20,7 @@ from zmqagents.errors import InvalidAnswerError, JobError, StoreError
 from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.durable.store.schema import MESSAGE, key_of
 from zmqagents.runtime.durable.store.storage import message_of
+from zmqagents.state.chunks import digests_in
 from zmqagents.state.store import OUTCOMES_KEPT_S
 
 TRANSIENT = (DeliveryError, StoreError, UndeliverableException)
@@ -187,7 +188,7 @@ class Oracle(logging.Handler):
                 self._message_written(process, key, record)
         for change in transaction.changes:
             if change.value:
-                self._state_written(change.key, json.loads(change.value).get("ids", []))
+                self._state_written(change.key, _ids_in(change.value))
         for key, _, _ in transaction.writes:
             if (message := self.messages.get(key)) is not None and message.kind is Kind.JOB:
                 self._check_atomic(message)
@@ -198,7 +199,7 @@ class Oracle(logging.Handler):
         self.messages.update((record.key, message_of(record)) for record in records)
         self._event_bodies.update((key, one.body) for key, one in self.messages.items() if one.kind is Kind.EVENT)
         self.effects.clear()
-        self.effects.update((key, json.loads(value).get("ids", [])) for key, _, value in rows if value)
+        self.effects.update((key, _ids_in(value)) for key, _, value in rows if value)
         for message in self.messages.values():
             if message.kind is Kind.JOB:
                 self._check_atomic(message)
@@ -275,6 +276,11 @@ class Oracle(logging.Handler):
         place = f" in {Path(frames[-1].filename).name}:{frames[-1].name}" if frames else ""
         self._kernel.show("".join(traceback.format_exception(error, limit=sys.maxsize)))
         self.check(False, f"unhandled {type(error).__name__}{place}", str(error))
+
+
+def _ids_in(state):
+    """The effects that a stored state lists. Only a long conversation is stored in chunks, and it lists none."""
+    return [] if digests_in(state) else json.loads(state).get("ids", [])
 
 
 def _names_of(job):
