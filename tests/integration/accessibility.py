@@ -16,12 +16,15 @@ def install(folder):
 
 
 async def contrast_violations(page):
-    """One line for each element whose text has less contrast than WCAG AA demands."""
+    """One line for each element whose text has less contrast than WCAG AA demands, in either colour scheme."""
     folder = await asyncio.to_thread(cached, f"axe-core-{VERSION}", install)
     # Evaluated, because the pages' security policy forbids a script element with this content.
     await page.evaluate((folder / "node_modules/axe-core/axe.min.js").read_text())
-    results = await page.evaluate("axe.run({runOnly: ['color-contrast'], preload: false})")
-    assert results["passes"] or results["violations"], "axe found no text"
-    return [
-        f"{node['target']}: {node['any'][0]['message']}" for rule in results["violations"] for node in rule["nodes"]
-    ]
+    found = []
+    for scheme in ("dark", "light"):
+        await page.emulate_media(color_scheme=scheme)
+        results = await page.evaluate("axe.run({runOnly: ['color-contrast'], preload: false})")
+        assert results["passes"] or results["violations"], "axe found no text"
+        nodes = [node for rule in results["violations"] for node in rule["nodes"]]
+        found += (f"{scheme}, {node['target']}: {node['any'][0]['message']}" for node in nodes)
+    return found

@@ -334,9 +334,7 @@ async def test_page_has_enough_contrast_and_fits_a_phone(reader):
 
 
 async def check_appearance(page):
-    for scheme in ("light", "dark"):
-        await page.emulate_media(color_scheme=scheme)
-        for width in (360, 1200):
-            await page.set_viewport_size({"width": width, "height": 1600})  # axe skips what is scrolled out of view
-            assert await contrast_violations(page) == []
-            assert await page.locator(".log, .panel").evaluate("area => area.scrollWidth - area.clientWidth") == 0
+    for width in (360, 1200):
+        await page.set_viewport_size({"width": width, "height": 1600})  # axe skips what is scrolled out of view
+        assert await contrast_violations(page) == []
+        assert await page.locator(".log, .panel").evaluate("area => area.scrollWidth - area.clientWidth") == 0

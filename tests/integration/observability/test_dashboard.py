@@ -17,6 +17,7 @@ from playwright.async_api import Page, Request, async_playwright, expect
 
 from tests import phases
 from tests.effort import soak
+from tests.integration.accessibility import contrast_violations
 from tests.integration.analysts import Analyst, Ask
 from tests.integration.clusters import Cluster, within
 from tests.integration.processes import DEADLINE_S, ROOT, Launch, Program
@@ -96,6 +97,7 @@ async def test_page_reports_problems(cluster: Cluster, launch: Launch, page: Pag
     await expect(told).to_contain_text("browser fails", timeout=SHOWN_MS)
     await expect(told).to_contain_text("TimeoutError")
     await expect(page.locator("table.calls .hot").first).to_have_text("TimeoutError", timeout=SHOWN_MS)
+    assert await contrast_violations(page) == []
 
     await programs["store"].tell("block", ms=8_000)
     await expect(told).to_contain_text("store is blocked", timeout=SHOWN_MS)
@@ -179,6 +181,7 @@ async def test_operator_deals_with_what_was_stored_before_the_page_opened(cluste
     await expect(page.locator(".cause")).to_contain_text(f"ConnectionError: {markup}\nin step charge")
     await expect(page.locator(".history .step")).to_contain_text("failed")
     assert await page.locator("main img").count() == 0
+    assert await contrast_violations(page) == []
 
     await act("Resume", "Resume job")
     await expect(page.locator("dl")).to_contain_text("signal 'shipped'")
@@ -188,6 +191,7 @@ async def test_operator_deals_with_what_was_stored_before_the_page_opened(cluste
     await expect(page.locator(".request pre")).to_contain_text(markup)
     await act("Approve", "Approve request", user="ann")
     await expect(page.get_by_role("dialog")).to_contain_text("'ann' has made this request")
+    assert await contrast_violations(page) == []
     await page.keyboard.press("Escape")
     await act("Approve", "Approve request", user="bob")
     assert await within(job.result()) == repr((2**63 - 1, True))
@@ -197,6 +201,7 @@ async def test_operator_deals_with_what_was_stored_before_the_page_opened(cluste
     await page.get_by_role("link", name="Runs").click()
     await expect(page.locator("tbody tr")).to_have_count(2)
     assert await page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+    assert await contrast_violations(page) == []
     await page.get_by_label("Contains").fill("HUNG")
     await page.keyboard.press("Enter")
     await expect(page.locator("tbody tr")).to_have_count(1)
@@ -242,6 +247,7 @@ async def test_job_shows_its_warning_and_what_a_retry_repeats(cluster, page, tmp
     await page.keyboard.press("Escape")
     await page.get_by_role("link", name="o-17").click()
     await expect(page.locator(".warning")).to_have_text(warning)
+    assert await contrast_violations(page) == []
 
 
 async def test_hidden_page_stops_polling_until_it_is_visible_again(page: Page) -> None:

@@ -12,6 +12,7 @@ import pytest
 from playwright.async_api import Page, Route, async_playwright, expect
 
 from tests import phases
+from tests.integration.accessibility import contrast_violations
 from tests.requirements import require_tool
 from zmqagents.dashboard.feed import ClusterSample, ProcessSample
 from zmqagents.dashboard.server import STATIC
@@ -63,8 +64,10 @@ async def show() -> AsyncIterator[Show]:
             return page
 
         yield shown
+        violations = await contrast_violations(page)
         await browser.close()
     assert errors == []
+    assert violations == []
 
 
 def stats(second: int, handled: Iterable[StatsRow], process: str = "field", **more: Any) -> Stats:

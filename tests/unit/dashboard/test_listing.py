@@ -12,7 +12,7 @@ from zmqagents.runtime.durable.core import transitions as t
 from zmqagents.runtime.durable.core.message import DAY_MS, DurableMessage, JobReference, Kind, Wait
 from zmqagents.runtime.durable.store.schema import backlog_of, markers_of
 from zmqagents.runtime.durable.store.storage import record_of, versioned
-from zmqagents.runtime.inspection import listing
+from zmqagents.runtime.inspection import listing, queue_order
 from zmqagents.runtime.inspection.reports import ListRequest
 from zmqagents.state import open_store
 from zmqagents.state.records import MAX_NUMBER, StoredRecord, Transaction, Write
@@ -77,7 +77,7 @@ async def ids(store, subject="runs", **more):
 
 @pytest.mark.parametrize("seed", range(30))
 async def test_queue_is_read_backwards_whatever_its_gaps_and_ties(seed, monkeypatch):
-    monkeypatch.setattr(listing, "PAGE", 4)
+    monkeypatch.setattr(queue_order, "PAGE", 4)
     draw = random.Random(seed)
     times = []
     for _ in range(draw.randrange(8)):
@@ -86,9 +86,42 @@ async def test_queue_is_read_backwards_whatever_its_gaps_and_ties(seed, monkeypa
     records = [StoredRecord(f"k{number}", 1, "q", due_ms, b"") for number, due_ms in enumerate(times)]
     store = CountingStore(records)
     expected = sorted(records, key=lambda one: (-one.due_ms, one.key))
-    assert [one async for one in listing.backwards(store, "q", (MAX_NUMBER, ""))] == expected
+    assert [one async for one in queue_order.backwards(store, "q", (MAX_NUMBER, ""))] == expected
     for index, last in list(enumerate(expected))[::7]:
-        assert [one async for one in listing.backwards(store, "q", (last.due_ms, last.key))] == expected[index + 1 :]
+        assert [one async for one in queue_order.backwards(store, "q", (last.due_ms, last.key))] == expected[
+            index + 1 :
+        ]
+
+
+def finished_with(retentions_ms, seed):
+    """A job per retention, latest first. Each has finished at some time within its retention."""
+    draw = random.Random(seed)
+    times = [(NOW_MS - draw.randrange(retention_ms), retention_ms) for retention_ms in retentions_ms]
+    jobs = [phases.succeeded(job(str(number), retention_ms=ms), at_ms) for number, (at_ms, ms) in enumerate(times)]
+    return sorted(jobs, key=lambda one: (-one.changed_ms, one.key))
+
+
+@pytest.mark.parametrize(
+    "retentions_ms",
+    [
+        pytest.param([60_000 * minutes for minutes in range(1, 900)], id="few jobs, each with its own"),
+        pytest.param([DAY_MS] * 5_000 + [365 * DAY_MS], id="one lasts longer"),
+        pytest.param([DAY_MS] * 5_000 + [3_600_000] * 30, id="some expire sooner"),
+        pytest.param([60_000, 3_600_000, DAY_MS, 7 * DAY_MS, 30 * DAY_MS] * 1_500, id="five are common"),
+    ],
+)
+@pytest.mark.parametrize("limit", [50, 500])
+async def test_finished_runs_are_listed_by_time_whatever_their_retention(retentions_ms, limit):
+    jobs = finished_with(retentions_ms, seed=limit)
+    assert await ids(CountingStore(records_of(jobs)), state="succeeded", limit=limit) == [one.id for one in jobs]
+
+
+@pytest.mark.parametrize("seed", range(5))
+async def test_each_run_is_listed_once_when_a_long_queue_has_more_retentions_than_lanes(seed):
+    draw = random.Random(seed)
+    jobs = finished_with([draw.choice([DAY_MS, draw.randrange(1, 30 * DAY_MS)]) for _ in range(3_000)], seed)
+    listed = await ids(CountingStore(records_of(jobs)), state="succeeded", limit=draw.choice([37, 500]))
+    assert sorted(listed) == sorted(one.id for one in jobs)
 
 
 async def test_pages_add_up_to_each_list(engine_url, monkeypatch):
@@ -102,7 +135,7 @@ async def test_pages_add_up_to_each_list(engine_url, monkeypatch):
         job("delayed", at_ms=later_ms),
         phases.suspended(job("waiting", at_ms=past_ms), Wait("signal", "go", past_ms), past_ms),
         phases.after(job("blocked", at_ms=past_ms), t.NoCapableHost(None, later_ms), now_ms=past_ms),
-        phases.succeeded(job("done"), past_ms + 1),
+        phases.succeeded(job("done", retention_ms=90 * DAY_MS), past_ms + 1),
         phases.succeeded(job("child", "other/1", parent=parent), past_ms + 2),
         phases.after(job("dead"), t.GivenUp("its payload can't be read"), now_ms=past_ms + 3),
         failed("failed", "shop/2", past_ms + 4),

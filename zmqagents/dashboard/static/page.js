@@ -35,9 +35,8 @@ class Curve {
     const width = this.element.clientWidth;
     if (!width) return;
     if (!this.plot) {
-      const colour = style(this.colour);
       const series = this.names.map((_, place) => ({
-        stroke: place ? style("--faint") : colour, width: 1.5, fill: place || this.names.length > 1 ? undefined : `${colour}22`, points: { show: false },
+        stroke: () => style(place ? "--faint" : this.colour), width: 1.5, fill: this.names.length > 1 ? undefined : () => `${style(this.colour)}22`, points: { show: false },
       }));
       const options = {
         width, height: 34, padding: [2, 0, 2, 0], legend: { show: false }, series: [{}, ...series],
@@ -74,7 +73,7 @@ export class Page {
       calls: curve(["calls"], "--accent"), events: curve(["events"], "--accent"), times: curve(["median", "high"], "--accent"),
       failures: curve(["failures"], "--bad"), running: curve(["running"], "--accent"), waiting: curve(["waiting"], "--warn"),
     };
-    matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => location.reload());
+    matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => redraw()); // a canvas has no style sheet
   }
 
   // The URL's fragment selects a list, an agent or a job; without one, the page shows the cluster.

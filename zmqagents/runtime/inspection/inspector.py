@@ -21,7 +21,7 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.durable.execution.steps import StepRunner
-from zmqagents.runtime.inspection import listing, stored
+from zmqagents.runtime.inspection import stored
 from zmqagents.runtime.inspection.reports import (
     HandlerReport,
     Inspection,
@@ -130,7 +130,11 @@ class Inspector:
         """The handler of ``INSPECT``. Raises StoreError."""
         if not request.stored:
             return Inspection(live=self._live(request.agent, request.job))
-        return Inspection() if self._store is None else await listing.read(self._store, request)
+        if self._store is None:
+            return Inspection()
+        from zmqagents.runtime.inspection import listing  # noqa: PLC0415 - most processes are never inspected
+
+        return await listing.read(self._store, request)
 
     def _live(self, agent: AgentKey, job: str | None) -> LiveReport:
         now_s, running = monotonic(), self._runs.running(agent)

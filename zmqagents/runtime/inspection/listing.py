@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable
-from contextlib import AsyncExitStack, aclosing, suppress
+from contextlib import aclosing, suppress
 from functools import partial
 from typing import NamedTuple, TypeAlias
 
 import msgspec
 
-from zmqagents.runtime.durable.core.message import DAY_MS, DurableMessage, Kind
-from zmqagents.runtime.durable.core.transitions import DEAD_LETTER_RETENTION_MS
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.approvals import is_open, read_requests
 from zmqagents.runtime.durable.store.schema import (
     APPROVALS,
@@ -30,8 +29,9 @@ from zmqagents.runtime.durable.store.schema import (
     blocked_queue_of,
     queue_of,
 )
-from zmqagents.runtime.durable.store.storage import PAGE, START, MessageStore, Position, message_of
+from zmqagents.runtime.durable.store.storage import PAGE, START, MessageStore, message_of
 from zmqagents.runtime.inspection import stored
+from zmqagents.runtime.inspection.queue_order import LATEST, forwards, latest_first
 from zmqagents.runtime.inspection.reports import (
     Cursor,
     Inspection,
@@ -51,8 +51,7 @@ BYTES_PER_COST = 2_048  # of states and requests, which limits a page to about 4
 LARGE_PAGE = 32  # records or rows that are read with their contents
 
 _FINISHED_STATES = ("succeeded", "failed", "cancelled")
-# Finished messages are queued by their expiry. This aligns dead letters with jobs that have the default retention.
-_EXPIRY_OFFSETS_MS = {FINISHED.name: 0, OWNED.name: 0, DEAD.name: DEAD_LETTER_RETENTION_MS - DAY_MS}
+_ENDED = "ended"  # a part; the cursors of the part "finished" of release 0.4.0 hold a time of expiry
 
 
 class _Scanned(NamedTuple):
@@ -65,7 +64,6 @@ class _Scanned(NamedTuple):
 
 
 _Scan: TypeAlias = AsyncGenerator[_Scanned, None]
-_Records: TypeAlias = AsyncGenerator[StoredRecord, None]
 
 
 async def read(store: GroupCommit, request: InspectRequest) -> Inspection:
@@ -177,22 +175,23 @@ def _parts_for(request: ListRequest) -> list[str]:
     if request.subject == "schedules":
         return ["later", "due", "rows"]
     if request.subject == "dead":
-        return ["finished"]
+        return [_ENDED]
     if request.state in ("finished", "cancelled"):  # a cancelled job is pending while it cleans up
-        return ["finished", "due", "later"]
+        return [_ENDED, "due", "later"]
     if request.state in _FINISHED_STATES:
-        return ["finished"]
+        return [_ENDED]
     if request.state == "running":
         return ["due"]
     if request.state == "waiting":  # such a job is due at its deadline
         return ["later", "due"]
-    return ["due", "later"] if request.state == "queued" else ["due", "later", "finished"]
+    return ["due", "later"] if request.state == "queued" else ["due", "later", _ENDED]
 
 
 def _scan_part(store: GroupCommit, request: ListRequest, part: str, after: Cursor | None, split_ms: int) -> _Scan:
     after_key = "" if after is None else after.key
-    if part == "finished":
-        return _finished(store, [DEAD.name] if request.subject == "dead" else [*_EXPIRY_OFFSETS_MS], after)
+    if part == _ENDED:
+        queues = [DEAD.name] if request.subject == "dead" else [FINISHED.name, OWNED.name, DEAD.name]
+        return _finished(store, queues, after)
     if part in ("due", "later"):
         return _pending(store, request, after or Cursor(part, split_ms=split_ms))
     if part == "rows":
@@ -234,7 +233,7 @@ async def _pending(store: RecordStore, request: ListRequest, after: Cursor) -> _
         async for queue in _queues_of(store, agent_type, resumed, with_backlogs=with_backlogs):
             position = (after.time, after.key) if queue == resumed else first
             yield _Scanned(Cursor(after.part, agent_type, queue, *position, after.split_ms), None, QUERY_COST)
-            async for record in _forwards(store, queue, position, last_ms):
+            async for record in forwards(store, queue, position, last_ms):
                 cursor = Cursor(after.part, agent_type, queue, record.due_ms, record.key, after.split_ms)
                 yield _Scanned(cursor, message_of(record))
 
@@ -258,15 +257,6 @@ async def _queues_of(
         after = markers[-1].key
 
 
-async def _forwards(store: RecordStore, queue: str, after: Position, last_ms: int) -> _Records:
-    while page := await store.queued_records(queue, after, PAGE):
-        for record in page:
-            if record.due_ms > last_ms:
-                return
-            yield record
-        after = page[-1].due_ms, page[-1].key
-
-
 async def _blocked(store: GroupCommit) -> _Scan:
     """Its cursors only mark where a count may stop."""
     if not store.has_records:
@@ -274,7 +264,7 @@ async def _blocked(store: GroupCommit) -> _Scan:
     async for agent_type in stored.agent_types(store, ""):
         cursor = Cursor("later", agent_type)
         yield _Scanned(cursor, None, QUERY_COST)
-        async for record in _forwards(store, blocked_queue_of(agent_type), START, MAX_NUMBER):
+        async for record in forwards(store, blocked_queue_of(agent_type), START, MAX_NUMBER):
             yield _Scanned(cursor, message_of(record))
 
 
@@ -294,71 +284,12 @@ async def _due_since(store: GroupCommit) -> dict[str, str]:
 
 
 async def _finished(store: GroupCommit, queues: list[str], after: Cursor | None) -> _Scan:
-    """Merges the queues, from the latest expiry backwards."""
     if not store.has_records:
         return
-    async with AsyncExitStack() as stack:
-        readers: dict[str, _Records] = {}
-        for queue in queues:
-            position = (MAX_NUMBER, "") if after is None else (after.time + _EXPIRY_OFFSETS_MS[queue], after.key)
-            readers[queue] = await stack.enter_async_context(aclosing(backwards(store, queue, position)))
-        heads = [record for reader in readers.values() if (record := await anext(reader, None)) is not None]
-        while heads:
-            record = min(heads, key=lambda one: (_EXPIRY_OFFSETS_MS[one.queue] - one.due_ms, one.key))
-            cursor = Cursor("finished", time=record.due_ms - _EXPIRY_OFFSETS_MS[record.queue], key=record.key)
-            is_message = record.key.startswith(MESSAGE.prefix)  # mailboxes and pins are owned, too
-            yield _Scanned(cursor, message_of(record) if is_message else None)
-            heads.remove(record)
-            if (following := await anext(readers[record.queue], None)) is not None:
-                heads.append(following)
-
-
-async def backwards(store: RecordStore, queue: str, after: Position) -> _Records:
-    """A queue by falling due time and, within a millisecond, by rising key, continuing after this position.
-
-    A store reads only forwards. So this reads windows of time that end where the last one began, and fits their
-    length to the density of the records.
-    """
-    end_ms = after[0]
-    if end_ms < 0:
-        return
-    async for record in _forwards(store, queue, after, end_ms):
-        yield record
-    span_ms = end_ms  # most queues fit into one page
-    while end_ms > 0:
-        start_ms = max(end_ms - span_ms, 0)
-        page = await store.queued_records(queue, (start_ms, ""), PAGE)
-        window = [record for record in page if record.due_ms < end_ms]
-        if len(window) < PAGE:
-            for record in sorted(window, key=lambda one: (-one.due_ms, one.key)):
-                yield record
-            end_ms = start_ms
-            span_ms *= 2 if len(window) < PAGE // 2 else 1
-            if not window:  # skip a gap in one go
-                end_ms = await _latest_due_ms(store, queue, end_ms) + 1
-        elif span_ms > 1:  # the window has more than a page
-            end_ms = await _latest_due_ms(store, queue, end_ms) + 1
-            span_ms = max(min(span_ms, window[-1].due_ms - window[0].due_ms) // 2, 1)
-        else:  # even this one millisecond has
-            async for record in _forwards(store, queue, (start_ms, ""), start_ms):
-                yield record
-            end_ms = start_ms
-
-
-async def _latest_due_ms(store: RecordStore, queue: str, end_ms: int) -> int:
-    """The latest due time before ``end_ms``, by bisection; -1 if there is none."""
-    found_ms = -1
-    probe_ms = 0
-    stride_ms = DAY_MS  # ``end_ms`` may be thousands of years beyond the last record
-    while probe_ms < end_ms:
-        records = await store.queued_records(queue, (probe_ms, ""), 1)
-        if records and records[0].due_ms < end_ms:
-            found_ms = records[0].due_ms
-        else:
-            end_ms = probe_ms
-        probe_ms = found_ms + min(max((end_ms - found_ms) // 2, 1), stride_ms)
-        stride_ms *= 4
-    return found_ms
+    position, lanes = (LATEST, ()) if after is None else ((after.time, after.key), after.lanes)
+    async with aclosing(latest_first(store, queues, position, lanes)) as finished:
+        async for one in finished:
+            yield _Scanned(Cursor(_ENDED, time=one.time_ms, key=one.key, lanes=one.lanes), one.message)
 
 
 # -- reminders as rows, and requests -------------------------------------------------------------------------------

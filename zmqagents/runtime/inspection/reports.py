@@ -14,6 +14,7 @@ from zmqagents._text import MAX_TEXT_CHARS
 
 Text = Annotated[str, Meta(max_length=MAX_TEXT_CHARS)]
 Time = Annotated[int, Meta(gt=-(1 << 52), lt=1 << 52)]
+Lanes = Annotated[tuple[tuple[str, Time], ...], Meta(max_length=32)]
 
 NOT_RETRIED = "failed, not retried"  # the status of a step that has run, but whose result can't be stored
 
@@ -28,6 +29,8 @@ class Cursor(Struct, frozen=True, array_like=True):
     key: str = ""
     split_ms: Time = 0
     """The time that divides pending messages into due and later ones, on all pages of the listing."""
+    lanes: Lanes = ()
+    """The queues and retentions that a listing of finished messages merges; see ``queue_order.py``."""
 
 
 class ListRequest(Struct, omit_defaults=True):
