@@ -44,6 +44,7 @@ from zmqagents.conversations.messages import (
     unstreamed_message,
 )
 from zmqagents.conversations.objects import setting
+from zmqagents.conversations.turn import digest_of
 
 T = TypeVar("T")
 
@@ -146,9 +147,13 @@ class _TurnParts:
                 yield TextDelta("", source)
             self._streaming.add(source)
             yield TextDelta(event.content, source)
-        elif isinstance(event, BaseChatMessage | ThoughtEvent) and not has_streamed and shows_dialogue():
-            yield unstreamed_message(text_of(event) if isinstance(event, BaseChatMessage) else event.content, source)
-        elif isinstance(event, BaseChatMessage | ToolCallRequestEvent):
+        elif isinstance(event, BaseChatMessage | ThoughtEvent) and shows_dialogue():
+            text = text_of(event) if isinstance(event, BaseChatMessage) else event.content
+            # A team may relay a replayed message after the tool has got its answer, when `emit` would let it pass.
+            is_repeat = self._turn.note_sent(f"message {source} {digest_of(text)}")
+            if not has_streamed and not is_repeat:
+                yield unstreamed_message(text, source)
+        if isinstance(event, BaseChatMessage | ToolCallRequestEvent):
             self._streaming.discard(source)
 
 

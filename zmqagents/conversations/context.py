@@ -195,14 +195,18 @@ class TurnContext:
             await self._send(part)
         return None
 
-    def _note_tool_part(self, part: ToolCall | ToolResult) -> bool:
-        """Returns whether the paused turn that this one continues has streamed the part."""
-        name = f"{type(part).__name__} {part.name} {part.id}"
+    def note_sent(self, name: str) -> bool:
+        """Count a part by its name. Returns whether the paused turn that this one replays has streamed it."""
         is_repeat = self._sent_earlier[name] > 0
         if is_repeat:
             self._sent_earlier[name] -= 1
         else:
             self.notes.sent.append(name)
+        return is_repeat
+
+    def _note_tool_part(self, part: ToolCall | ToolResult) -> bool:
+        """Returns whether the paused turn that this one continues has streamed the part."""
+        is_repeat = self.note_sent(f"{type(part).__name__} {part.name} {part.id}")
         if isinstance(part, ToolResult) and part.is_error:
             self.tool_errors.add(part.result)
         elif isinstance(part, ToolResult):

@@ -54,24 +54,55 @@ async def test_reader_learns_of_a_restart_although_the_first_part_only_begins_a_
     assert [(part.message, part.restarted) async for part in turn.parts(after=2)] == [(TextDelta("Hi"), True)]
 
 
-async def test_answer_to_a_tool_does_not_repeat_what_the_team_has_said(there, in_dev):
+@pytest.mark.parametrize("thought", [None, "Let me ask."])
+@pytest.mark.parametrize("streams", [False, True], ids=["whole", "streamed"])
+async def test_answer_to_a_tool_does_not_repeat_what_the_team_has_said(there, in_dev, streams, thought):
     async def publish() -> str:
         return await ask("Publish?")
 
     def team():
         calls = [FunctionCall("1", "{}", "publish")]
-        reply = CreateResult(finish_reason="stop", content=calls, usage=RequestUsage(1, 1), cached=False)
+        reply = CreateResult(
+            finish_reason="stop", content=calls, usage=RequestUsage(1, 1), cached=False, thought=thought
+        )
         client = ReplayChatCompletionClient([reply])
         client.model_info["function_calling"] = True
-        writer = AssistantAgent("writer", ReplayChatCompletionClient(["Roses."]))
-        return RoundRobinGroupChat([writer, AssistantAgent("editor", client, tools=[publish])], max_turns=2)
+        writer = AssistantAgent("writer", ReplayChatCompletionClient(["Roses.", "Roses."]))
+        editor = AssistantAgent("editor", client, tools=[publish], model_client_stream=streams)
+        return RoundRobinGroupChat([writer, editor], max_turns=3)
 
     await host(there, team, name="poets")
     ann = Conversation(there, "poets", "ann")
     first = await ann.submit("Go")
-    assert await unstreamed(first) == [("writer", "Roses.")]
+    assert await unstreamed(first) == [("writer", "Roses."), *([("editor", thought)] if thought else [])]
     [request] = await ann.pending()
-    assert await unstreamed(await ann.answer({request.id: "Done"})) == [("editor", "Done")]
+    assert await unstreamed(await ann.answer({request.id: "Done"})) == [("editor", "Done"), ("writer", "Roses.")]
+
+
+async def test_answer_to_a_tool_does_not_repeat_the_text_that_a_member_has_streamed(there, in_dev):
+    class Client(ReplayChatCompletionClient):
+        async def create_stream(self, *_, **__):
+            yield "Let me ask."
+            calls, usage = [FunctionCall("1", "{}", "publish")], RequestUsage(1, 1)
+            yield CreateResult(finish_reason="stop", content=calls, usage=usage, cached=False, thought="Let me ask.")
+
+    async def publish() -> str:
+        return await ask("Publish?")
+
+    def team():
+        client = Client([])
+        client.model_info["function_calling"] = True
+        writer = AssistantAgent("writer", ReplayChatCompletionClient(["Roses."]), model_client_stream=True)
+        editor = AssistantAgent("editor", client, tools=[publish], model_client_stream=True)
+        return RoundRobinGroupChat([writer, editor], max_turns=2)
+
+    await host(there, team, name="poets")
+    ann = Conversation(there, "poets", "ann")
+    assert await unstreamed(await ann.submit("Go")) == []
+    [request] = await ann.pending()
+    answer = await ann.answer({request.id: "Done"})
+    assert await unstreamed(answer) == [("editor", "Done")]
+    assert [part async for part in answer.parts() if isinstance(part.message, TextDelta)] == []
 
 
 async def test_graph_reports_a_written_message_once_and_none_of_a_hidden_model(there, in_dev):

@@ -26,7 +26,7 @@ class TurnNotes(RecordedSteps):
     steps: dict[str, Any] = field(default_factory=dict)
     answers: dict[str, Any] = field(default_factory=dict)
     sent: list[str] = field(default_factory=list)
-    """Names the tool calls and results that were streamed."""
+    """Names the tool calls, results and whole messages that were streamed."""
     failures: dict[str, Any] = field(default_factory=dict)
     cancelled: dict[str, float] = field(default_factory=dict)
     """After how many seconds."""
