@@ -35,6 +35,11 @@ FEW_WAITERS = 100
 WAKE_INTERVAL_S = 100e-6  # per waiting task, between wake-ups of all: ten times what checking a condition takes
 LATE_S = 0.1  # of the timer; handlers commonly hold up the event loop for less
 
+SUPERSEDED_WARNING = (
+    "Node %s takes the place of node %s, which has the same instance_id %r and was started earlier. If both are alive,"
+    " give each process an instance_id of its own: calls to the earlier one were cut off."
+)
+
 
 class Application(Protocol):
     """What a node serves. No method may block; exceptions are logged, and have no other effect."""
@@ -303,13 +308,7 @@ class Driver:
         elif isinstance(effect, e.Unsubscribe):
             self._transport.unsubscribe(effect.endpoint)
         elif isinstance(effect, e.Superseded):
-            logger.warning(
-                "Node %s takes the place of node %s, which has the same instance_id %r and was started earlier. If both"
-                " are alive, give each process an instance_id of its own: calls to the earlier one were cut off.",
-                short(effect.new),
-                short(effect.old),
-                effect.instance_id,
-            )
+            logger.warning(SUPERSEDED_WARNING, short(effect.new), short(effect.old), effect.instance_id)
         elif isinstance(effect, e.MessageRejected):
             label = "an unknown sender" if effect.peer is None else self.node.label(effect.peer)
             self.drop_log.report(label, effect.text, self.loop.time())

@@ -11,6 +11,7 @@ import sys
 import pytest
 
 import zmqagents
+import zmqagents.errors
 from tests.timeouts import DEADLINE_S
 
 # What costs a program its start-up time, or must not be needed to ask for the version.
@@ -70,6 +71,10 @@ def test_runtime_imports_only_what_every_process_needs() -> None:
 def test_public_name_is_there_and_listed(name: str) -> None:
     assert getattr(zmqagents, name) is not None
     assert name in dir(zmqagents)
+
+
+def test_error_of_a_store_is_public() -> None:
+    assert zmqagents.StoreError is zmqagents.errors.StoreError
 
 
 def test_public_names_are_listed_once() -> None:

@@ -17,6 +17,7 @@ from zmqagents.dashboard.server import LOOPBACK, Dashboard
 from zmqagents.devserver.app import DevApp, DevRuntime
 from zmqagents.devserver.project import DRAIN_S, Project
 from zmqagents.devserver.sources import Sources
+from zmqagents.driver import SUPERSEDED_WARNING
 from zmqagents.errors import ZmqAgentsError
 from zmqagents.http.server import serve
 from zmqagents.runner.control import AppSpec
@@ -55,6 +56,8 @@ class DevServer:
         if not application.verbose:
             fold_logged_tracebacks()
             logging.getLogger("zmqagents.http").addFilter(_without_job_traceback)
+        # Each worker has the id of the one before it, which has ended by then, but can't say so if it was killed.
+        logging.getLogger("zmqagents").addFilter(lambda record: record.msg is not SUPERSEDED_WARNING)
         project.export(runtime.endpoint())
         self._supervisor = ReloadingSupervisor(
             application,

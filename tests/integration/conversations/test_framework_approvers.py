@@ -99,6 +99,17 @@ async def test_host_refuses_a_tool_that_is_misspelt_or_never_asks(there, framewo
         await host(there, scripted(framework).plain, name="shop", approvers={tool: "managers"})
 
 
+async def test_approval_goes_to_the_approvers_of_agent_frameworks_own_host(there):
+    agent = scripted("agent_framework").plain()
+    agent.name = "shop"
+    await import_module("zmqagents.agent_framework").host(there, agent, approvers=APPROVERS)
+    chat = Conversation(there, "shop", "c")
+    [request] = (await chat.send(REFUND, user=ANN)).requests
+    with pytest.raises(NotApproverError):
+        await chat.answer({request.id: True}, user=ANN)
+    assert await approved(there, chat) == "Heard one <refunded 7>"
+
+
 @pytest.mark.parametrize("framework", ["agentchat", "agent_framework"])
 async def test_frameworks_own_host_checks_its_approvers(there, framework):
     agent = scripted(framework).plain()

@@ -139,3 +139,4 @@ async def test_reloads_that_kill_a_blocked_worker_make_no_dead_letter(project, w
     await eventually((project.folder / f"{work}-4").exists)
     assert (await command(project, "dead-letters list"))["dead_letters"] == []
     assert (await command(project, "call mill/1 '\"flour\"' --message-type str"))["reply"] == "ground"
+    assert "instance_id" not in project.output
