@@ -329,10 +329,11 @@ def _after_failures(start: TurnStart, earlier: EarlierWork) -> RunTurn | RefuseT
     others = [one for one in earlier.failed if not one.has_answers_of(start.given)]
     for other in others:
         if not (other.has_only_rejected and may_overrule):
+            edited = _arguments_in(other.given)
+            answers = f"{other.given.answers!r:.200}" + (f" with the arguments {edited!r:.400}" if edited else "")
             text = (
-                f"turn {other.turn_id!r} has answered {other.given.answers!r:.200}, and tools had finished when it"
-                " ended: give the same answers and arguments to continue it, or call dismiss(), which keeps those tools"
-                " if the framework can"
+                f"turn {other.turn_id!r} has answered {answers}, and tools had finished when it ended: give the same"
+                " answers and arguments to continue it, or call dismiss(), which keeps those tools if the framework can"
             )
             return RefuseTurn(InvalidAnswerError(text))
     overruled = [one.turn_id for one in others] + ([] if expired is None else [expired["id"]])

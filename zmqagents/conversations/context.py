@@ -451,6 +451,9 @@ class TurnContext:
             await self._wait_for_pause(replace(request, id=path))
         if path in self.notes.newest_answers:
             self._recording.is_catching_up = False
+        if self.notes.answers[path] is False and path not in self.notes.read_refusals:
+            self.notes.read_refusals.append(path)
+            self._ledger.add_read_refusal(path)
         return self.notes.answers[path], self.input.decisions.get(path, Decision())
 
     async def _wait_for_pause(self, request: InputRequest) -> None:

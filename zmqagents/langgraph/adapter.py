@@ -107,7 +107,10 @@ class LangGraphAdapter(Adapter[Graph]):
         if answers is None:
             given = self.input_of(turn)
         else:
-            given = resumption_of(turn.input, await graph.aget_state(run.config))
+            asked = await graph.aget_state(run.config)
+            given = resumption_of(turn.input, asked)
+            if given is not None:
+                run.refusals.take_answers(asked.interrupts, cast("Mapping[str, Any]", given.resume))
             if answers.get(BREAKPOINT) is False:
                 return TurnResult(state["before"], TurnResponse())
         structured_version = _version_of(STRUCTURED, run)

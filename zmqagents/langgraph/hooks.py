@@ -21,6 +21,7 @@ from langgraph.types import Command, interrupt
 
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.questions import Questions
+from zmqagents.langgraph.refusals import Refusals
 from zmqagents.langgraph.saver import Place
 from zmqagents.langgraph.subgraphs import Subgraphs
 from zmqagents.langgraph.tasks import Task, TaskTracker, current_task
@@ -33,6 +34,7 @@ class Hooks:
 
     tracker: TaskTracker
     questions: Questions
+    refusals: Refusals
     subgraphs: Subgraphs
     tool_calls: ToolCalls | None
     """None in a turn that release 0.4.0 has begun: the steps and questions in its tools are named after the node."""
@@ -136,6 +138,22 @@ async def _run_call_async(
     if hosted is None or (call := hosted[0].take(hosted[1], request)) is None:
         return await execute()
     return await hosted[0].run_async(call, execute, _serde_of(runtime))
+
+
+def _refusal_of(request: Any) -> Any:
+    """The ``ToolNode`` is past its middleware, which may have asked about the call."""
+    hosted = _hosted_task()
+    return None if hosted is None else hosted[0].refusals.result_of(request.tool_call)
+
+
+@_wrapping(ToolNode, "_execute_tool_sync")
+def _execute(original: Callable[..., Any], node: ToolNode, request: Any, *args: Any, **options: Any) -> Any:
+    return _refusal_of(request) or original(node, request, *args, **options)
+
+
+@_wrapping(ToolNode, "_execute_tool_async")
+async def _execute_async(original: Callable[..., Any], node: ToolNode, request: Any, *args: Any, **options: Any) -> Any:
+    return _refusal_of(request) or await original(node, request, *args, **options)
 
 
 def _serde_of(runtime: Any) -> Any:

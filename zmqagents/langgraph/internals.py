@@ -20,7 +20,7 @@ require_names(
         _runnable: "RunnableCallable",
         _scratchpad.PregelScratchpad.__init__: "interrupt_counter resume subgraph_counter",
         Pregel: "_apply_checkpointer_allowlist",
-        ToolNode: "_arun_one _parse_input _run_one",
+        ToolNode: "_arun_one _execute_tool_async _execute_tool_sync _parse_input _run_one",
         types: "_interrupt_id",
         types.interrupt: "value",
     },

@@ -10,6 +10,7 @@ say what each of them was for. They are logged for a retry, and are part of the 
 | ``tasks`` | call of a ``@task``, with its ``index`` |
 | ``calls`` | finished call of a ``ToolNode``, with its output |
 | ``tools`` | finished tool, to notice if it is repeated |
+| ``refusals`` | decision on a tool call that was rejected; these belong to no task |
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from pydantic import BaseModel
 from zmqagents.conversations.turn import digest_of
 from zmqagents.langgraph.timestamps import have_aged, split_times
 
-Kind: TypeAlias = Literal["questions", "subgraphs", "tasks", "calls", "tools"]
+Kind: TypeAlias = Literal["questions", "subgraphs", "tasks", "calls", "tools", "refusals"]
 Memo: TypeAlias = dict[str, Any]
 Occurrence: TypeAlias = Memo
 """A value that a task has passed on. See ``occurrence_of``."""

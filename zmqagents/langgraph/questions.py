@@ -16,6 +16,7 @@ from typing import Any
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.memos import REMEDY, Memo, counterpart_of, occurrence_of, predecessor_of, without
 from zmqagents.langgraph.recorder import Recorder
+from zmqagents.langgraph.refusals import Refusals
 from zmqagents.langgraph.saver import TurnSaver
 from zmqagents.langgraph.tasks import Task
 
@@ -25,10 +26,11 @@ logger = logging.getLogger("zmqagents")
 class Questions:
     """For one attempt at a turn."""
 
-    def __init__(self, saver: TurnSaver, recorder: Recorder) -> None:
+    def __init__(self, saver: TurnSaver, recorder: Recorder, refusals: Refusals) -> None:
         self._saver = saver
         self._memos = saver.memos
         self._recorder = recorder
+        self._refusals = refusals
         self._since_s = time.time()
         self.has_answers = False
         self._shown: dict[str, Any] = {}
@@ -66,6 +68,7 @@ class Questions:
                 )
             if (answered := self._answered(task, new, unused)) is not None:
                 used.append((task.name, answered))
+                self._refusals.answered(value)
             else:
                 # LangGraph derives the id from the namespace and the count, which concurrent questions would share.
                 if not is_sequential or any("answer" not in one for one in questions):

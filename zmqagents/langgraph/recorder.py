@@ -24,9 +24,10 @@ from langchain_core.callbacks import AsyncCallbackHandler
 from zmqagents._tasks import create_task
 from zmqagents.conversations import ToolCall, ToolResult, TurnContext
 from zmqagents.conversations.messages import ConversationPart, TurnPart
+from zmqagents.conversations.replay.notes import warn_of_unread_refusal
 from zmqagents.errors import MessageTooLargeError
 from zmqagents.langgraph.context import ContextLog, paths_in
-from zmqagents.langgraph.memos import Kind, Memo, Memos
+from zmqagents.langgraph.memos import Kind, Memo, Memos, without
 from zmqagents.langgraph.tasks import Task, TaskParts, current_prefix, current_task, digest_of_tool
 from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
 from zmqagents.runtime.events.storage import step_prefix
@@ -220,12 +221,22 @@ class Recorder:
             self.log(entry if task is None else entry | self._description_of(task) | changes)
         if task is not None:
             if entry is not None:
+                self._warn_of_unread_refusal(task)
                 self.finished_tools.pop(task.name, None)
                 self.memos.forget(task.name)
             if task.is_one_call:
                 self._submit(partial(self._persist_unlogged_tools, task, is_logged=entry is not None))
             self._submit(partial(self._end_step, task, is_logged=entry is not None))
             task.is_committed.set()
+
+    def _warn_of_unread_refusal(self, task: Task) -> None:
+        """The task has finished. A later question in the same place has superseded an earlier one."""
+        with self.memos.lock:
+            own = [one for one in self.memos.of(task.owner.name, "questions") if one["scope"] == task.name]
+            latest = {one["position"]: one for one in own}
+            unread = without(latest.values(), (one for _, one in task.owner.used_answers))
+        if any(one.get("answer") is False for one in unread):
+            self._submit(partial(warn_of_unread_refusal, task.name))
 
     def commit_call(self, call: Task, memo: Memo | None) -> None:
         """A call of a ``ToolNode`` has ended. The memo has its output, unless it must run again."""
@@ -320,10 +331,10 @@ class Recorder:
             for call, _ in by_id.values()
         )
 
-    def add_memo(self, task: Task, kind: Kind, memo: Memo) -> None:
-        """Remember something for the task's next run, in a retry or after an answer."""
-        self.memos.of(task.owner.name, kind).append(memo)
-        self.log({"memo": [task.owner.name, kind, memo]})
+    def add_memo(self, owner: str, kind: Kind, memo: Memo) -> None:
+        """Remember something for the next run of the task with this name, in a retry or after an answer."""
+        self.memos.of(owner, kind).append(memo)
+        self.log({"memo": [owner, kind, memo]})
 
     def warn(self, text: str) -> None:
         """Give the turn a warning."""
@@ -341,7 +352,7 @@ class Recorder:
     def tool_finished(self, task: Task, tool: str, digest: str) -> None:
         """See ``TaskListener``."""
         task.last_tool = f"{tool} {digest[:8]}"
-        self.add_memo(task, "tools", {"scope": task.name, "digest": digest})
+        self.add_memo(task.owner.name, "tools", {"scope": task.name, "digest": digest})
         is_about_to_commit = task.is_one_call and task.id in self._tasks
         if self._turn.may_be_continued and not is_about_to_commit:
             self._submit(partial(self._persist, task, task.last_tool))

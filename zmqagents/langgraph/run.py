@@ -34,6 +34,7 @@ from zmqagents.langgraph.logging_saver import LoggingSaver
 from zmqagents.langgraph.parts import PartCollector, UsageCounter, WrittenMessages
 from zmqagents.langgraph.questions import Questions
 from zmqagents.langgraph.recorder import Recorder, TaskGate
+from zmqagents.langgraph.refusals import Refusals
 from zmqagents.langgraph.saver import Place, TurnSaver
 from zmqagents.langgraph.settling import Settler
 from zmqagents.langgraph.subgraphs import Subgraphs
@@ -65,6 +66,7 @@ class GraphRun:
         self._recorder = Recorder(turn)
         self.saver = TurnSaver(serde=serde) if self.is_legacy else LoggingSaver(self._recorder, serde=serde)
         self.saver.restore(self.root.thread_id, turn.state or {})
+        self.refusals = Refusals(self.saver.memos, self._recorder)
         self._first = self.saver.latest(self.root)
         for file in () if self.is_legacy else turn.input.files:  # 0.3.0 reads no files beside the checkpoints
             if file.content is not None:
@@ -168,7 +170,8 @@ class GraphRun:
         has_memos = "memos" in (self.turn.state or {})
         return Hooks(
             tracker,
-            Questions(self.saver, self._recorder),
+            Questions(self.saver, self._recorder, self.refusals),
+            self.refusals,
             Subgraphs(self.saver, self._recorder, is_answer=self.turn.input.answers is not None),
             ToolCalls(self.saver, self._recorder, has_memos=has_memos) if has_call_tasks else None,
         )

@@ -62,7 +62,7 @@ class Subgraphs:
                 self._warn(task, "resumes from what an earlier release has stored, perhaps for a concurrent call")
             new["number"] = start.number
             used.append(new)
-            self._recorder.add_memo(task, "subgraphs", new)
+            self._recorder.add_memo(task.owner.name, "subgraphs", new)
             return start
 
     def _is_inherited(self, first: Place, number: int) -> bool:
@@ -96,7 +96,7 @@ class Subgraphs:
                     f" its stored result all the same: {REMEDY}"
                 )
             elif not is_equal:
-                self._recorder.add_memo(caller, "tasks", {**new, "index": index})
+                self._recorder.add_memo(caller.owner.name, "tasks", {**new, "index": index})
             return pushed
 
 

@@ -16,6 +16,8 @@ PRICES = {}
 
 async def stream(messages, info):
     last = messages[-1].parts[-1]
+    if isinstance(last, ToolReturnPart) and Path("broken").exists():  # noqa: ASYNC240
+        raise ConnectionError("the model is down")
     if isinstance(last, ToolReturnPart):
         yield str(last.content)
     elif not isinstance(last.content, str):
@@ -39,6 +41,9 @@ async def price(order: int) -> str:
 
 @agent.tool_plain(requires_approval=True)
 async def ship(order: int) -> str:
+    Path("shipping").touch()  # noqa: ASYNC240
+    while Path("paused").exists():  # noqa: ASYNC110, ASYNC240
+        await asyncio.sleep(0.02)
     return f"Shipped {order}"
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 from playwright.async_api import async_playwright, expect
 
+from tests.integration.clusters import eventually
 from tests.requirements import require_tool
 from tests.timeouts import DEADLINE_S
 
@@ -143,6 +144,34 @@ async def test_request_of_another_conversation_is_shown_apart_and_a_kept_turn_is
     await page.goto(f"{dashboard}#list=runs&state=cancelled")
     await expect(page.locator(".rows tbody tr")).to_contain_text(["ConversationTurn"])
     await expect(page.get_by_role("button", name="Retry")).to_have_count(0)
+
+
+async def test_page_says_when_a_tool_may_have_had_its_effect_already(project, developer):
+    page = developer.page
+    await developer.say("ship")
+    await developer.button("Dismiss").click()
+    await developer.button("Regenerate").click()  # the tool had only asked
+    (project.folder / "paused").touch()
+    await developer.button("Approve").click()
+    await eventually((project.folder / "shipping").exists)
+    await developer.button("Stop").click()
+    await developer.button("Regenerate").click()
+    await expect(page.locator(".composer output")).to_contain_text("A tool was cut off")
+    await developer.button("Regenerate anyway").click()
+    (project.folder / "paused").unlink()
+    await developer.button("Approve").click()
+    await developer.reads("Shipped 17")
+
+    await developer.say("refund")
+    await page.get_by_label("Answer").fill("damp")
+    await page.keyboard.press("Enter")
+    (project.folder / "broken").touch()
+    await developer.button("Approve").click()
+    await expect(page.locator(".request .warning")).to_contain_text(re.compile("developer has answered true.*stands"))
+    await expect(page.get_by_role("button", name="Decline")).to_have_count(0)
+    (project.folder / "broken").unlink()
+    await developer.button("Continue the turn").click()
+    await developer.reads("Refunded")
 
 
 @pytest.mark.soak

@@ -429,9 +429,9 @@ class ConversationAgent(LoadedConversation):
             detail = {"request": request_id, "answer": (start.given.answers or {})[request_id], **to_json(decision)}
             await turn.add_to_timeline(f"decided by {decision.user}", detail)
         await self._set_options(turn)
-        if request.native is not None:
-            return await request.native.run(adapter, turn)
-        return await adapter.run(turn), None
+        outcome = (await adapter.run(turn), None) if request.native is None else await request.native.run(adapter, turn)
+        turn.notes.warn_of_unread_refusals()
+        return outcome
 
     async def _set_options(self, turn: TurnContext) -> None:
         if self.hosting.frontend_tools:

@@ -42,6 +42,8 @@ class Ledger:
         """The adapter's log."""
         self.unrecorded: dict[str, dict[str, Any]] = {}
         """As in ``TurnNotes``."""
+        self.read_refusals: list[str] = []
+        """Likewise."""
         self.is_legacy = False
         """Whether release 0.3.0, which has no notes, has begun the turn or may continue it."""
         self.fatal: set[Path] = set()
@@ -67,21 +69,25 @@ class Ledger:
                 continue
             if "usage" in note:
                 self.usage += Usage(*note["usage"])
-            if note.get("revision") != self._journal.revision:
-                continue
-            if "is_legacy" in note:
-                self.is_legacy = note["is_legacy"]
-                self._has_begun = True
-            if "entry" in note:
-                self.entries.append(note["entry"])
-            elif "key" in note:
-                self.keys.append(note["key"])
-            elif "kind" in note:
-                self._kinds[tuple(note["step"])] = note["kind"]
-            elif "unrecorded" in note:
-                self.unrecorded |= note["unrecorded"]
-            elif "fatal" in note:
-                self.fatal.add(tuple(note["fatal"]))
+            if note.get("revision") == self._journal.revision:
+                self._restore(note)
+
+    def _restore(self, note: dict[str, Any]) -> None:
+        if "is_legacy" in note:
+            self.is_legacy = note["is_legacy"]
+            self._has_begun = True
+        if "entry" in note:
+            self.entries.append(note["entry"])
+        elif "key" in note:
+            self.keys.append(note["key"])
+        elif "kind" in note:
+            self._kinds[tuple(note["step"])] = note["kind"]
+        elif "unrecorded" in note:
+            self.unrecorded |= note["unrecorded"]
+        elif "read_refusal" in note:
+            self.read_refusals.append(note["read_refusal"])
+        elif "fatal" in note:
+            self.fatal.add(tuple(note["fatal"]))
 
     def begin(self) -> None:
         """A step is about to be stored. Later attempts can't tell by the steps which release has stored them."""
@@ -113,6 +119,10 @@ class Ledger:
     def add_unrecorded(self, tools: dict[str, dict[str, Any]]) -> None:
         """Store entries for ``unrecorded``."""
         self._note(unrecorded=tools)
+
+    def add_read_refusal(self, path: str) -> None:
+        """Store an entry for ``read_refusals``. A retry doesn't ask within a finished step."""
+        self._note(read_refusal=path)
 
     def set_kind(self, path: Path, kind: Kind, *, is_evident: bool) -> None:
         """Store what a step has turned out to be, before its result, unless that ``is_evident`` in every replay."""

@@ -13,10 +13,19 @@ from itertools import takewhile
 from typing import Any
 
 from zmqagents.conversations.replay.recorded import Path, RecordedSteps, text_of
+from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
 from zmqagents.runtime.serialization.failures import dump_failure, load_failure
 
 ORDER_S = 1.0  # how long a replayed step waits for one that ended before it, which changed code may never ask for
 CANCELLED_S = 1.0  # added to the time after which a step was cancelled; if that doesn't happen again, the step runs
+
+
+def warn_of_unread_refusal(place: str) -> None:
+    """Code has run again for the answer False, and has finished without asking for it."""
+    warn_of_tool_change(
+        f"the request of {place!r:.100} was declined, but its code no longer asks, and may have acted all the same:"
+        " whether it asks must depend only on its input"
+    )
 
 
 @dataclass
@@ -42,6 +51,8 @@ class TurnNotes(RecordedSteps):
     """The approvals that may be answered with other arguments."""
     unrecorded: dict[str, dict[str, Any]] = field(default_factory=dict)
     """The tools that have finished without a record: ``why``, and whether the result ``is_lost``."""
+    read_refusals: list[str] = field(default_factory=list)
+    """The questions whose answer False has been returned to the code that asked."""
 
     def __post_init__(self) -> None:
         self._due = dict.fromkeys(self.order)
@@ -64,6 +75,7 @@ class TurnNotes(RecordedSteps):
             list(stored.get("log", ())),
             stored.get("is_legacy", True),
             unrecorded=dict(stored.get("unrecorded", {})),
+            read_refusals=list(stored.get("read_refusals", stored["answers"])),  # earlier releases don't say
         )
         notes.newest_answers = frozenset(answers)
         return notes
@@ -78,6 +90,13 @@ class TurnNotes(RecordedSteps):
             if self._has(key) and not any(key != outer and key.startswith(outer) for outer in ended)
         ]
         return stored
+
+    def warn_of_unread_refusals(self) -> None:
+        """The turn has run to its end. A later question in the same place has superseded an earlier one."""
+        latest = {path.rpartition(" ")[0]: path for path in self.answers}  # a path ends with the request's digest
+        for place, path in latest.items():
+            if self.answers[path] is False and path not in self.read_refusals:
+                warn_of_unread_refusal(place)
 
     # -- recording ---------------------------------------------------------------------------------------------
 

@@ -137,6 +137,7 @@ class Recording:
         await self._ledger.load()
         self._notes.keys += self._ledger.keys
         self._notes.unrecorded |= self._ledger.unrecorded
+        self._notes.read_refusals += self._ledger.read_refusals
         self._names.restore(self._notes.keys)
         for names in self._ledger.fatal:
             self._notes.forget_failure(names)

@@ -135,5 +135,6 @@ function openRequests(chat) {
   const guarded = session.site.dev ? [] : chat.requests.filter(asked => asked.approvers); // in dev, the inbox has them
   return html`
     ${own.map(asked => requestCard(`${chat.url} ${asked.id}`, asked, answer => chat.answer(asked.id, answer)))}
-    ${guarded.map(asked => html`<div class="request"><p>${asked.text || asked.tool}</p></div>`)}`;
+    ${guarded.map(asked => html`<div class="request"><p>${asked.text || asked.tool}</p>
+      ${asked.arguments === null || asked.arguments === undefined ? null : code(asked.arguments)}</div>`)}`;
 }

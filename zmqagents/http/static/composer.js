@@ -103,6 +103,7 @@ function dataOf({ draft, form }, element) {
 function status(chat) {
   if (chat.note || chat.loadError) return chat.note || chat.loadError;
   if (chat.isSending) return "Sending…";
+  if (chat.isDismissing) return "Dismissing…";
   if (chat.draft.replaces) return "Editing your last message.";
   if (chat.active || !chat.requests.length) return "";
   const isOwn = chat.requests.some(asked => !asked.approvers);

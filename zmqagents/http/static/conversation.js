@@ -29,7 +29,8 @@ export class Conversation {
   note = "";
   loadError = "";
   isSending = false;
-  /** Whether a regeneration or an edit was refused, as it is if tools have finished in the turn. */
+  isDismissing = false;
+  /** Whether a regeneration or an edit was refused, as it is if tools have run in the turn. */
   refused = false;
 
   #message;
@@ -194,6 +195,13 @@ export class Conversation {
   }
 
   async #submit(body) {
+    if (body.replaces && !body.force && this.#hasCutOffTool) {
+      // The server knows only of finished tools. The new turn has another idempotency key.
+      this.refused = true;
+      this.note = "A tool was cut off in this turn. It may have had its effect, and may run again.";
+      redraw();
+      return false;
+    }
     // After a lost response, the same message has the same id, so that it runs once.
     const content = JSON.stringify(body);
     const id = this.#unsent?.content === content ? this.#unsent.id : newId();
@@ -254,6 +262,16 @@ export class Conversation {
     return last?.replaces ?? last?.id;
   }
 
+  /** In the last message's turn, or in the answers that followed it. */
+  get #hasCutOffTool() {
+    const last = this.turns.at(-1);
+    const isDismissal = last?.input.answers && !Object.keys(last.input.answers).length; // its calls have only asked
+    if (!last?.response?.stopped || isDismissal) return false;
+    const exchange = this.turns.slice(Math.max(this.turns.findLastIndex(turn => !turn.input.answers), 0));
+    const calls = exchange.flatMap(turn => this.transcriptOf(turn).parts).filter(part => part.kind === "tool");
+    return calls.some(call => !calls.some(other => other.id === call.id && other.hasEnded));
+  }
+
   async regenerate({ force = false } = {}) {
     if (!this.repeatable) return;
     const { text, files, data } = this.repeatable.input;
@@ -290,10 +308,13 @@ export class Conversation {
   async stop() {
     const turn = this.active ?? this.turns.findLast(one => one.response);
     const url = this.#urlOf(turn);
+    this.isDismissing = !this.active;
+    redraw();
     let response = await request(`${url}?keep=true`, { method: "DELETE" });
     if (response.body.code === "not-implemented") response = await request(url, { method: "DELETE" });
     if (!response.ok && response.body.code !== "job-finished") this.note = `Not stopped: ${sentence(response.body.detail)}`;
     if (!this.active) await this.refresh();
+    this.isDismissing = false;
     redraw();
   }
 }

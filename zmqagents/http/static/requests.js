@@ -2,7 +2,7 @@
 
 import { parse, path, read, request, session } from "./api.js";
 import { html } from "./lit-html.js";
-import { asText, code, keyed, redraw, reject, sentence } from "./view.js";
+import { asLine, asText, code, keyed, redraw, reject, sentence } from "./view.js";
 
 const TITLES = { approval: "Approval", question: "Question", signal: "Signal" };
 
@@ -27,8 +27,17 @@ export function requestCard(key, asked, answer, heading = TITLES[asked.kind]) {
     <small>${heading}${asked.tool ? html` · <code>${asked.tool}</code>` : null}</small>
     <p>${asked.text || (asked.tool ? `May ${asked.tool} run?` : "The agent waits for an answer.")}</p>
     ${hasArguments ? code(asked.arguments) : null}
-    ${view}
+    ${asked.failed_decision ? failedDecision(asked.failed_decision, answer) : null}
+    ${asked.failed_decision?.binding ? null : view}
   </form>`);
+}
+
+/** Without this, a refund that has been paid would look like a new request. */
+function failedDecision({ user, answer: given, binding }, answer) {
+  const summary = `${user} has answered ${asLine(given)}, but the turn did not finish.`;
+  if (!binding) return html`<p class="warning">${summary}</p>`;
+  return html`<p class="warning">${summary} Tools may have finished, so that answer stands. They don't run again.</p>
+    <div class="row"><button type="button" class="primary" @click=${() => answer(given)}>Continue the turn</button></div>`;
 }
 
 // Enter in a field would press the first button, and approve what the person may be about to decline.

@@ -1,0 +1,89 @@
+"""Keeps a tool call that a reviewer has rejected from running, if ``HumanInTheLoopMiddleware`` no longer asks about it.
+
+The middleware reads its decisions only if it interrupts again. If its ``when`` or ``interrupt_on`` has changed while
+the request was open, LangGraph drops them and runs the call. So a rejection or an edit is noted for the call's name and
+arguments. It stands until the middleware gets a decision on such a call, or the graph ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+from langchain_core.messages import ToolMessage
+from langgraph.types import Interrupt
+
+from zmqagents.langgraph.memos import Memo, Memos
+from zmqagents.langgraph.recorder import Recorder
+from zmqagents.langgraph.tasks import digest_of_tool
+
+_GRAPH = ""  # in place of a task's name: these memos outlast the node that has asked
+
+
+class Refusals:
+    """For one attempt at a turn. A call's latest memo has a ``reason`` if it is refused."""
+
+    def __init__(self, memos: Memos, recorder: Recorder) -> None:
+        self._memos = memos
+        self._recorder = recorder
+
+    def take_answers(self, interrupts: Iterable[Interrupt], answers: Mapping[str, Any]) -> None:
+        """Precedes the replay of the turn's log, whose memos are later ones."""
+        for interrupt in interrupts:
+            calls, decisions = _calls_in(interrupt.value), _decisions_in(answers.get(interrupt.id))
+            for call, decision in zip(calls, decisions, strict=False):  # the middleware reports a wrong count
+                if (reason := _why_refused(call, decision)) is not None:
+                    self._memos.of(_GRAPH, "refusals").append({"digest": _digest_of(call), "reason": reason})
+
+    def answered(self, value: Any) -> None:
+        """A call of ``interrupt`` with this value returns its answer, which the caller now enforces."""
+        for call in _calls_in(value):
+            if self._refusal_of(call) is not None:
+                self._recorder.add_memo(_GRAPH, "refusals", {"digest": _digest_of(call)})
+
+    def result_of(self, call: Mapping[str, Any]) -> ToolMessage | None:
+        """What the model gets for a call that is about to run; None if it may."""
+        if (refusal := self._refusal_of(call)) is None:
+            return None
+        self._recorder.warn(f"the graph no longer asks about a declined call of {call['name']!r}, which stays declined")
+        text = f"The user has rejected this call, so the tool has not run. {refusal['reason']}".strip()
+        return ToolMessage(text, name=call["name"], tool_call_id=call["id"], status="error")
+
+    def _refusal_of(self, call: Mapping[str, Any]) -> Memo | None:
+        memos = self._memos.of(_GRAPH, "refusals")
+        if not memos:  # spares most calls the digest
+            return None
+        digest = _digest_of(call)
+        latest = next((memo for memo in reversed(memos) if memo["digest"] == digest), None)
+        return latest if latest is not None and "reason" in latest else None
+
+
+def _calls_in(value: Any) -> list[Mapping[str, Any]]:
+    """Those that the middleware asks about with this value, which may also be any other question."""
+    if not isinstance(value, Mapping):
+        return []
+    calls = [value] if value.get("type") == "tool_approval" else value.get("action_requests")
+    if not isinstance(calls, list):
+        return []
+    return calls if all(isinstance(call, Mapping) and "name" in call and "args" in call for call in calls) else []
+
+
+def _decisions_in(answer: Any) -> list[Any]:
+    """There is one for each call, or just one if the middleware asks per call."""
+    decisions = answer.get("decisions") if isinstance(answer, Mapping) else None
+    return decisions if isinstance(decisions, list) else [answer]
+
+
+def _why_refused(call: Mapping[str, Any], decision: Any) -> str | None:
+    """A text for the model, which may be empty. None if the decision lets the call run as it is."""
+    kind = decision.get("type") if isinstance(decision, Mapping) else None
+    if kind in ("reject", "respond"):
+        return str(decision.get("message") or "")
+    edited = decision.get("edited_action") if kind == "edit" else None
+    if edited is not None and edited != {"name": call["name"], "args": call["args"]}:
+        return f"The user wants this call instead: {edited}"
+    return None
+
+
+def _digest_of(call: Mapping[str, Any]) -> str:
+    return digest_of_tool(call["name"], call["args"])
