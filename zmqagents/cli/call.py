@@ -14,8 +14,10 @@ from zmqagents.cli.messages import incompatible_hosts_hint, read_id, read_messag
 from zmqagents.cli.output import print_json, print_note
 from zmqagents.cli.session import HintedError
 from zmqagents.cli.target import Target
+from zmqagents.errors import SerializationError
 from zmqagents.runtime.cluster.membership import PeerInfo
 from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.serialization.values import VALUE_NAMES
 
 
 def call_agent(
@@ -40,7 +42,7 @@ def call_agent(
                 response = await runtime.send_message(sent, recipient, timeout_s=timeout_s)
             except BaseException as error:
                 raise_if_interrupted(error)
-                hint = _hint(runtime.peers(), recipient.type, message_type)
+                hint = _hint(runtime.peers(), recipient.type, message_type, error)
                 if not hint:
                     raise
                 raise HintedError(error, hint) from None
@@ -49,10 +51,12 @@ def call_agent(
     return work()
 
 
-def _hint(peers: list[PeerInfo], agent_type: str, message_type: str) -> str:
+def _hint(peers: list[PeerInfo], agent_type: str, message_type: str, error: BaseException) -> str:
     """A hint for a failed call."""
     if any(agent_type in peer.agent_types for peer in peers):
-        return incompatible_hosts_hint(peers, {agent_type}, message_type)
+        # A Python host reads plain values without announcing them.
+        was_read = message_type in VALUE_NAMES.values() and not isinstance(error, SerializationError)
+        return "" if was_read else incompatible_hosts_hint(peers, {agent_type}, message_type)
     if not peers:
         return "no other process is in the cluster; `zmqagents doctor` can diagnose why"
     return "" if any(peer.agent_types for peer in peers) else "the cluster hosts no agents"  # or the error lists them

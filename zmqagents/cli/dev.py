@@ -21,7 +21,7 @@ from zmqagents.cli.output import print_note
 from zmqagents.cli.serve import DEFAULT_BIND, listen
 from zmqagents.cli.session import FAILED, SIGNALLED, USAGE_ERROR
 from zmqagents.cli.store import StoreTarget
-from zmqagents.devserver.project import Project, clear_environment, open_project
+from zmqagents.devserver.project import APPROVER, Project, clear_environment, open_project
 from zmqagents.endpoints import is_loopback, split_bind
 from zmqagents.errors import ConfigError, ZmqAgentsError
 from zmqagents.runner.control import AppSpec
@@ -29,7 +29,7 @@ from zmqagents.runner.loading import parse_reference
 from zmqagents.state.urls import url_of
 
 
-def develop(setup: str, bind: str, app_dir: Path, env_file: Path | None, *, verbose: bool) -> None:
+def develop(setup: str, bind: str, app_dir: Path, env_file: Path | None, user: str | None, *, verbose: bool) -> None:
     """Run until SIGINT or SIGTERM. Raises typer.Exit if it can't."""
     log_to_stderr("%(asctime)s %(levelname)s %(message)s")
     if verbose:
@@ -44,6 +44,10 @@ def develop(setup: str, bind: str, app_dir: Path, env_file: Path | None, *, verb
             )
         if not app_dir.resolve().is_relative_to(Path.cwd()):
             raise ConfigError(f"--app-dir {app_dir}: only edits below the working directory reload, so start it there")
+        if user in ("", APPROVER):
+            raise ConfigError(
+                f"--user {user!r}: choose a name other than {APPROVER!r}, who decides the user's requests"
+            )
         application = AppSpec(
             setup,
             "zmqagents:create_distributed_runtime",
@@ -59,7 +63,7 @@ def develop(setup: str, bind: str, app_dir: Path, env_file: Path | None, *, verb
         if ignored := clear_environment():
             print_note(f"ignoring {', '.join(ignored)}: the development server has its own cluster and store")
         with open_project(Path.cwd()) as project, listen(host, port) as listener:
-            asyncio.run(_serve(project, application, host, listener))
+            asyncio.run(_serve(project, application, user, host, listener))
     except (ZmqAgentsError, ImportError) as error:
         print_note(str(error))
         raise typer.Exit(USAGE_ERROR if isinstance(error, ConfigError) else FAILED) from None
@@ -67,7 +71,7 @@ def develop(setup: str, bind: str, app_dir: Path, env_file: Path | None, *, verb
         raise typer.Exit(SIGNALLED + signal.SIGINT) from None
 
 
-async def _serve(project: Project, application: AppSpec, host: str, listener: socket.socket) -> None:
+async def _serve(project: Project, application: AppSpec, user: str | None, host: str, listener: socket.socket) -> None:
     from zmqagents.devserver.app import DevRuntime  # noqa: PLC0415 - they need the extra
     from zmqagents.devserver.server import DevServer  # noqa: PLC0415
 
@@ -80,7 +84,7 @@ async def _serve(project: Project, application: AppSpec, host: str, listener: so
     stop_requested = asyncio.Event()
     with signals_handled(EXIT_SIGNALS, lambda _: stop_requested.set()):
         async with DevRuntime(**settings) as runtime:
-            server = DevServer(project, application, runtime, store.opened, host=host, say=print_note)
+            server = DevServer(project, application, runtime, store.opened, user=user, host=host, say=print_note)
             typer.echo(f"http://{host}:{listener.getsockname()[1]}")
             print_note("open this address for the chat page and the dashboard; edits reload; Ctrl-C stops the server")
             options = ["--cluster", project.cluster, "--seed", runtime.endpoint(), "--state", url_of(project.store)]

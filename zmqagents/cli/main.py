@@ -210,6 +210,9 @@ def dev(
             help="Load this file's variables into each worker. The shell's win, and ZMQAGENTS_* are ignored.",
         ),
     ] = None,
+    user: Annotated[
+        str | None, typer.Option(metavar="ID", help="Send every request as this user, whom current_user() returns.")
+    ] = None,
     verbose: Verbose = False,
 ) -> None:
     """Develop agents: a worker that reloads on every edit, with a chat page, the HTTP API and the dashboard.
@@ -219,7 +222,7 @@ def dev(
     """
     from zmqagents.cli.dev import develop
 
-    develop(setup, bind, app_dir, env_file, verbose=verbose)
+    develop(setup, bind, app_dir, env_file, user, verbose=verbose)
 
 
 @app.command("run", epilog=_RUN_EXAMPLES)

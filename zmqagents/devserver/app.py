@@ -24,8 +24,10 @@ from zmqagents.conversations.messages import ConversationQuery
 from zmqagents.conversations.order import is_turn
 from zmqagents.conversations.turn import agent_type
 from zmqagents.dashboard.server import Dashboard
+from zmqagents.devserver.project import APPROVER
 from zmqagents.devserver.sources import Sources
 from zmqagents.errors import JobNotFoundError
+from zmqagents.http.access import user_key
 from zmqagents.http.app import assemble
 from zmqagents.http.bodies import json_response
 from zmqagents.http.page import page_routes
@@ -43,7 +45,6 @@ from zmqagents.runtime.inspection.stored import details_of, readable, request_su
 from zmqagents.runtime.runtime import internals_of
 from zmqagents.state.group_commit import GroupCommit
 
-APPROVER = "developer"
 MAX_BODY_BYTES = 32 << 20  # photos, in Base64
 GOSSIP_S = 5.0  # for a new worker's agent types to reach this process
 RETENTION_S = 30 * 86_400.0  # a turn's steps and traceback last as long as its job
@@ -88,12 +89,14 @@ class DevApp:
         sources: Sources,
         dashboard: Dashboard,
         *,
+        user: str | None,
         title: str,
         dashboard_path: str,
     ) -> None:
         self._runtime = runtime
         self._supervisor = supervisor
         self._sources = sources
+        self._user = user
         self._title = title
         self._dashboard_path = dashboard_path
         self._starts = 0
@@ -111,6 +114,8 @@ class DevApp:
         """Serve what the new worker hosts, with none of the old one's schemas."""
         inventory = self._supervisor.inventory
         settings = replace(self._settings, agents=inventory.agents, conversations=inventory.conversations)
+        if self._user is not None:
+            settings = replace(settings, authenticate=self._authenticate)
         routes = [
             Route("/dev/failed/{name}/{id}", self._failed_turns),
             Route("/dev/origins", self._origins),
@@ -146,6 +151,9 @@ class DevApp:
                 with suppress(TimeoutError):  # the worker has failed since; the request reports the missing host
                     await self._runtime.wait_for_agents(hosted, 1, left_s)
 
+    async def _authenticate(self, _: Request) -> str | None:
+        return self._user
+
     def _site(self) -> dict[str, Any]:
         supervisor = self._supervisor
         return {
@@ -158,6 +166,7 @@ class DevApp:
                 "error": supervisor.error,
                 "starts": self._starts,
                 "dashboard": self._dashboard_path,
+                "key_prefix": user_key(self._user, ""),
             },
         }
 
@@ -171,7 +180,8 @@ class DevApp:
 
     async def _failed_turns(self, request: Request) -> Response:
         """What the history lacks: the turns that have failed, and the agent under which the dashboard finds steps."""
-        agent = await Conversation(self._runtime, request.path_params["name"], request.path_params["id"]).agent_id()
+        key = user_key(self._user, request.path_params["id"])
+        agent = await Conversation(self._runtime, request.path_params["name"], key).agent_id()
         jobs = [job async for job in self._runtime.jobs(agent) if is_turn(job)]  # newest first
         turns = []
         for later, job in pairwise([None, *jobs]):

@@ -15,6 +15,7 @@ from zmqagents.conversations.messages import DIALOGUE_VARIABLE
 from zmqagents.errors import ZmqAgentsError
 from zmqagents.state.urls import url_of
 
+APPROVER = "developer"  # the name under which the page decides requests
 DATA_DIRECTORY = ".zmqagents"
 DRAIN_S = 0.2  # a job that is cut off continues on the next worker
 

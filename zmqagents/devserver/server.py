@@ -44,6 +44,7 @@ class DevServer:
         runtime: DevRuntime,
         open_store: StoreOpener,
         *,
+        user: str | None,
         host: str,
         say: Callable[[str], None],
     ) -> None:
@@ -81,6 +82,7 @@ class DevServer:
             self._supervisor,
             self._sources,
             self._dashboard,
+            user=user,
             title=project.directory.name,
             dashboard_path=f"/dashboard/?token={token}",
         )

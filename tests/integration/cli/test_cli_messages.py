@@ -159,6 +159,20 @@ async def test_call_with_an_unsupported_message_type_lists_the_supported_ones(cl
     )
 
 
+async def test_call_with_a_plain_value_whose_handler_raises_does_not_blame_its_type(cluster: Cluster) -> None:
+    class Divider(RoutedAgent):
+        def __init__(self):
+            super().__init__("divides")
+
+        @message_handler
+        async def on_int(self, message: int, ctx: MessageContext) -> float:
+            return 1 / message
+
+    host = await cluster.host(Divider)
+    done = await run("call", "divider", "0", "--message-type", "int", *at(host))
+    assert (done.status, "ZeroDivisionError" in done.stderr, "does not say" in done.stderr) == (1, True, False)
+
+
 async def test_call_with_mismatched_json_names_the_missing_field(cluster: Cluster) -> None:
     host = await cluster.host(Echo)
     done = await run("call", "echo", '{"contents": ""}', "--message-type", "Text", *at(host))

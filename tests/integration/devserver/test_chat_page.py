@@ -34,9 +34,14 @@ class Developer:
 
 
 @pytest.fixture
-async def developer(project):
+def options():
+    return []
+
+
+@pytest.fixture
+async def developer(project, options):
     project.write("app.py", Path(__file__).with_name("assistant.py").read_text())
-    await project.start()
+    await project.start(*options)
     expect.set_options(timeout=1_000 * DEADLINE_S)
     problems = []
     async with async_playwright() as playwright:
@@ -172,6 +177,28 @@ async def test_page_says_when_a_tool_may_have_had_its_effect_already(project, de
     (project.folder / "broken").unlink()
     await developer.button("Continue the turn").click()
     await developer.reads("Refunded")
+
+
+@pytest.mark.parametrize("options", [["--user", "ann"]], ids=["ann"])
+async def test_tools_work_for_the_given_user_whose_requests_the_developer_decides(project, developer):
+    page = developer.page
+    project.edit("app.py", '"Refunded" if', 'f"Refunded for {current_user()}" if')
+    project.edit("app.py", "MODEL =", "from zmqagents import current_user\nMODEL =")
+    await developer.say("refund")
+    await page.get_by_label("Answer").fill("damp")
+    await page.keyboard.press("Enter")
+    await expect(page.get_by_role("log").locator(".request")).to_contain_text("For managers, from ann")
+    await developer.button("Approve").click()
+    await developer.reads("Refunded for ann")
+    await developer.say("price")
+    await expect(page.locator(".failure")).to_contain_text("KeyError: 17")
+
+    await page.get_by_role("link", name="cart").click()
+    await page.get_by_label("tea").select_option("sencha")
+    await page.get_by_label("grams").fill("0")
+    await page.get_by_label("city").fill("Ulm")
+    await developer.button("Send").click()
+    await expect(page.locator(".failure details")).to_contain_text("Traceback")
 
 
 @pytest.mark.soak

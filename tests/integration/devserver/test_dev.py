@@ -142,6 +142,7 @@ def run(tmp_path, monkeypatch):
         ("app:setup --app-dir ..", "working directory"),
         ("app:setup --bind 0.0.0.0:0", "loopback only"),
         ("app:setup --bind 0", "HOST:PORT"),
+        ("app:setup --user developer", "other than 'developer'"),
     ],
 )
 def test_invalid_argument_is_refused_before_anything_is_created(run, tmp_path, arguments, advice):

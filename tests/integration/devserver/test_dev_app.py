@@ -29,7 +29,7 @@ async def test_request_waits_for_the_types_of_a_new_worker(monkeypatch, inventor
     monkeypatch.setattr(app, "GOSSIP_S", 3_600.0)
     runtime = mock.Mock(wait_for_agents=wait_for_agents)
     supervisor = mock.AsyncMock(phase="ready", inventory=inventory)
-    served = app.DevApp(runtime, supervisor, mock.AsyncMock(), mock.Mock(), title="", dashboard_path="")
+    served = app.DevApp(runtime, supervisor, mock.AsyncMock(), mock.Mock(), user=None, title="", dashboard_path="")
     served.worker_started()
     async with httpx.AsyncClient(transport=httpx.ASGITransport(served), base_url="http://localhost") as client:
         request = asyncio.create_task(client.post("/agents/Help_desk/default/calls/Order"))

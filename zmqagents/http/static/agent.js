@@ -1,6 +1,6 @@
 // A Core agent: a form for each of its messages. They are sent as jobs, which have steps and outlive a reload.
 
-import { follow, path, read, request } from "./api.js";
+import { follow, path, read, request, session } from "./api.js";
 import { html } from "./lit-html.js";
 import { requestCard } from "./requests.js";
 import { fieldOf } from "./schema.js";
@@ -29,7 +29,7 @@ export class AgentPanel {
   }
 
   get agent() {
-    return `${this.name}/${this.key}`;
+    return `${this.name}/${session.site.dev?.key_prefix ?? ""}${this.key}`;
   }
 
   close() {
