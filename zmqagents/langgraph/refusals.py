@@ -45,8 +45,8 @@ class Refusals:
         """What the model gets for a call that is about to run; None if it may."""
         if (refusal := self._refusal_of(call)) is None:
             return None
-        self._recorder.warn(f"the graph no longer asks about a declined call of {call['name']!r}, which stays declined")
-        text = f"The user has rejected this call, so the tool has not run. {refusal['reason']}".strip()
+        self._recorder.warn(f"a rejected or edited call of {call['name']!r} is no longer reviewed, and has not run")
+        text = f"The user has not approved this call as it is, so the tool has not run. {refusal['reason']}".strip()
         return ToolMessage(text, name=call["name"], tool_call_id=call["id"], status="error")
 
     def _refusal_of(self, call: Mapping[str, Any]) -> Memo | None:

@@ -260,6 +260,22 @@ async def test_draft_with_a_file_survives_a_lost_connection_and_a_reload(reader)
     await expect(reader.box).to_have_value("")
 
 
+async def test_message_that_is_entered_while_the_conversation_loads_is_sent_once(reader):
+    may_load = asyncio.Event()
+
+    async def delay(route):
+        await may_load.wait()
+        await route.continue_()
+
+    await reader.page.route("**/dev/input/*", delay)
+    await reader.page.goto(f"{reader.project.url}#chat=script&id={uuid.uuid4().hex}")
+    await reader.box.fill("Early")
+    for _ in range(2):
+        await reader.page.keyboard.press("Enter")
+    may_load.set()
+    await reader.sees("script", "Early")
+
+
 async def test_graph_without_messages_gets_a_form(reader):
     page, output = reader.page, reader.page.locator(".tool pre")
     await reader.open("blurbs")

@@ -24,7 +24,7 @@ def warn_of_unread_refusal(place: str) -> None:
     """Code has run again for the answer False, and has finished without asking for it."""
     warn_of_tool_change(
         f"the request of {place!r:.100} was declined, but its code no longer asks, and may have acted all the same:"
-        " whether it asks must depend only on its input"
+        " use a tool or node that always asks"
     )
 
 

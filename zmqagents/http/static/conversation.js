@@ -47,6 +47,8 @@ export class Conversation {
   #transcripts = new Map();
   /** Of those that this page has followed to their end, by id, until the server lists them. */
   #followed = new Map();
+  #onLoaded;
+  #loaded = new Promise(resolve => (this.#onLoaded = resolve));
 
   constructor(name, id, changed) {
     this.name = name;
@@ -129,6 +131,7 @@ export class Conversation {
     this.turns = turnsOf(stored.history, failed.turns);
     this.requests = stored.requests;
     this.isLoaded = true;
+    this.#onLoaded();
     for (const turn of failed.turns) {
       if (!this.stepsOf(turn).job?.last_error) this.stepsOf(turn).load();
     }
@@ -232,9 +235,10 @@ export class Conversation {
 
   /** Sends the draft, with the `data` that its form has. It stays a draft until the server has it. */
   async send(data, { force = false } = {}) {
+    if (!this.isLoaded) await this.#loaded; // which takes seconds while the worker is replaced
     const { draft } = this;
     const { text, files } = this.form ? { text: "", files: [] } : draft;
-    if (!this.canSend || !(text.trim() || files.length || data !== undefined)) return;
+    if (this.#isClosed || !this.canSend || !(text.trim() || files.length || data !== undefined)) return;
     const replacing = draft.replaces ? { replaces: draft.replaces, force } : {};
     if (await this.#submit({ text, files, data, ...replacing })) draft.clear(text);
   }

@@ -85,7 +85,7 @@ async def test_rejected_call_does_not_run_whether_or_not_it_is_still_reviewed(
     text, warnings = await decided(chat, approved)
     assert shop.paid == approved
     assert text == " ".join("success" if amount in approved else "error" for amount in amounts)
-    assert ("stays declined" in warnings) if limit == 100 else not warnings
+    assert ("no longer reviewed" in warnings) if limit == 100 else not warnings
 
 
 @pytest.mark.parametrize("mode", ["batched", "per_call"])
