@@ -260,7 +260,8 @@ async def test_draft_with_a_file_survives_a_lost_connection_and_a_reload(reader)
     await expect(reader.box).to_have_value("")
 
 
-async def test_message_that_is_entered_while_the_conversation_loads_is_sent_once(reader):
+@pytest.mark.parametrize("is_edited", [False, True], ids=["unchanged", "edited"])
+async def test_message_that_is_entered_while_the_conversation_loads_is_sent_once_unless_edited(reader, is_edited):
     may_load = asyncio.Event()
 
     async def delay(route):
@@ -272,8 +273,13 @@ async def test_message_that_is_entered_while_the_conversation_loads_is_sent_once
     await reader.box.fill("Early")
     for _ in range(2):
         await reader.page.keyboard.press("Enter")
+    if is_edited:
+        await reader.box.fill("Half a thou")
     may_load.set()
-    await reader.sees("script", "Early")
+    if is_edited:
+        await reader.say("Whole")
+    await reader.sees("script", "Whole" if is_edited else "Early")
+    await expect(reader.page.locator(".message.user")).to_have_count(1)
 
 
 async def test_graph_without_messages_gets_a_form(reader):

@@ -235,7 +235,12 @@ export class Conversation {
 
   /** Sends the draft, with the `data` that its form has. It stays a draft until the server has it. */
   async send(data, { force = false } = {}) {
-    if (!this.isLoaded) await this.#loaded; // which takes seconds while the worker is replaced
+    if (!this.isLoaded) {
+      // That lasts until the application runs again. A draft that has been edited meanwhile may be half written.
+      const entered = this.draft.text;
+      await this.#loaded;
+      if (this.draft.text !== entered) return;
+    }
     const { draft } = this;
     const { text, files } = this.form ? { text: "", files: [] } : draft;
     if (this.#isClosed || !this.canSend || !(text.trim() || files.length || data !== undefined)) return;

@@ -3,7 +3,7 @@
 Finished messages are queued by expiry, and an index by time would cost every job a write. A short queue is therefore
 read whole and sorted. In a long one, messages with the same retention are in the right order, so it is read once per
 retention, as a *lane*, and the lanes are merged. A survey finds the retentions. If it misses a rare one, its messages
-join the lane of the next longer retention, and so are listed too far down. Each message is in exactly one lane.
+join the lane of a neighbouring retention, and so are out of order. Each message is in exactly one lane.
 """
 
 from __future__ import annotations
