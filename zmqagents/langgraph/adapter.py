@@ -20,7 +20,7 @@ from zmqagents.errors import InvalidAnswerError
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.approvers import check_reviews, why_unguarded
 from zmqagents.langgraph.context import context_for
-from zmqagents.langgraph.inputs import ROOT, data_schema_of, graph_input, input_keys_of
+from zmqagents.langgraph.inputs import data_schema_of, graph_input, input_keys_of
 from zmqagents.langgraph.parts import StreamUsageCheck
 from zmqagents.langgraph.requests import BREAKPOINT, requests_of, resumption_of
 from zmqagents.langgraph.run import GraphRun
@@ -29,7 +29,6 @@ from zmqagents.langgraph.stopping import end_run
 from zmqagents.langgraph.tasks import Graph, graphs_in
 
 STRUCTURED = "structured_response"  # the key under which create_agent returns its response_format
-_INTERNAL = ("branch:", "join:", "__start__", "__pregel")  # the channels that are no keys of the state
 _OPTIONS = ("config", "context", "interrupt_after", "interrupt_before")  # astream ignores unknown ones
 
 _is_invalid_resume = getattr(errors, "is_invalid_resume", lambda _: False)  # LangGraph 1.2 validates no answers
@@ -71,7 +70,7 @@ class LangGraphAdapter(Adapter[Graph]):
     def fillable_keys(self) -> Collection[str] | None:
         """Return the keys of the graph's input, except ``messages``. An ``@entrypoint`` may take any."""
         keys = input_keys_of(self.agent)
-        return keys - {"messages", ROOT} if keys - {ROOT} else None
+        return keys - {"messages", internals.ROOT} if keys - {internals.ROOT} else None
 
     def data_schema(self, keys: Collection[str] | None) -> dict[str, Any] | None:
         """Return that of an input without ``messages``, unless a subclass builds the input itself."""
@@ -198,8 +197,8 @@ class LangGraphAdapter(Adapter[Graph]):
         unread_input = None
         if turn.input.answers is None and not run.has_read_input and isinstance(graph, CompiledStateGraph):
             given, keys = self.input_of(turn), input_keys_of(graph)
-            if ROOT in keys:
-                unread_input = {ROOT: given}
+            if internals.ROOT in keys:
+                unread_input = {internals.ROOT: given}
             else:
                 unread_input = {key: value for key, value in dict(given).items() if key in keys}
         await end_run(graph, saver, run.config, run.finished_tools(), unread_input)
@@ -222,7 +221,8 @@ class LangGraphAdapter(Adapter[Graph]):
         values = {
             name: saver.loaded(value)
             for name, value in latest.values.items()
-            if not name.startswith(_INTERNAL) and not isinstance(self.agent.channels.get(name), DeltaChannel)
+            if not name.startswith(internals.CONTROL_CHANNELS)
+            and not isinstance(self.agent.channels.get(name), DeltaChannel)
         }
         saver.replace_values(latest, list(values), await convert(values))
         result = saver.state_of(saver.places(""))

@@ -1,8 +1,11 @@
 """Wraps the functions of LangGraph that match a task's answers, subgraphs and tool calls to its earlier run.
 
 No callback can change what these do, and nothing finds the graphs that nodes and tools call, so they are wrapped for
-the whole process. Outside a turn each wrapper only delegates.
+the whole process. Outside a turn each wrapper only delegates. ``internals`` lists what they rely on.
 """
+
+# A wrapper's parameters have LangGraph's names, so that it takes them by position or by keyword.
+# ruff: noqa: A002, ARG001
 
 from __future__ import annotations
 
@@ -46,16 +49,21 @@ is_in_turn: ContextVar[bool] = ContextVar("zmqagents_langgraph_turn", default=Fa
 
 
 def _wrapping(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
-    """Replace a function with the decorated one, whose first argument is the original."""
+    """Call the decorated function in place of this one, but only in a turn.
+
+    It gets ``proceed``, which makes the original call with all its arguments, and then those arguments.
+    """
 
     def install(wrapper: Callable[..., Any]) -> None:
         original = getattr(owner, name)
 
         def call(*args: Any, **kwargs: Any) -> Any:
-            return wrapper(original, *args, **kwargs)
+            if not is_in_turn.get():
+                return original(*args, **kwargs)
+            return wrapper(partial(original, *args, **kwargs), *args, **kwargs)
 
         async def call_async(*args: Any, **kwargs: Any) -> Any:
-            return await wrapper(original, *args, **kwargs)
+            return await call(*args, **kwargs)
 
         setattr(owner, name, wraps(original)(call_async if inspect.iscoroutinefunction(original) else call))
 
@@ -69,9 +77,9 @@ def _hosted_task() -> tuple[Hooks, Task] | None:
 
 
 @_wrapping(langgraph.config, "get_config")
-def _get_config(original: Callable[[], Any]) -> Any:
+def _get_config(proceed: partial[Any], /, *args: Any, **kwargs: Any) -> Any:
     """``interrupt`` passes its value to nothing before it returns an answer, but it looks this up in each call."""
-    config = original()
+    config = proceed()
     if (hosted := _hosted_task()) is None:
         return config
     caller = sys._getframe(2)  # noqa: SLF001
@@ -84,28 +92,35 @@ def _get_config(original: Callable[[], Any]) -> Any:
 
 
 @_wrapping(internals.PregelLoop, "__init__")
-def _start_graph(original: Callable[..., None], loop: Any, given: Any, *, config: Any, **options: Any) -> None:
+def _start_graph(proceed: partial[None], loop: Any, /, input: Any, *args: Any, config: Any, **kwargs: Any) -> None:
     configurable, hooks = config["configurable"], current_hooks.get()
     if hooks is not None and not hooks.questions.has_answers:  # the first graph is the hosted one
-        hooks.questions.take_answers(given.resume if isinstance(given, Command) and given.resume else {})
+        hooks.questions.take_answers(input.resume if isinstance(input, Command) and input.resume else {})
     elif (hosted := _hosted_task()) is not None and internals.SCRATCHPAD in configurable:
         hooks, task = hosted
         place = Place(configurable.get("thread_id", ""), configurable[internals.NAMESPACE])
-        is_alone = hooks.tracker.is_alone(task, options["manager"].run_id)
-        start = hooks.subgraphs.start(task, options["nodes"], given, place, is_alone=is_alone)
+        is_alone = hooks.tracker.is_alone(task, kwargs["manager"].run_id)
+        start = hooks.subgraphs.start(task, kwargs["nodes"], input, place, is_alone=is_alone)
         scratchpad = replace(configurable[internals.SCRATCHPAD], subgraph_counter=lambda: start.number)
         resuming = {} if start.may_resume else {internals.RESUMING: False}
         config = {**config, "configurable": {**configurable, **resuming, internals.SCRATCHPAD: scratchpad}}
-    original(loop, given, config=config, **options)
+    proceed(config=config)
 
 
 @_wrapping(internals.PregelLoop, "accept_push")
-def _start_task(original: Callable[..., Any], loop: Any, caller: Any, index: int, call: Any = None) -> Any:
+def _start_task(
+    proceed: partial[Any], loop: Any, /, task: Any, write_idx: int, call: Any = None, *args: Any, **kwargs: Any
+) -> Any:
     if call is None or (hosted := _hosted_task()) is None:
-        return original(loop, caller, index, call)
-    hooks, task = hosted
-    function = getattr(call.func, "__name__", "")
-    return hooks.subgraphs.start_task(task, function, call.input, lambda own: original(loop, caller, own, call))
+        return proceed()
+
+    def push(index: int) -> Any:
+        if "write_idx" in proceed.keywords:
+            return proceed(write_idx=index)
+        return proceed.func(loop, task, index, *proceed.args[3:], **proceed.keywords)
+
+    hooks, caller = hosted
+    return hooks.subgraphs.start_task(caller, getattr(call.func, "__name__", ""), call.input, push)
 
 
 def _tool_calls() -> tuple[ToolCalls, Task] | None:
@@ -114,30 +129,32 @@ def _tool_calls() -> tuple[ToolCalls, Task] | None:
 
 
 @_wrapping(ToolNode, "_parse_input")
-def _announce_calls(original: Callable[..., Any], node: ToolNode, given: Any) -> Any:
-    requests, input_type = original(node, given)
+def _announce_calls(proceed: partial[Any], /, *args: Any, **kwargs: Any) -> Any:
+    parsed = proceed()
     if (hosted := _tool_calls()) is not None:
         calls, task = hosted
-        calls.announce(task, requests)
-    return requests, input_type
+        calls.announce(task, requests=parsed[0])
+    return parsed
 
 
 @_wrapping(ToolNode, "_run_one")
-def _run_call(original: Callable[..., Any], node: ToolNode, request: Any, input_type: str, runtime: Any) -> Any:
-    execute, hosted = partial(original, node, request, input_type, runtime), _tool_calls()
-    if hosted is None or (call := hosted[0].take(hosted[1], request)) is None:
-        return execute()
-    return hosted[0].run(call, execute, _serde_of(runtime))
+def _run_call(
+    proceed: partial[Any], node: ToolNode, /, call: Any, input_type: str, tool_runtime: Any, *args: Any, **kwargs: Any
+) -> Any:
+    hosted = _tool_calls()
+    if hosted is None or (pending := hosted[0].take(hosted[1], call)) is None:
+        return proceed()
+    return hosted[0].run(pending, proceed, _serde_of(tool_runtime))
 
 
 @_wrapping(ToolNode, "_arun_one")
 async def _run_call_async(
-    original: Callable[..., Any], node: ToolNode, request: Any, input_type: str, runtime: Any
+    proceed: partial[Any], node: ToolNode, /, call: Any, input_type: str, tool_runtime: Any, *args: Any, **kwargs: Any
 ) -> Any:
-    execute, hosted = partial(original, node, request, input_type, runtime), _tool_calls()
-    if hosted is None or (call := hosted[0].take(hosted[1], request)) is None:
-        return await execute()
-    return await hosted[0].run_async(call, execute, _serde_of(runtime))
+    hosted = _tool_calls()
+    if hosted is None or (pending := hosted[0].take(hosted[1], call)) is None:
+        return await proceed()
+    return await hosted[0].run_async(pending, proceed, _serde_of(tool_runtime))
 
 
 def _refusal_of(request: Any) -> Any:
@@ -147,13 +164,13 @@ def _refusal_of(request: Any) -> Any:
 
 
 @_wrapping(ToolNode, "_execute_tool_sync")
-def _execute(original: Callable[..., Any], node: ToolNode, request: Any, *args: Any, **options: Any) -> Any:
-    return _refusal_of(request) or original(node, request, *args, **options)
+def _execute(proceed: partial[Any], node: ToolNode, /, request: Any, *args: Any, **kwargs: Any) -> Any:
+    return _refusal_of(request) or proceed()
 
 
 @_wrapping(ToolNode, "_execute_tool_async")
-async def _execute_async(original: Callable[..., Any], node: ToolNode, request: Any, *args: Any, **options: Any) -> Any:
-    return _refusal_of(request) or await original(node, request, *args, **options)
+async def _execute_async(proceed: partial[Any], node: ToolNode, /, request: Any, *args: Any, **kwargs: Any) -> Any:
+    return _refusal_of(request) or await proceed()
 
 
 def _serde_of(runtime: Any) -> Any:
@@ -162,18 +179,14 @@ def _serde_of(runtime: Any) -> Any:
 
 
 async def _pass_config(
-    original: Callable[..., Any],
-    runnable: Any,
-    input: Any,  # noqa: A002
-    config: Any = None,
-    **options: Any,
+    proceed: partial[Any], runnable: Any, /, input: Any, config: Any = None, *args: Any, **kwargs: Any
 ) -> Any:
     """In an asynchronous run on Python 3.10, LangGraph gives no node the config that ``interrupt`` looks up."""
-    if config is None or not is_in_turn.get():
-        return await original(runnable, input, config, **options)
+    if config is None:
+        return await proceed()
     previous = var_child_runnable_config.set(config)
     try:
-        return await original(runnable, input, config, **options)
+        return await proceed()
     finally:
         var_child_runnable_config.reset(previous)
 

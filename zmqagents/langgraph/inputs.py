@@ -16,9 +16,8 @@ from langgraph.graph.state import CompiledStateGraph
 from pydantic import PydanticUndefinedAnnotation, PydanticUserError, TypeAdapter
 
 from zmqagents.conversations import File, TurnContext
+from zmqagents.langgraph.internals import ROOT
 from zmqagents.langgraph.tasks import Graph
-
-ROOT = "__root__"  # the only key of a state that is no mapping
 
 
 def input_keys_of(graph: Graph) -> set[str]:

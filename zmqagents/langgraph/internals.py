@@ -1,4 +1,25 @@
-"""The private names of LangGraph that the adapter needs. A release that lacks one fails here, at import."""
+"""All that the adapter relies on beyond LangGraph's public API.
+
+A release that lacks one of the required names fails here, at import, before anything is wrapped. No import can check
+the string constants below, or these behaviours; only running a graph does:
+
+| module | relies on |
+|---|---|
+| ``hooks`` | ``interrupt`` itself imports and calls ``get_config``, each time |
+| | each run of a graph creates a ``PregelLoop``, and each call of a ``@task`` goes through ``accept_push`` |
+| | the order of the leading parameters of each wrapped function |
+| ``questions`` | ``interrupt`` returns ``resume[interrupt_counter()]`` of the scratchpad, or asks by ``interrupt_id`` |
+| ``subgraphs`` | ``subgraph_counter`` selects a subgraph's namespace, and ``write_idx`` the id of a ``@task`` |
+| ``tool_calls`` | ``ToolNode`` passes the very objects from ``_parse_input`` to ``_run_one`` or ``_arun_one`` |
+| ``refusals`` | its middleware runs within those two, and around ``_execute_tool_sync`` or ``_execute_tool_async`` |
+| ``tasks`` | a task's callbacks have its node's name, and a namespace is like ``outer:<id>|1|node:<id>`` |
+| ``branches`` | the frameworks' own asyncio tasks and threads begin in their modules |
+| ``logging_saver`` | a run passes its own config to ``get_tuple``, and then adds ``recursion_limit`` to its step |
+| ``adapter`` | a shallow copy of a graph takes another checkpointer; the class name ``TranscriptChannel`` |
+| ``stopping`` | a channel that merges its updates has an ``operator`` or a ``reducer`` |
+| ``approvers`` | a node's ``bound.func`` or ``afunc`` is a method of its middleware, which has ``interrupt_on`` |
+| ``legacy`` | a node runs its attribute ``node``, which can be replaced |
+"""
 
 from __future__ import annotations
 
@@ -51,6 +72,16 @@ RESUME = _constants.RESUME
 RETURN = _constants.RETURN
 TASKS = _constants.TASKS  # for Sends
 
+# Keys of the metadata in a task's callbacks.
+TASK_NAMESPACE = "langgraph_checkpoint_ns"
+TASK_NODE = "langgraph_node"
+TASK_PATH = "langgraph_path"  # has the index of a Send or a @task, and ends with True for the latter
+TASK_SUPERSTEP = "langgraph_step"
+
+DELTA_CHANNELS = "counters_since_delta_snapshot"  # in a checkpoint's metadata
+EDGE = "branch:to:"  # and the name of a node: the channel that makes it run
+CONTROL_CHANNELS = ("branch:", "join:", "__start__", "__pregel")  # prefixes of those that are no keys of the state
+ROOT = "__root__"  # the only channel of a state that is no mapping
 ERROR_HANDLER = "node_error_handler"  # in the path of its task
 NO_TASK = _constants.NULL_TASK_ID  # its pending writes are applied when their checkpoint is loaded
 

@@ -25,7 +25,7 @@ from langgraph.types import Command
 from zmqagents.conversations import TurnContext
 from zmqagents.conversations.messages import TurnPart
 from zmqagents.langgraph.blobs import Blob
-from zmqagents.langgraph.internals import CHECKPOINTER, SEND
+from zmqagents.langgraph.internals import CHECKPOINTER, SEND, TASK_NODE, TASK_PATH, TASK_SUPERSTEP
 from zmqagents.langgraph.saver import TurnSaver
 from zmqagents.langgraph.tasks import Graph, graphs_in, tools_in
 
@@ -164,9 +164,9 @@ def _step_name(outer: NodeScope, given: Any, config: RunnableConfig) -> str | No
     *calls, _ = _TASK_ID.sub("", namespace.removeprefix(outer.namespace)).lstrip("|").split("|")
     if not all(map(str.isdigit, calls)):
         return None
-    sends = [str(index) for index in metadata["langgraph_path"] if type(index) is int]
-    position = ".".join([str(metadata["langgraph_step"]), *sends])
-    return " ".join([metadata["langgraph_node"], *tools_in(given), position, *(f"of call {call}" for call in calls)])
+    sends = [str(index) for index in metadata[TASK_PATH] if type(index) is int]
+    position = ".".join([str(metadata[TASK_SUPERSTEP]), *sends])
+    return " ".join([metadata[TASK_NODE], *tools_in(given), position, *(f"of call {call}" for call in calls)])
 
 
 def _thread_of(scope: NodeScope) -> str:

@@ -29,11 +29,11 @@ from zmqagents.langgraph import internals
 from zmqagents.langgraph.blobs import Blob, Stored
 from zmqagents.langgraph.entries import Entry
 from zmqagents.langgraph.recorder import Recorder
-from zmqagents.langgraph.saver import DELTA_CHANNELS, CheckpointRecord, Place, TurnSaver
+from zmqagents.langgraph.saver import CheckpointRecord, Place, TurnSaver
 
 logger = logging.getLogger("zmqagents")
 
-_WHOLE_OUTPUTS = frozenset([END, "__root__", internals.RETURN])  # a task that writes to one of these returns no update
+_WHOLE_OUTPUTS = frozenset([END, internals.ROOT, internals.RETURN])  # a task that writes to one returns no update
 
 
 @dataclass
@@ -272,7 +272,7 @@ class LoggingSaver(TurnSaver):
         """Of a new checkpoint's parent, only the history of a ``DeltaChannel`` is ever read again."""
         records = self._places[place]
         if record.parent in records:
-            deltas = self.loaded(record.metadata).get(DELTA_CHANNELS, ())
+            deltas = self.loaded(record.metadata).get(internals.DELTA_CHANNELS, ())
             records[record.parent] = records[record.parent].reduced_to(deltas)
 
     def _drop_subgraphs(self, place: Place, task_id: str) -> None:
@@ -288,7 +288,7 @@ def _with_handlers_merged(writes: list[tuple[str, str, Any]], record: Checkpoint
         write.task: task_id
         for path, task_id in failed.items()
         for write in record.writes
-        if write.position >= 0 and write.path.startswith(f"{path}, node_error_handler")
+        if write.position >= 0 and write.path.startswith(f"{path}, {internals.ERROR_HANDLER}")
     }
     return [
         (owners.get(task_id, task_id), channel, value)

@@ -21,6 +21,7 @@ from langgraph.types import Command
 from zmqagents.conversations import CustomEvent, TextDelta, ToolCall, ToolResult, TurnContext, Usage
 from zmqagents.conversations.messages import TurnPart, to_json, unstreamed_message
 from zmqagents.conversations.model_streams import hint_at_stream
+from zmqagents.langgraph import internals
 from zmqagents.langgraph.tasks import Task, current_task
 
 
@@ -171,7 +172,7 @@ def _speech_of(given: Any) -> str:
 
 def _source_of(metadata: Mapping[str, Any] | None) -> str:
     task = current_task()
-    return (metadata or {}).get("langgraph_node", "") if task is None else task.source
+    return (metadata or {}).get(internals.TASK_NODE, "") if task is None else task.source
 
 
 class UsageCounter(BaseCallbackHandler):

@@ -44,8 +44,6 @@ from zmqagents.runtime.events.storage import step_prefix
 
 T = TypeVar("T")
 
-EDGE = "branch:to:"  # and the name of a node: the channel that makes it run
-
 # LangChain adds these handlers to every run in the context, even one that drops its caller's callbacks.
 _tracker: ContextVar[TaskTracker | None] = ContextVar("zmqagents_langgraph_tracker", default=None)
 _counter: ContextVar[UsageCounter | None] = ContextVar("zmqagents_langgraph_usage", default=None)
@@ -96,7 +94,7 @@ class GraphRun:
             if graph is None or latest is None or not self._was_replayed(place):
                 continue
             for channel, blob in [*latest.values.items(), *((one.channel, one.value) for one in latest.writes)]:
-                due = [channel.removeprefix(EDGE)] if channel.startswith(EDGE) else []
+                due = [channel.removeprefix(internals.EDGE)] if channel.startswith(internals.EDGE) else []
                 if channel == internals.TASKS:
                     sends = self.saver.loaded(blob)
                     due = [send.node for send in (sends if isinstance(sends, list) else [sends])]

@@ -26,8 +26,6 @@ from zmqagents.langgraph.blobs import Blob, Stored, keys_in
 from zmqagents.langgraph.lists import Blocks
 from zmqagents.langgraph.memos import Memos
 
-DELTA_CHANNELS = "counters_since_delta_snapshot"  # in a checkpoint's metadata
-
 Snapshot: TypeAlias = dict[str, list[dict[str, Any]]]
 """Stored records by namespace, oldest first."""
 LongLists: TypeAlias = Mapping[tuple[str, str], Blocks]
@@ -206,7 +204,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
         if (latest := self.latest(place)) is None:
             return []
         versioned = self.loaded(latest.checkpoint)["channel_versions"].keys()
-        missing = (versioned & self.loaded(latest.metadata).get(DELTA_CHANNELS, ())) - latest.values.keys()
+        missing = (versioned & self.loaded(latest.metadata).get(internals.DELTA_CHANNELS, ())) - latest.values.keys()
         needed, ancestor = [latest], latest
         while missing and (parent := self._places[place].get(ancestor.parent or "")) is not None:
             ancestor = parent.reduced_to(missing)

@@ -55,11 +55,11 @@ class Settler(AsyncCallbackHandler):
     ignore_agent = ignore_chain  # which stands for tools
 
     async def on_chain_start(self, *args: Any, metadata: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
-        if not self._left or not metadata or kwargs.get("name") != metadata.get("langgraph_node"):
+        if not self._left or not metadata or kwargs.get("name") != metadata.get(internals.TASK_NODE):
             return
-        namespace = metadata.get("langgraph_checkpoint_ns", "")
+        namespace = metadata.get(internals.TASK_NAMESPACE, "")
         self._left.discard(namespace)  # its retry policy tries again
-        if internals.ERROR_HANDLER in metadata.get("langgraph_path", ()):  # it runs within the task that has failed
+        if internals.ERROR_HANDLER in metadata.get(internals.TASK_PATH, ()):  # it runs within the task that has failed
             self._left.discard(namespace.rpartition("|")[0])
         if self._is_left_behind(metadata):
             raise _PausedWithItsCallerError
@@ -104,7 +104,7 @@ class Settler(AsyncCallbackHandler):
     on_tool_error = on_tool_end
 
     def _is_left_behind(self, metadata: Mapping[str, Any]) -> bool:
-        namespace = f"{metadata.get('langgraph_checkpoint_ns')}|"
+        namespace = f"{metadata.get(internals.TASK_NAMESPACE)}|"
         return any(namespace.startswith(f"{one}|") for one in self._left)
 
     def _open_tasks(self) -> list[Task]:

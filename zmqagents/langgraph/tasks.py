@@ -20,6 +20,7 @@ from langgraph.pregel import Pregel
 
 from zmqagents.conversations.messages import TextDelta, TurnPart
 from zmqagents.conversations.turn import digest_of
+from zmqagents.langgraph import internals
 from zmqagents.langgraph.branches import RunTree, is_spawned_by_application
 from zmqagents.langgraph.memos import Memo, text_of
 
@@ -250,11 +251,11 @@ class TaskTracker(BaseCallbackHandler):
         self._runs.start(run_id, parent_run_id, current_task())
         if (
             not metadata
-            or "langgraph_checkpoint_ns" not in metadata
-            or kwargs.get("name") != metadata["langgraph_node"]
+            or internals.TASK_NAMESPACE not in metadata
+            or kwargs.get("name") != metadata[internals.TASK_NODE]
         ):
             return
-        known = self._tasks.get(metadata["langgraph_checkpoint_ns"])
+        known = self._tasks.get(metadata[internals.TASK_NAMESPACE])
         if known is not None and any(task is known for task in _running_tasks()):
             return  # a runnable within the task has the name of its node
         is_retry = known is not None and known.caller_run_id == parent_run_id
@@ -264,7 +265,7 @@ class TaskTracker(BaseCallbackHandler):
         task.input_items = dict(inputs) if isinstance(inputs, dict) else None
         task.call_count = 0
         task.used_answers = []
-        self._tasks[metadata["langgraph_checkpoint_ns"]] = self._tries[run_id] = task
+        self._tasks[metadata[internals.TASK_NAMESPACE]] = self._tries[run_id] = task
         _task.set(task)
         if not is_retry:
             self._listener.task_started(task)
@@ -350,17 +351,17 @@ def _running_tasks() -> Iterator[Task]:
 
 def _new_task(metadata: Mapping[str, Any], given: Any, caller_run_id: UUID | None) -> Task:
     """Its namespace is like ``outer:<id>|1|node:<id>``, where 1 stands for the outer task's second subgraph."""
-    namespace, _, own = metadata["langgraph_checkpoint_ns"].rpartition("|")
-    node, path, outer = metadata["langgraph_node"], metadata["langgraph_path"], current_task()
+    namespace, _, own = metadata[internals.TASK_NAMESPACE].rpartition("|")
+    node, path, outer = metadata[internals.TASK_NODE], metadata[internals.TASK_PATH], current_task()
     is_function = path[-1] is True
     task = Task(
         own.rpartition(":")[2],
         node,
         outer,
         None if is_function else namespace,
-        metadata["langgraph_step"],
+        metadata[internals.TASK_SUPERSTEP],
         caller_run_id,
-        own_namespace=metadata["langgraph_checkpoint_ns"],
+        own_namespace=metadata[internals.TASK_NAMESPACE],
     )
     last = namespace.rpartition("|")[2]
     subgraph = int(last) if last.isdigit() and not is_function else 0
