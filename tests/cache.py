@@ -2,8 +2,12 @@
 
 import configparser
 import contextlib
+import hashlib
 import os
 import shutil
+import subprocess
+import sys
+import time
 from pathlib import Path
 
 from packaging.requirements import Requirement
@@ -12,6 +16,9 @@ from zmqagents._platform.locks import FileLock
 
 ROOT = Path(__file__).parents[1]
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "zmqagents"
+
+newest = False
+"""Whether ``--newest`` was given. conftest.py sets it before tests are collected."""
 
 
 def cached(name, build):
@@ -24,6 +31,41 @@ def cached(name, build):
             build(folder)
             (folder / ".complete").touch()
     return folder
+
+
+def uv(*arguments, **options):
+    subprocess.run([sys.executable, "-m", "uv", "--quiet", *arguments], check=True, **options)
+
+
+def upper_bounds(*, except_for=()):
+    """Constraints that exclude releases after those in tools/constraints.txt. ``--newest`` lifts them."""
+    lines = [] if newest else (ROOT / "tools/constraints.txt").read_text().splitlines()
+    pins = [line.split("==") for line in lines if line and not line.startswith("#")]
+    return [f"{name}<={version}" for name, version in pins if name not in except_for]
+
+
+def cached_packages(name, inputs, install, *, unbounded=()):
+    """The folder that ``install(folder, constraints_file)`` fills. Other ``inputs`` or bounds get a new one."""
+    bounds = upper_bounds(except_for=unbounded)
+    day = time.strftime("%F") if newest else ""  # yesterday's releases may no longer be the newest
+    digest = hashlib.sha256(" ".join([*inputs, *bounds, day]).encode()).hexdigest()[:12]
+
+    def build(folder):
+        folder.mkdir()
+        (folder / "constraints.txt").write_text("\n".join(bounds))
+        install(folder, folder / "constraints.txt")
+
+    return cached(f"{name}-{digest}", build)
+
+
+def mcp_2():
+    """A folder for PYTHONPATH, whose MCP SDK 2 shadows the installed SDK 1. The bound on mcp-types sets its version."""
+    requirement = "mcp>=2.3,<3"
+
+    def install(folder, constraints):
+        uv("pip", "install", "--python", sys.executable, "--target", folder, "--constraint", constraints, requirement)
+
+    return cached_packages("mcp", [sys.version, requirement], install, unbounded=["mcp"])
 
 
 def declared_requirements(extras, **platform):

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests import effort
+from tests import cache, effort
 from tests.compatibility.releases import checkout, each_release, shared
 from tests.integration.single_file import built_in
 from tests.timeouts import FACTOR
@@ -38,11 +38,13 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 def pytest_addoption(parser):
     parser.addoption("--all", action="store_true", help="also run the tests that are marked soak")
+    parser.addoption("--newest", action="store_true", help="ignore tools/constraints.txt in what tests install")
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config):
     effort.thorough = config.getoption("--all")
+    cache.newest = config.getoption("--newest")
     # On a busy machine, an example may take any time.
     patient = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], max_examples=effort.examples(100))
     settings.register_profile("patient", patient)

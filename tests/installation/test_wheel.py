@@ -1,7 +1,6 @@
 """The built wheel, on the oldest Python with the lowest declared versions, and on the newest with the highest."""
 
 import contextlib
-import hashlib
 import os
 import re
 import shutil
@@ -13,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.cache import ROOT, cached, declared_requirements
+from tests.cache import ROOT, cached, cached_packages, declared_requirements, uv
 from tests.integration.clusters import new_name
 from tests.integration.forwarders import clean_environment
 from tests.requirements import require_tool
@@ -23,10 +22,6 @@ from zmqagents.keys import make_key
 pytestmark = [pytest.mark.integration, pytest.mark.timeout(900)]  # the first run installs Pythons
 
 EXTRAS = ("agentchat", "dashboard", "dev-server", "http", "mcp", "otel", "postgresql", "prometheus", "redis", "uvloop")
-
-
-def uv(*arguments):
-    subprocess.run([sys.executable, "-m", "uv", "--quiet", *arguments], check=True)
 
 
 @pytest.fixture(scope="module")
@@ -55,17 +50,17 @@ def environment_with(version, resolution, requirements, overrides=()):
         create = [require_tool("micromamba"), "create", "--yes", "--override-channels", "--channel=conda-forge"]
         subprocess.run([*create, "--prefix", folder, f"python={version}"], check=True)
 
-    def install_packages(folder):
-        uv("venv", "--python", base / "bin/python", folder)
-        options = ["--only-binary=:all:", "--resolution", resolution]
+    def install_packages(folder, constraints):
+        uv("venv", "--allow-existing", "--python", base / "bin/python", folder)
+        options = ["--only-binary=:all:", "--resolution", resolution, "--constraint", constraints]
         if overrides:
             (folder / "overrides.txt").write_text("\n".join(overrides))
             options += ["--override", folder / "overrides.txt"]
         uv("pip", "install", "--python", folder, *options, *requirements)
 
     base = cached(f"python-{version}", install_python)
-    digest = hashlib.sha256(" ".join([*requirements, *overrides]).encode()).hexdigest()[:12]
-    return cached(f"packages-{version}-{resolution}-{digest}", install_packages) / "bin/python"
+    inputs = [*requirements, *overrides]
+    return cached_packages(f"packages-{version}-{resolution}", inputs, install_packages) / "bin/python"
 
 
 def test_wheel_carries_every_module_and_data_file(wheel):

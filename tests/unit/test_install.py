@@ -35,13 +35,15 @@ def publish(index: Path, version: str) -> None:
         ("extra-index-url =\n  {uri}/1\n  {uri}/3", "3"),
         ("extra-index-url = {uri}/3\nconstraint = {path}/constraints.txt", "2"),
         ("no-index = true\nfind-links = {path}/1/sample", "1"),
+        ("extra-index-url = {uri}/4", "2"),
     ],
-    ids=["index", "best of all indexes", "constraint", "no index"],
+    ids=["index", "best of all indexes", "constraint", "no index", "constraint of the command"],
 )
 def test_uv_installs_the_version_that_the_configuration_of_pip_selects(tmp_path, setting, version):
-    for one in "123":
+    for one in "1234":
         publish(tmp_path / one, one)
     (tmp_path / "constraints.txt").write_text("sample<3")
+    (tmp_path / "upper bounds.txt").write_text("sample<=3")
     defaults = "index-url = {uri}/2\nextra-index-url =\nfind-links =\nconstraint ="  # in place of the machine's
     text = f"[global]\n{defaults}\n[install]\n{setting}".format(uri=tmp_path.as_uri(), path=tmp_path)
     (tmp_path / "pip.conf").write_text(text)
@@ -49,6 +51,7 @@ def test_uv_installs_the_version_that_the_configuration_of_pip_selects(tmp_path,
     environment |= {"PIP_CONFIG_FILE": str(tmp_path / "pip.conf"), "UV_CACHE_DIR": str(tmp_path / "cache")}
 
     command = [sys.executable, "-I", install.__file__, "--quiet", "--offline", "--target", tmp_path / "site", "sample"]
+    command += ["--constraint", tmp_path / "upper bounds.txt"]
     subprocess.run(command, env=environment, timeout=DEADLINE_S, check=True)
 
     assert [path.name for path in (tmp_path / "site").glob("*.dist-info")] == [f"sample-{version}.dist-info"]

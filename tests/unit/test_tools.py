@@ -24,6 +24,7 @@ from tests.timeouts import DEADLINE_S
 ROOT = Path(__file__).resolve().parents[2]
 SCRIPTS = ["tools/test", "tools/demo", "tools/chaos", "tools/lib/own_python", ".ci/run"]
 LIBRARIES = [f"tools/lib/{name}.sh" for name in ("run", "system", "venv")]
+DEFINITION = ["setup.cfg", "pyproject.toml", "tools/constraints.txt", "zmqagents/_version.py"]
 SETTINGS = {"PYTHON", "PYTHONPATH", "CI", "ZMQAGENTS_REQUIRE_ALL"}
 
 BESIDE = f"-n {min((os.cpu_count() or 1) + 2, 4)} --dist loadfile --no-loadscope-reorder"
@@ -54,7 +55,7 @@ def write_program(path: Path, text: str) -> Path:
 def tree(tmp_path: Path) -> Path:
     """A tree with the scripts and a good environment, in which every tool prints its name and arguments."""
     tree = tmp_path / "a tree"
-    for name in [*SCRIPTS, *LIBRARIES, "setup.cfg", "pyproject.toml", "zmqagents/_version.py"]:
+    for name in [*SCRIPTS, *LIBRARIES, *DEFINITION]:
         (tree / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, tree / name)
     for name in ("python", "ruff", "mypy", "lint-imports"):
@@ -153,7 +154,7 @@ def test_test_script_passes_arguments_to_pytest(tree: Path) -> None:
     assert called(ran.stdout) == [f"python -m pytest {BESIDE} -k link or call -n 0"]
 
 
-@pytest.mark.parametrize("change", ["setup.cfg", "pyproject.toml", "zmqagents/_version.py"])
+@pytest.mark.parametrize("change", DEFINITION)
 def test_environment_is_built_again_when_its_definition_changed(tree: Path, change: str) -> None:
     (tree / change).write_text((tree / change).read_text() + "\n# changed\n")
     python = write_program(
@@ -176,14 +177,34 @@ def test_environment_is_built_again_when_its_definition_changed(tree: Path, chan
 def test_project_is_installed_with_uv_or_else_with_pip(tree: Path, failing: str, installers: list[str]) -> None:
     write_program(tree / ".venv/bin/python", f'echo "$*" >> calls; [[ $* != *"{failing}"* ]]')
     commands = {"uv": f"-I {tree}/tools/lib/install.py", "pip": "-m pip install"}
+    (tree / "tools/constraints.txt").write_text("langgraph==1.3\n")
+    options = f"--quiet --constraint {tree}/.venv/constraints.txt"
 
     ran = run(bash(f"ROOT='{tree}' VENV='{tree}/.venv'\ninstall_project test"), tree)
 
     assert ran.returncode == 0, ran.stderr
     assert (tree / "calls").read_text().splitlines() == [
-        "-m pip install --quiet uv>=0.9",
-        *(f"{commands[name]} --quiet --editable {tree}[test]" for name in installers),
+        f"-m pip install {options} uv>=0.9",
+        *(f"{commands[name]} {options} --editable {tree}[test]" for name in installers),
     ]
+    assert (tree / ".venv/constraints.txt").read_text() == "langgraph<=1.3\n"
+
+
+def test_each_newest_run_installs_without_constraints_and_lists_the_changes(tree: Path) -> None:
+    (tree / "tools/constraints.txt").write_text("# tested\nmcp==1.1\npydantic-graph==2.1\n")
+    installed = "printf '%s\\n' idna==3 mcp==1.1 Pydantic_Graph==2.10"
+    write_program(tree / "stand-in", f'echo "$*" >> calls; [[ $3 != list ]] || {installed}')
+    create = 'mkdir -p "$3/bin" && cp stand-in "$3/bin/python"'
+    python = write_program(tree / "python3", f'[[ $1 == -m ]] || exec python3 "$@"; {create}')
+
+    for _ in range(2):
+        ran = run(["tools/test", "--newest", "--only-tests", "--full"], tree, PYTHON=str(python))
+
+    calls = (tree / "calls").read_text().splitlines()
+    assert calls.count(f"-I {tree}/tools/lib/install.py --quiet --editable {tree}[test]") == 2
+    assert f"-m pytest {BESIDE} --newest" in calls
+    assert re.findall(r"\S+==\S+", ran.stdout) == ["pydantic-graph==2.10"]
+    assert (tree / ".venv/.installed-test").exists()
 
 
 @pytest.mark.parametrize(

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import platform
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
-from tests.cache import ROOT, cached, declared_requirements
+from tests.cache import ROOT, cached, cached_packages, declared_requirements
 from tests.requirements import require, require_tool
 from tests.timeouts import DEADLINE_S
 
@@ -24,9 +24,8 @@ def windows_python():
     """The command that runs it. Wine's background processes end by themselves soon after the block."""
     require(WINE.exists() and platform.machine() == "x86_64", "needs Debian's wine64 on x86-64")
     requirements = [*declared_requirements(EXTRAS, sys_platform="win32", python_version=VERSION), *INDIRECT]
-    digest = hashlib.sha256(" ".join([VERSION, *requirements]).encode()).hexdigest()[:12]
     python = cached(f"windows-python-{VERSION}", _install_python)
-    packages = cached(f"windows-packages-{digest}", lambda folder: _install_packages(folder, requirements))
+    packages = cached_packages("windows-packages", [VERSION, *requirements], partial(_install_packages, requirements))
     prefix = cached("wine-prefix", lambda folder: _run_wine(folder, "winecfg", "-v", "win10"))
     # The first program starts Wine's services, which would hold its pipes open. The shell keeps them running.
     _run_wine(prefix, "cmd", "/c", "exit")
@@ -57,6 +56,7 @@ def _install_python(folder):
     subprocess.run([linker, "--shared", "-e", "0", "prng.def", "-o", "bcryptprimitives.dll"], cwd=folder, check=True)
 
 
-def _install_packages(folder, requirements):
+def _install_packages(requirements, folder, constraints):
     pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--only-binary=:all:", "--target", folder]
-    subprocess.run([*pip, "--platform=win_amd64", f"--python-version={VERSION}", *requirements], check=True)
+    target = ["--platform=win_amd64", f"--python-version={VERSION}"]
+    subprocess.run([*pip, *target, "--constraint", constraints, *requirements], check=True)

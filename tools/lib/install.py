@@ -6,11 +6,13 @@ environment, which has only pip and uv.
 
 from __future__ import annotations
 
+import argparse
 import ast
 import os
 import subprocess
 import sys
 from collections.abc import Mapping
+from pathlib import Path
 
 SECTIONS = ("global", "install", ":env:")  # a later one overrides an earlier one
 
@@ -64,8 +66,14 @@ def main() -> None:
         [sys.executable, "-m", "pip", "config", "list"], capture_output=True, text=True, check=True
     )
     settings = pip_settings(listing.stdout)
+    # uv's --constraint would replace the configured constraints, where pip's adds to them. A URI has no spaces.
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    parser.add_argument("--constraint", type=Path)
+    options, arguments = parser.parse_known_args()
+    if options.constraint:
+        settings["constraint"] = f"{settings.get('constraint', '')} {options.constraint.resolve().as_uri()}"
     flags = [flag for setting, flag in FLAGS.items() if settings.get(setting, "").lower() in TRUE]
-    command = [sys.executable, "-m", "uv", "pip", "install", "--python", sys.executable, *flags, *sys.argv[1:]]
+    command = [sys.executable, "-m", "uv", "pip", "install", "--python", sys.executable, *flags, *arguments]
     os.execve(sys.executable, command, uv_environment(settings, os.environ))  # noqa: S606
 
 

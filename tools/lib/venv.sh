@@ -6,6 +6,7 @@
 # one of them has installed includes what ./tools/demo needs.
 
 PYTHON_MINIMUM="3.10"
+CONSTRAINED=yes # empty: ignore tools/constraints.txt
 
 # find_python: prints the path of the Python to use: $PYTHON, else python3. Dies if it is missing or too old.
 find_python() {
@@ -37,7 +38,7 @@ provide_python() {
 # definition_hash PYTHON: hashes the environment's inputs. Not the path of PYTHON: an activated environment, or a shim
 # such as pyenv's, has another path and is the same Python.
 definition_hash() {
-  local files=(setup.cfg pyproject.toml zmqagents/_version.py)
+  local files=(setup.cfg pyproject.toml tools/constraints.txt zmqagents/_version.py)
   (cd "$ROOT" && { "$1" -c 'import sys; print(sys.version, sys.base_prefix)'; say "$ROOT"; cat "${files[@]}"; } |
     { if have sha256sum; then sha256sum; else shasum -a 256; fi; } | cut -d ' ' -f 1)
 }
@@ -56,13 +57,17 @@ venv_has() {
 # install_project EXTRA: installs the tree into .venv with uv, or with pip, which is much slower, where uv is unavailable
 # or fails. Both use pip's configuration. uv compiles no bytecode: most modules are never imported.
 install_project() {
-  local python=$VENV/bin/python project=$ROOT${1:+[$1]}
-  if run_quietly "$python" -m pip install --quiet 'uv>=0.9' &&
-    run_quietly "$python" -I "$ROOT/tools/lib/install.py" --quiet --editable "$project"; then
+  local python=$VENV/bin/python project=$ROOT${1:+[$1]} options=(--quiet)
+  if [[ -n $CONSTRAINED ]]; then
+    sed 's/==/<=/' "$ROOT/tools/constraints.txt" >"$VENV/constraints.txt" || return
+    options+=(--constraint "$VENV/constraints.txt")
+  fi
+  if run_quietly "$python" -m pip install "${options[@]}" 'uv>=0.9' &&
+    run_quietly "$python" -I "$ROOT/tools/lib/install.py" "${options[@]}" --editable "$project"; then
     return 0
   fi
   say "uv did not work; installing with pip"
-  run_quietly "$python" -m pip install --quiet --editable "$project"
+  run_quietly "$python" -m pip install "${options[@]}" --editable "$project"
 }
 
 # build_venv PYTHON EXTRA HASH: creates or completes .venv. Its stamp is written last, so a broken build is built again.

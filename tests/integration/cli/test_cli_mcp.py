@@ -18,6 +18,7 @@ from autogen_core.models import UserMessage
 from autogen_ext.tools.mcp import McpWorkbench, StdioServerParams
 from mcp import ClientSession, McpError, StdioServerParameters, stdio_client, types
 
+from tests.cache import mcp_2
 from tests.integration.agents import Counter, Patient
 from tests.integration.clusters import Cluster, endpoint_of, eventually, instance_of, within
 from tests.integration.messages import Number, Text
@@ -75,18 +76,9 @@ class Painter(RoutedAgent):
         }[message.form]
 
 
-@pytest.fixture(scope="module")
-def sdk_2(tmp_path_factory):
-    """An environment in which SDK 2 shadows the installed SDK 1."""
-    folder = tmp_path_factory.mktemp("sdk")
-    pip = [sys.executable, "-m", "pip", "install", "--quiet", "--no-compile", "--target", folder]
-    subprocess.run([*pip, "mcp>=2.3,<3"], check=True)
-    return {**os.environ, "PYTHONPATH": str(folder)}
-
-
 @pytest.fixture(params=["sdk_1", pytest.param("sdk_2", marks=pytest.mark.soak)])
 def env(request):
-    return None if request.param == "sdk_1" else request.getfixturevalue("sdk_2")
+    return None if request.param == "sdk_1" else {**os.environ, "PYTHONPATH": str(mcp_2())}
 
 
 def arguments_for(runtime):

@@ -3,7 +3,6 @@
 import asyncio
 import itertools
 import re
-import subprocess
 import sys
 import uuid
 
@@ -11,6 +10,7 @@ import psutil
 import pytest
 import pytest_asyncio
 
+from tests.cache import mcp_2
 from tests.integration.clusters import eventually, new_cluster, within
 from tests.integration.conversations.conformance.script import Log, call, plan
 from tests.integration.processes import programs
@@ -59,18 +59,12 @@ class Deployment:
         return Log(self._folder / chat.id)
 
 
-def with_mcp_2(folder):
-    """Agent Framework's MCP tools need SDK 2, so it shadows the installed SDK 1, which AutoGen needs."""
-    pip = [sys.executable, "-m", "uv", "--quiet", "pip", "install", "--python", sys.executable, "--target", folder]
-    subprocess.run([*pip, "mcp>=2.3,<3"], check=True)
-    return ["env", f"PYTHONPATH={folder}"]
-
-
 @pytest_asyncio.fixture(scope="module", loop_scope="module", params=FRAMEWORKS)
-async def forker(request, tmp_path_factory):
+async def forker(request):
     if sys.version_info < (3, 11) and request.param in ("agent_framework", "openai_agents"):
         pytest.skip("needs Python 3.11")
-    prefix = with_mcp_2(tmp_path_factory.mktemp("mcp")) if request.param == "agent_framework" else ()
+    # Agent Framework's MCP tools need SDK 2, and AutoGen's need SDK 1.
+    prefix = ["env", f"PYTHONPATH={mcp_2()}"] if request.param == "agent_framework" else ()
     async with programs() as launch:
         program = await launch("framework_hosts", prefix=prefix, framework=request.param)
         program.framework = request.param
