@@ -21,11 +21,11 @@ from agent_framework import (
     WorkflowAgent,
     WorkflowRunState,
 )
-from agent_framework._mcp import MCPTool
 from pydantic import BaseModel
 
 from zmqagents.agent_framework import checkpoints, steps
 from zmqagents.agent_framework.answers import as_type, check_speaks_as_user, expected_type
+from zmqagents.agent_framework.compat import MCPTool
 from zmqagents.agent_framework.contents import agents_in, tools_of, why_unguarded, workflows_with_history
 from zmqagents.agent_framework.guardrails import TurnText, current_text
 from zmqagents.agent_framework.sessions import check_keys

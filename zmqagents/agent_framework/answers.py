@@ -8,9 +8,9 @@ from dataclasses import fields, is_dataclass
 from typing import Any, get_origin
 
 from agent_framework import Message, Workflow, WorkflowEvent
-from agent_framework._workflows._typing_utils import is_instance_of, try_coerce_to_type
 from pydantic import BaseModel, PydanticUserError, TypeAdapter
 
+from zmqagents.agent_framework.compat import is_instance_of, try_coerce_to_type
 from zmqagents.errors import InvalidAnswerError
 
 _USER_CONTENTS = ("text", "data", "uri")  # any other may be a tool's call, result or approval

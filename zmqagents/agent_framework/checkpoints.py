@@ -16,24 +16,13 @@ import logging
 from collections.abc import Mapping
 from typing import Any
 
-from agent_framework import AgentResponse, Workflow, WorkflowAgent, WorkflowCheckpoint, WorkflowEvent, WorkflowRunState
-from agent_framework._workflows._runner import RunnerImpl
+from agent_framework import AgentResponse, WorkflowAgent, WorkflowCheckpoint, WorkflowEvent, WorkflowRunState
 from pydantic import BaseModel
 
 from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.objects import copied
-from zmqagents.conversations.private_names import require_names
 from zmqagents.runtime.serialization.names import class_key, is_class, loaded_by_key
 from zmqagents.runtime.serialization.state import encode_state
-
-require_names(
-    "agent-framework-core",
-    {
-        AgentResponse: "_response_format",
-        RunnerImpl: "build_checkpoint restore_checkpoint",
-        Workflow: "_is_run_active _runner _runner_context _status",
-    },
-)
 
 logger = logging.getLogger("zmqagents")
 

@@ -13,6 +13,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable
 from contextvars import ContextVar
+from functools import partial
 from typing import Any
 
 from agent_framework import (
@@ -26,16 +27,11 @@ from agent_framework import (
 )
 
 from zmqagents.agent_framework import checkpoints
+from zmqagents.agent_framework.compat import intercept
 from zmqagents.agent_framework.effects import UNSTORABLE, Holder, StepEffects, dump_record, load_record
 from zmqagents.agent_framework.unfinished import warning_of_repeats
-from zmqagents.conversations.context import TurnContext, current_context
+from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.objects import setting
-from zmqagents.conversations.private_names import require_names
-from zmqagents.runtime.autogen_compat import patch
-
-require_names(
-    "agent-framework-core", {Executor: "_find_handler", WorkflowContext: "_state", WorkflowEvent: "_request_id"}
-)
 
 path = ContextVar("zmqagents_executor", default="")
 """The ids of the running executors, from the outermost. It tells apart the steps of concurrent agents."""
@@ -49,35 +45,30 @@ _FRAMEWORKS_OWN = frozenset(vars(Executor("any", defer_discovery=True)))
 
 def install_patches() -> None:
     """Idempotent. They act only within a turn."""
-    patch(Executor, "_find_handler", _recorded_handler)
+    intercept(Executor, "_find_handler", _recorded_handler)
 
 
-def _recorded_handler(original: Callable[..., Any]) -> Callable[..., Any]:
-    def find_handler(self: Executor, message: Any) -> Any:
-        handler, turn = original(self, message), current_context()
-        if turn is None:
-            return handler
+def _recorded_handler(turn: TurnContext, find_handler: partial[Any]) -> Callable[..., Any]:
+    executor, handler = find_handler.args[0], find_handler()
 
-        async def handle(data: Any, context: WorkflowContext[Any, Any]) -> None:
-            with (
-                setting(path, f"{path.get()} {self.id}"),
-                setting(source, self.id),
-                setting(is_forwarded, _forwards_updates(self, context)),
-            ):
-                # Release 0.3.0 has recorded the steps within a handler without one around them.
-                if not _is_applications(self) or turn.notes.is_legacy:
-                    await handler(data, context)
-                else:
-                    await _handler_step(turn, self, lambda: handler(data, context), context)
+    async def handle(*arguments: Any, **options: Any) -> None:
+        context = next(one for one in (*arguments, *options.values()) if isinstance(one, WorkflowContext))
+        with (
+            setting(path, f"{path.get()} {executor.id}"),
+            setting(source, executor.id),
+            setting(is_forwarded, _forwards_updates(executor, context)),
+        ):
+            # Release 0.3.0 has recorded the steps within a handler without one around them.
+            if not _is_applications(executor) or turn.notes.is_legacy:
+                await handler(*arguments, **options)
+            else:
+                await _handler_step(turn, executor, partial(handler, *arguments, **options), context)
 
-        return handle
-
-    return find_handler
+    return handle
 
 
 def _forwards_updates(executor: Executor, context: WorkflowContext[Any, Any]) -> bool:
-    classify = getattr(context._runner_context, "classify_yielded_output", None)
-    is_output = classify is None or classify(executor.id) is not None
+    is_output = context._runner_context.classify_yielded_output(executor.id) is not None
     return isinstance(executor, AgentExecutor) and is_output
 
 

@@ -6,22 +6,15 @@ caller streams. Here the host has chosen to stream, and the text of a job is sto
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from contextvars import ContextVar
+from functools import partial
 from typing import Any
 
-from agent_framework import AgentContext, AgentResponse, AgentResponseUpdate, ChatContext, WorkflowAgent, _middleware
+from agent_framework import AgentContext, AgentResponse, AgentResponseUpdate, ChatContext, WorkflowAgent
 
+from zmqagents.agent_framework.compat import AgentMiddlewarePipeline, ChatMiddlewarePipeline, intercept, named_arguments
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.messages import TextDelta
-from zmqagents.conversations.private_names import require_names
-from zmqagents.runtime.autogen_compat import patch
-
-_HOOKS = "stream_buffer_updates stream_result_gates_after stream_result_gates_before stream_result_transforms"
-require_names(
-    "agent-framework-core",
-    {_middleware: "AgentMiddlewarePipeline ChatMiddlewarePipeline", AgentContext: _HOOKS, ChatContext: _HOOKS},
-)
 
 current_text: ContextVar[TurnText | None] = ContextVar("zmqagents_turn_text", default=None)
 """None within a tool: the text of an agent in it is not streamed."""
@@ -67,18 +60,16 @@ class TurnText:
 
 def install_patches() -> None:
     """Idempotent. They act only within a turn."""
-    patch(_middleware.AgentMiddlewarePipeline, "execute", _noticing_guards)
-    patch(_middleware.ChatMiddlewarePipeline, "execute", _noticing_guards)
+    intercept(AgentMiddlewarePipeline, "execute", _notice_guards)
+    intercept(ChatMiddlewarePipeline, "execute", _notice_guards)
 
 
-def _noticing_guards(original: Callable[..., Any]) -> Callable[..., Any]:
-    async def execute(self: object, context: AgentContext | ChatContext, *arguments: Any, **options: Any) -> Any:
-        result = await original(self, context, *arguments, **options)
-        if (text := current_text.get()) is not None and context.stream and _judges_result(context):
-            text.is_guarded = True
-        return result
-
-    return execute
+async def _notice_guards(_turn: TurnContext, execute: partial[Any]) -> Any:
+    result = await execute()
+    context = named_arguments(execute)["context"]
+    if (text := current_text.get()) is not None and context.stream and _judges_result(context):
+        text.is_guarded = True
+    return result
 
 
 def _judges_result(context: AgentContext | ChatContext) -> bool:

@@ -1,8 +1,4 @@
-"""Makes each model call and tool call of a hosted agent a step.
-
-The patches act only within a turn. *Rejected:* middleware, which misses clients without ``ChatMiddlewareLayer``, agents
-in tools, and agents in workflows that have middleware of their own.
-"""
+"""Makes each model call and tool call of a hosted agent a step. ``compat`` says why this takes patches."""
 # ruff: noqa: SLF001
 
 from __future__ import annotations
@@ -22,42 +18,20 @@ from agent_framework import (
     MiddlewareTermination,
     ResponseStream,
     WorkflowAgent,
-    _middleware,
-    _tools,
-    _types,
 )
 from agent_framework.exceptions import UserInputRequiredException
 
 from zmqagents.agent_framework import checkpoints, executors, guardrails
+from zmqagents.agent_framework.compat import REJECTION, _tools, intercept, named_arguments
 from zmqagents.agent_framework.contents import agents_in_tool, workflows_with_history
 from zmqagents.agent_framework.effects import Holder, StepEffects, dump_record, is_data, load_record
 from zmqagents.agent_framework.unfinished import counted_once
 from zmqagents.agent_framework.wire import to_dict
-from zmqagents.conversations.context import TurnContext, current_context
+from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.messages import ToolCall, ToolResult, Usage, shows_dialogue, unstreamed_message
 from zmqagents.conversations.model_streams import may_require_stream, warn_of_missing_usage
 from zmqagents.conversations.objects import iterate_with, setting
-from zmqagents.conversations.private_names import require_names
 from zmqagents.conversations.turn import digest_of
-from zmqagents.runtime.autogen_compat import patch
-
-require_names(
-    "agent-framework-core",
-    {
-        _middleware.FunctionMiddlewarePipeline: "_middleware",
-        _tools: "_auto_invoke_function _process_model_function_calls _replace_approval_contents_with_results",
-        _types: "_APPROVAL_REJECTION_RESULT_KEY",
-        BaseChatClient: "_inner_get_response",
-    },
-)
-require_names(
-    "agent-framework-core",
-    {
-        _tools._auto_invoke_function: "custom_args function_call_content invocation_session live_tools"
-        " middleware_pipeline tool_map",
-        _tools._process_model_function_calls: "response",
-    },
-)
 
 _is_in_call = ContextVar("zmqagents_in_chat_call", default=False)
 """A fallback calls another client, and a subclass its base. Only the outermost call is a step."""
@@ -73,10 +47,10 @@ def unrecorded(agent: Any) -> Iterator[str]:
 
 def install_patches() -> None:
     """Idempotent."""
-    patch(BaseChatClient, "get_response", _with_recorded_class)
-    patch(_tools, "_auto_invoke_function", _recorded_tool_call)
-    patch(_tools, "_process_model_function_calls", _announcing_calls)
-    patch(_tools, "_replace_approval_contents_with_results", _with_reasons)
+    intercept(BaseChatClient, "get_response", _patch_client)
+    intercept(_tools, "_auto_invoke_function", _record_tool_call)
+    intercept(_tools, "_process_model_function_calls", _announce_calls)
+    intercept(_tools, "_replace_approval_contents_with_results", _add_reasons)
     executors.install_patches()
     guardrails.install_patches()
 
@@ -84,26 +58,17 @@ def install_patches() -> None:
 # -- model calls -------------------------------------------------------------------------------------------------------
 
 
-def _with_recorded_class(original: Callable[..., Any]) -> Callable[..., Any]:
+def _patch_client(_turn: TurnContext, get_response: partial[Any]) -> Any:
     """The step is the provider's own method, below compaction, whose changes to the history a replay needs as well."""
-
-    def get_response(self: BaseChatClient[Any], *arguments: Any, **options: Any) -> Any:
-        if current_context() is not None:
-            patch(type(self), "_inner_get_response", _recorded_model_call)
-        return original(self, *arguments, **options)
-
-    return get_response
+    intercept(type(get_response.args[0]), "_inner_get_response", _record_model_call)
+    return get_response()
 
 
-def _recorded_model_call(original: Callable[..., Any]) -> Callable[..., Any]:
-    def inner_get_response(self: object, *arguments: Any, **options: Any) -> Any:
-        turn = current_context()
-        if turn is None or _is_in_call.get():
-            return original(self, *arguments, **options)
-        call = _ModelCall(turn, partial(original, self, *arguments, **options), options)
-        return ResponseStream(call.stream(), finalizer=call.finalize) if options.get("stream") else call.run()
-
-    return inner_get_response
+def _record_model_call(turn: TurnContext, request: partial[Any]) -> Any:
+    if _is_in_call.get():
+        return request()
+    call = _ModelCall(turn, request, request.keywords)  # clients implement it with keyword-only parameters
+    return ResponseStream(call.stream(), finalizer=call.finalize) if request.keywords.get("stream") else call.run()
 
 
 class _ModelCall:
@@ -211,50 +176,38 @@ def arguments_of(call: Content) -> Any:
 # -- tool calls --------------------------------------------------------------------------------------------------------
 
 
-def _announcing_calls(original: Callable[..., Any]) -> Callable[..., Any]:
+async def _announce_calls(turn: TurnContext, process: partial[Any]) -> Any:
     """Here the model's response has passed the middleware, which may have removed calls from it."""
-
-    async def process_model_function_calls(*, response: ChatResponse[Any], **options: Any) -> Any:
-        if (turn := current_context()) is not None:
-            for call in (content for message in response.messages for content in message.contents):
-                if call.type == "function_call":
-                    source = executors.source.get()
-                    await turn.emit(ToolCall(call.call_id or "", call.name or "", arguments_of(call), source))
-        return await original(response=response, **options)
-
-    return process_model_function_calls
+    response = named_arguments(process)["response"]
+    for call in (content for message in response.messages for content in message.contents):
+        if call.type == "function_call":
+            await turn.emit(ToolCall(call.call_id or "", call.name or "", arguments_of(call), executors.source.get()))
+    return await process()
 
 
-def _with_reasons(original: Callable[..., Any]) -> Callable[..., Any]:
+def _add_reasons(_turn: TurnContext, replace_approvals: partial[Any]) -> Any:
     """An approval's response has no field for a reason, so it is added to the result that reports the rejection."""
-
-    def replace_approval_contents_with_results(*arguments: Any, **options: Any) -> Any:
-        results, reasons = original(*arguments, **options), rejections.get() or {}
-        for result in results:
-            if result.call_id in reasons and _types._APPROVAL_REJECTION_RESULT_KEY in result.additional_properties:
-                result.result = f"{result.result} Reason: {reasons[result.call_id]}"
-                result.items = [Content.from_text(result.result)]
-        return results
-
-    return replace_approval_contents_with_results
+    results, reasons = replace_approvals(), rejections.get() or {}
+    for result in results:
+        if result.call_id in reasons and result.result == REJECTION:  # an approved call may have the same id
+            result.result = f"{result.result} Reason: {reasons[result.call_id]}"
+            result.items = [Content.from_text(result.result)]
+    return results
 
 
-def _recorded_tool_call(original: Callable[..., Any]) -> Callable[..., Any]:
-    async def auto_invoke_function(function_call_content: Content, **options: Any) -> Any:
-        invoke = partial(original, function_call_content)
-        turn, call = current_context(), function_call_content.function_call or function_call_content
-        if turn is None or call.type != "function_call":
-            return await invoke(**options)
-        result, is_last = await _ToolCall(turn, call, invoke, options).take_step()
-        if result.type == "function_result":
-            is_error = result.exception is not None  # it is the text of the exception, which may be empty
-            source = executors.source.get()
-            await turn.emit(ToolResult(call.call_id or "", call.name or "", result.result, is_error, source))
-        if is_last:
-            raise MiddlewareTermination(result=result)
-        return result
-
-    return auto_invoke_function
+async def _record_tool_call(turn: TurnContext, invoke: partial[Any]) -> Any:
+    options = named_arguments(invoke)
+    call = options["function_call_content"].function_call or options["function_call_content"]
+    if call.type != "function_call":
+        return await invoke()
+    result, is_last = await _ToolCall(turn, call, invoke, options).take_step()
+    if result.type == "function_result":
+        is_error = result.exception is not None  # it is the text of the exception, which may be empty
+        source = executors.source.get()
+        await turn.emit(ToolResult(call.call_id or "", call.name or "", result.result, is_error, source))
+    if is_last:
+        raise MiddlewareTermination(result=result)
+    return result
 
 
 class _ToolCall:
@@ -315,7 +268,7 @@ class _ToolCall:
         own = None if self._options["live_tools"] is None else list(before)
         self._effects.begin()
         try:
-            self._result = await self._outcome({**self._options, "live_tools": own})
+            self._result = await self._outcome(own)
         finally:
             added = [tool for tool in own or () if not any(tool is one for one in before)]
             removed = [_name_of(tool) for tool in before if not any(tool is one for one in own or ())]
@@ -330,12 +283,12 @@ class _ToolCall:
         record = {**self._effects.dump(), "workflows": workflows, "result": self._result}
         return record | {key: value for key, value in (("removed", removed), ("is_last", self._is_last)) if value}
 
-    async def _outcome(self, options: Mapping[str, Any]) -> Content:
+    async def _outcome(self, live_tools: list[Any] | None) -> Content:
         call, invocations = self._call, self._count_invocations()
         try:
             with setting(executors.source, call.name or ""), setting(guardrails.current_text, None):
                 counters = [holder for _, holder in self._holders() if holder.includes is _is_counter]
-                result: Content = await counted_once(self._turn, counters, self._invoke(**options))
+                result: Content = await counted_once(self._turn, counters, self._invoke(live_tools=live_tools))
         except MiddlewareTermination as termination:
             self._is_last = True
             if self._count_invocations() == invocations:  # no tool has run, and a handoff notes its target in memory

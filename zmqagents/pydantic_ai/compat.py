@@ -1,23 +1,67 @@
-"""The private names of Pydantic AI that the adapter needs. Importing this module checks that they exist."""
+"""All that the adapter relies on beyond Pydantic AI's public API. Importing this module checks the names.
+
+These are wrapped for the whole process. Outside a turn, each wrapper only passes on its arguments.
+
+- ``Agent.iter``, since no hook reaches the runs that a tool starts;
+- ``ToolManager.resolve_deferred_tool_calls``, since no hook surrounds the handlers of deferred calls;
+- the members of ``RunContext`` that steer a run, which are listed here.
+
+While tools run, the run's ``RunUsage`` also has another class. A name doesn't prove that the framework still calls the
+method. ``zmqagents doctor`` runs turns to find that out.
+
+*Rejected:* a ``WrapperCapability`` around each handler of deferred calls. Version 2.54 can't replace an agent's
+capabilities for one run, and a step per handler would not match the stored steps, which cover all handlers at once.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from typing import Any
 
-from pydantic_ai import Agent, RunContext
+from pydantic_ai import Agent, RunContext, capabilities
 from pydantic_ai._enqueue import PendingMessage
 from pydantic_ai._run_context import dispatch_event_immediate
 from pydantic_ai.capabilities import Hooks
 from pydantic_ai.messages import AgentStreamEvent
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.tool_manager import ToolManager
+from pydantic_ai.toolsets.combined import _CombinedToolsetTool
+from pydantic_ai.toolsets.function import FunctionToolsetTool
 
 from zmqagents.conversations.private_names import require_names
 
 # ruff: noqa: SLF001
 
-__all__ = ["PendingMessage", "has_output_validators", "judges_responses", "publish", "registered_hooks"]
+
+__all__ = [
+    "FALLBACK_CAPABILITIES",
+    "REPLAYED_MEMBERS",
+    "UNREPLAYABLE_MEMBERS",
+    "PendingMessage",
+    "has_output_validators",
+    "is_synchronous",
+    "judges_responses",
+    "publish",
+    "registered_hooks",
+]
+
+REPLAYED_MEMBERS = (
+    "enqueue",
+    "dequeue",
+    "set_enqueue_priority",
+    "load_capability",
+    "request_compaction",
+    "submit_output",
+    "emit",
+)
+"""The members of ``RunContext`` whose calls a replay repeats. Older versions lack some of them."""
+UNREPLAYABLE_MEMBERS = ("cancel", "in_flight")
+"""A tool that uses one of these runs again."""
+
+FALLBACK_CAPABILITIES = tuple(
+    getattr(capabilities, name) for name in ("ModelFallback", "RetryOnModelErrors") if hasattr(capabilities, name)
+)
+"""Older versions lack them."""
 
 _HAS_OLD_FALLBACK = "_predicates" not in FallbackModel.__dataclass_fields__
 
@@ -26,9 +70,11 @@ require_names(
     {
         Agent: "_output_validators",
         FallbackModel: "_response_handlers" if _HAS_OLD_FALLBACK else "_predicates",
+        FunctionToolsetTool: "is_async",
         Hooks: "_registry",
         RunContext: "_emit_event",
-        ToolManager: "resolve_deferred_tool_calls failed_tools",
+        ToolManager: "resolve_deferred_tool_calls failed_tools root_capability tools",
+        _CombinedToolsetTool: "source_tool",
     },
 )
 
@@ -41,6 +87,14 @@ def has_output_validators(agent: Agent[Any, Any]) -> bool:
 def registered_hooks(hooks: Hooks[Any]) -> Iterable[str]:
     """The names of the capability's methods for which it has functions."""
     return [name for name, entries in hooks._registry.items() if entries]
+
+
+def is_synchronous(ctx: RunContext[Any], tool_name: str) -> bool:
+    """Whether the tool runs in a thread."""
+    tool: Any = ((ctx.tool_manager and ctx.tool_manager.tools) or {}).get(tool_name)
+    while hasattr(tool, "source_tool"):  # of a combined toolset
+        tool = tool.source_tool
+    return not getattr(tool, "is_async", True)
 
 
 def judges_responses(owner: Any) -> bool:

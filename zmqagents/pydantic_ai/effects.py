@@ -22,20 +22,9 @@ from pydantic_ai.messages import AgentStreamEvent
 
 from zmqagents.conversations.replay.deps import DepsWatcher
 from zmqagents.conversations.replay.values import pack, unpack
-from zmqagents.pydantic_ai.compat import PendingMessage, publish
+from zmqagents.pydantic_ai.compat import REPLAYED_MEMBERS, UNREPLAYABLE_MEMBERS, PendingMessage, publish
 
 _CONFIG = ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
-
-_REPLAYED = (
-    "enqueue",
-    "dequeue",
-    "set_enqueue_priority",
-    "load_capability",
-    "request_compaction",
-    "submit_output",
-    "emit",
-)
-_NOT_REPLAYED = ("cancel", "in_flight")
 
 
 @dataclass
@@ -139,7 +128,7 @@ def _note(ctx: RunContext[Any], name: str, arguments: tuple[Any, ...], options: 
             (capability,) = (*arguments, *options.values())
             ids = [one_id for one_id, one in ctx.capabilities.items() if one is capability]
             effects.calls.append([name, pack(ids or [getattr(capability, "id", capability)]), pack({})])
-        elif name in _REPLAYED:
+        elif name in REPLAYED_MEMBERS:
             effects.calls.append([name, pack(arguments), pack(options)])
         else:
             effects.obstacle = f"it uses ctx.{name}"
@@ -149,13 +138,13 @@ def _note(ctx: RunContext[Any], name: str, arguments: tuple[Any, ...], options: 
 
 def _reporting(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
     @wraps(method)
-    def call(ctx: RunContext[Any], *arguments: Any, **options: Any) -> Any:
+    def call(ctx: RunContext[Any], /, *arguments: Any, **options: Any) -> Any:
         result = method(ctx, *arguments, **options)
         _note(ctx, name, arguments, options, result)
         return result
 
     @wraps(method)
-    async def call_async(ctx: RunContext[Any], *arguments: Any, **options: Any) -> Any:
+    async def call_async(ctx: RunContext[Any], /, *arguments: Any, **options: Any) -> Any:
         try:
             result = await method(ctx, *arguments, **options)
         except ToolRetryError:  # a rejected output counts against the run's retries
@@ -170,7 +159,7 @@ def _reporting(name: str, method: Callable[..., Any]) -> Callable[..., Any]:
 def wrap_context_methods() -> None:
     """Call this once. Older versions of Pydantic AI lack some of these public methods."""
     for name, member in list(vars(RunContext).items()):
-        if name in (*_REPLAYED, *_NOT_REPLAYED):
+        if name in (*REPLAYED_MEMBERS, *UNREPLAYABLE_MEMBERS):
             is_property = isinstance(member, property)
             wrapped = property(_reporting(name, member.fget)) if is_property else _reporting(name, member)
             setattr(RunContext, name, wrapped)

@@ -6,9 +6,20 @@ from collections.abc import Iterator, Sequence
 from typing import Any, get_args
 
 from pydantic_ai import DeferredToolRequests, RunContext, TextOutput
-from pydantic_ai.capabilities import AbstractCapability, HandleDeferredToolCalls, Hooks, WrapperCapability
+from pydantic_ai.capabilities import (
+    AbstractCapability,
+    HandleDeferredToolCalls,
+    Hooks,
+    RaiseContentFilterError,
+    WrapperCapability,
+)
 
-from zmqagents.pydantic_ai.compat import has_output_validators, judges_responses, registered_hooks
+from zmqagents.pydantic_ai.compat import (
+    FALLBACK_CAPABILITIES,
+    has_output_validators,
+    judges_responses,
+    registered_hooks,
+)
 
 _GUARDS = {
     "after_model_request",
@@ -60,10 +71,10 @@ def handles_deferred_calls(capability: AbstractCapability[Any]) -> bool:
 
 
 def _is_guard(capability: AbstractCapability[Any]) -> bool:
-    name = type(_unwrapped(capability)).__name__  # older versions lack these classes
-    if name in ("ModelFallback", "RetryOnModelErrors") and judges_responses(_unwrapped(capability)):
+    inner = _unwrapped(capability)
+    if isinstance(inner, FALLBACK_CAPABILITIES) and judges_responses(inner):
         return True
-    return name == "RaiseContentFilterError" or not _GUARDS.isdisjoint(_own_hooks(capability))
+    return isinstance(inner, RaiseContentFilterError) or not _GUARDS.isdisjoint(_own_hooks(capability))
 
 
 def _own_hooks(capability: AbstractCapability[Any]) -> set[str]:

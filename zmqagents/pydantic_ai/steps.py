@@ -3,9 +3,6 @@
 A model's step is inside all hooks, which may change the history and so must run in a replay too. A tool's step includes
 its hooks, which may turn an exception into a result.
 
-Pydantic AI has no hook for the runs that a tool starts, nor one around the handlers of deferred calls. So two methods
-of its classes are wrapped, and do nothing different outside a turn.
-
 *Rejected:* ``BaseDurabilityCapability``. It requires an ``id`` on every toolset, and so changes to the agent; it makes
 ``submit_output``, ``load_capability`` and ``cancel`` raise in a tool; and it doesn't reach delegates either.
 """
@@ -361,21 +358,24 @@ def _wrap_classes() -> None:
 
     @wraps(start)
     def start_recorded(self: Agent[Any, Any], *arguments: Any, **options: Any) -> Any:
-        turn, given = _hosted.get(), options.get("capabilities") or ()
-        if turn is not None and turn is current_context() and not any(isinstance(one, StepRecorder) for one in given):
-            recorder = StepRecorder(turn, options.get("output_type") or self.output_type, is_delegate=True)
-            options["capabilities"] = [*given, *recorder.capabilities()]
+        turn = _hosted.get()
+        if turn is not None and turn is current_context():
+            given = options.get("capabilities") or ()
+            if not any(isinstance(one, StepRecorder) for one in given):
+                recorder = StepRecorder(turn, options.get("output_type") or self.output_type, is_delegate=True)
+                options["capabilities"] = [*given, *recorder.capabilities()]
         return start(self, *arguments, **options)
 
     @wraps(resolve)
-    async def resolve_recorded(self: ToolManager[Any], requests: DeferredToolRequests, **options: Any) -> Any:
-        handle = partial(resolve, self, requests, **options)
-        capabilities = capabilities_of(self.root_capability)
+    def resolve_recorded(self: ToolManager[Any], *arguments: Any, **options: Any) -> Any:
+        handle = partial(resolve, self, *arguments, **options)
+        capabilities = [] if _hosted.get() is None else capabilities_of(self.root_capability)
         for capability in capabilities:
             if isinstance(capability, StepRecorder):
+                requests = next(one for one in (*arguments, *options.values()) if isinstance(one, DeferredToolRequests))
                 has_handlers = any(map(handles_deferred_calls, capabilities))
-                return await capability.resolve(requests, handle, has_handlers=has_handlers)
-        return await handle()
+                return capability.resolve(requests, handle, has_handlers=has_handlers)
+        return handle()
 
     effects.wrap_context_methods()
     Agent.iter = start_recorded

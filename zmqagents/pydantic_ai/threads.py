@@ -14,6 +14,7 @@ from typing import Any
 from pydantic_ai import RunContext
 
 from zmqagents.conversations.context import MAX_SETTLE_S
+from zmqagents.pydantic_ai.compat import is_synchronous
 from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
 
 _enclosing: ContextVar[tuple[ThreadedCalls, ...]] = ContextVar("zmqagents_pydantic_ai_enclosing_runs", default=())
@@ -33,7 +34,7 @@ class ThreadedCalls:
         # A delegate that ``run_sync`` has started has another event loop. Its thread is that of an enclosing call.
         runs = [run for run in (*_enclosing.get(), self) if run._loop is loop]  # noqa: SLF001
         ending = loop.create_future()
-        waiting = [run._endings for run in runs] if _is_synchronous(ctx, tool_name) else []  # noqa: SLF001
+        waiting = [run._endings for run in runs] if is_synchronous(ctx, tool_name) else []  # noqa: SLF001
         for endings in waiting:
             endings.add(ending)
         previous = _enclosing.set(tuple(runs))
@@ -56,10 +57,3 @@ class ThreadedCalls:
                 f"a tool was still running {MAX_SETTLE_S:g} s after {failed} had failed, so a retry repeats it:"
                 " give it an idempotency key, or sequential=True"
             )
-
-
-def _is_synchronous(ctx: RunContext[Any], name: str) -> bool:
-    tool: Any = ((ctx.tool_manager and ctx.tool_manager.tools) or {}).get(name)
-    while hasattr(tool, "source_tool"):  # of a combined toolset
-        tool = tool.source_tool
-    return not getattr(tool, "is_async", True)
