@@ -12,7 +12,6 @@ import asyncio
 import atexit
 import copy
 import inspect
-import sys
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import aclosing, nullcontext
 from contextvars import ContextVar, copy_context
@@ -22,33 +21,25 @@ from weakref import WeakSet
 
 from autogen_agentchat.base import ChatAgent, Team
 from autogen_agentchat.teams import BaseGroupChat
-from autogen_agentchat.teams._group_chat._base_group_chat_manager import BaseGroupChatManager
-from autogen_agentchat.teams._group_chat._chat_agent_container import ChatAgentContainer
-from autogen_agentchat.teams._group_chat._sequential_routed_agent import FIFOLock, SequentialRoutedAgent
-from autogen_agentchat.tools._task_runner_tool import TaskRunnerTool
 from autogen_core import CancellationToken, MessageContext
 from autogen_core.code_executor import CodeExecutor
 from autogen_core.tools import BaseTool, FunctionTool, StaticWorkbench, Workbench
 
 from zmqagents._tasks import create_task
+from zmqagents.agentchat.internals import (
+    BaseGroupChatManager,
+    ChatAgentContainer,
+    FIFOLock,
+    SequentialRoutedAgent,
+    TaskRunnerTool,
+    mcp_actor_class,
+)
 from zmqagents.conversations.adapter import Resource
 from zmqagents.conversations.context import current_context
 from zmqagents.conversations.objects import is_in_factory, referenced_by, setting
-from zmqagents.conversations.private_names import require_names
 from zmqagents.conversations.turn import TurnToken
-from zmqagents.runtime.autogen_compat import patch
+from zmqagents.runtime.autogen_compat import argument_of, patch
 from zmqagents.runtime.events.storage import current_step
-
-require_names(
-    "autogen-agentchat",
-    {
-        BaseGroupChat: "_participants _team_id",
-        BaseGroupChatManager: "_active_speakers _output_message_queue",
-        ChatAgentContainer: "_agent",
-        FunctionTool: "_func",
-        SequentialRoutedAgent: "_fifo_lock",
-    },
-)
 
 Participant: TypeAlias = ChatAgent | Team
 
@@ -163,7 +154,7 @@ async def _stop(resource: Any) -> None:
 
 
 def _note_creations(base: Any) -> None:
-    def create(cls: type[Any], *arguments: Any, **options: Any) -> Any:
+    def create(cls: type[Any], /, *arguments: Any, **options: Any) -> Any:
         inherited = super(base, cls).__new__
         resource = inherited(cls) if inherited is object.__new__ else inherited(cls, *arguments, **options)
         vars(resource)[_IS_OWN] = is_in_factory.get()
@@ -184,21 +175,21 @@ def install_patches() -> None:
     patch(SequentialRoutedAgent, "on_message_impl", _abortable_handler)
     patch(TaskRunnerTool, "run_stream", _abortable_tool)
     patch(FunctionTool, "run", _within_turn)
-    if (mcp := sys.modules.get("autogen_ext.tools.mcp._actor")) is not None:
-        require_names("autogen-ext", {mcp.McpSessionActor: "_sync_shutdown"})
-        patch(mcp.McpSessionActor, "call", _shielded)
+    if (actor_class := mcp_actor_class()) is not None:
+        patch(actor_class, "call", _shielded)
 
 
 def _abortable_handler(original: Callable[..., Any]) -> Callable[..., Any]:
-    async def on_message_impl(self: SequentialRoutedAgent, message: Any, ctx: MessageContext) -> Any:
-        token = ctx.cancellation_token
+    async def on_message_impl(self: SequentialRoutedAgent, *arguments: Any, **options: Any) -> Any:
+        ctx = argument_of(MessageContext, arguments, options)
+        token = None if ctx is None else ctx.cancellation_token
         if not isinstance(token, ChatToken):
-            return await original(self, message, ctx)
+            return await original(self, *arguments, **options)
         try:
             responding = self._agent if isinstance(self, ChatAgentContainer) else self
             with token.including_this_task(), setting(speaker, responding):
                 token.team_agents.add(self)
-                return await original(self, message, ctx)
+                return await original(self, *arguments, **options)
         except asyncio.CancelledError:
             if not token.is_cancelled():
                 raise
@@ -211,9 +202,10 @@ def _abortable_handler(original: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _abortable_tool(original: Callable[..., Any]) -> Callable[..., Any]:
-    async def run_stream(self: TaskRunnerTool, args: Any, cancellation_token: CancellationToken) -> AsyncIterator[Any]:
-        with cancellation_token.including_this_task() if isinstance(cancellation_token, ChatToken) else nullcontext():
-            async with aclosing(original(self, args, cancellation_token)) as events:
+    async def run_stream(self: TaskRunnerTool, *arguments: Any, **options: Any) -> AsyncIterator[Any]:
+        token = argument_of(ChatToken, arguments, options)
+        with nullcontext() if token is None else token.including_this_task():
+            async with aclosing(original(self, *arguments, **options)) as events:
                 async for event in events:
                     yield event
 
@@ -223,10 +215,10 @@ def _abortable_tool(original: Callable[..., Any]) -> Callable[..., Any]:
 def _within_turn(original: Callable[..., Any]) -> Callable[..., Any]:
     """Borrows the agents that the function names. AutoGen runs a synchronous one without context variables."""
 
-    async def run(self: FunctionTool, args: Any, cancellation_token: CancellationToken) -> Any:
+    async def run(self: FunctionTool, *arguments: Any, **options: Any) -> Any:
         turn, tool = current_context(), self
         if turn is None:
-            return await original(self, args, cancellation_token)
+            return await original(self, *arguments, **options)
         if turn.is_durable and not current_step.get():
             await turn.unrecorded(f"the tool {self.name!r}", "it is not called by an AssistantAgent, or in a step")
         named, inner = _named_by(self), lease.get()
@@ -235,7 +227,7 @@ def _within_turn(original: Callable[..., Any]) -> Callable[..., Any]:
                 if not inspect.iscoroutinefunction(self._func):
                     tool = copy.copy(self)
                     tool._func = partial(copy_context().run, self._func)
-                return await original(tool, args, cancellation_token)
+                return await original(tool, *arguments, **options)
 
     return run
 

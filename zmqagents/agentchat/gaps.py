@@ -8,6 +8,7 @@ conversation, also by newer code. Classes of autogen-ext are recognised by name,
 from __future__ import annotations
 
 import copy
+import inspect
 import json
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -19,31 +20,14 @@ from autogen_agentchat.base import AndTerminationCondition, OrTerminationConditi
 from autogen_agentchat.conditions import ExternalTermination
 from autogen_agentchat.messages import BaseChatMessage, HandoffMessage, MessageFactory, StructuredMessage, TextMessage
 from autogen_agentchat.teams import BaseGroupChat, Swarm
-from autogen_agentchat.teams._group_chat._graph._digraph_group_chat import GraphFlowManager
-from autogen_agentchat.teams._group_chat._selector_group_chat import SelectorGroupChatManager
 from autogen_core import AgentId
 from autogen_core.model_context import ChatCompletionContext, ChatCompletionContextState
 
 from zmqagents.agentchat.compat import Participant, is_shipped
 from zmqagents.agentchat.images import undecoded
+from zmqagents.agentchat.internals import GraphFlowManager, SelectorGroupChatManager
 from zmqagents.conversations.objects import copied, setting
-from zmqagents.conversations.private_names import require_names
 from zmqagents.runtime.autogen_compat import patch
-
-require_names(
-    "autogen-agentchat",
-    {
-        AndTerminationCondition: "_conditions _stop_messages",
-        BaseGroupChat: "_group_chat_manager_name _group_chat_manager_topic_type _init _initialized _is_running"
-        " _participant_names _runtime _termination_condition",
-        ChatCompletionContext: "_initial_messages",
-        GraphFlowManager: "_activation _enqueued_any _graph _message_thread _origin_remaining _ready _remaining"
-        " _reset_execution_state _save_triggered_activation_group _triggered_activation_groups",
-        MessageFactory: "_message_types",
-        OrTerminationCondition: "_conditions",
-        SelectorGroupChatManager: "_model_context",
-    },
-)
 
 OCCUPANCY = "_zmqagents_occupancy"
 
@@ -195,16 +179,31 @@ async def addressed(team: Participant, messages: Sequence[BaseChatMessage]) -> S
 
 def install_patches() -> None:
     """Idempotent. They act only within ``loading``."""
-    patch(MessageFactory, "create", _with_any_message)
-    patch(BaseGroupChat, "load_state", _with_present_members)
-    patch(GraphFlowManager, "load_state", _with_triggers)
-    patch(SelectorGroupChatManager, "load_state", _with_new_context)
+    _patch_loading(MessageFactory, "create", _with_any_message)
+    _patch_loading(BaseGroupChat, "load_state", _with_present_members)
+    _patch_loading(GraphFlowManager, "load_state", _with_triggers)
+    _patch_loading(SelectorGroupChatManager, "load_state", _with_new_context)
+
+
+def _patch_loading(owner: type[Any], name: str, correct: Callable[[Any], Any]) -> None:
+    """Replace a method by ``correct`` of it within ``loading``. Other calls go straight to the original."""
+
+    def wrap(original: Callable[..., Any]) -> Callable[..., Any]:
+        corrected = correct(original)
+
+        def call(*arguments: Any, **options: Any) -> Any:
+            return (corrected if _loading.get() else original)(*arguments, **options)
+
+        async def call_async(*arguments: Any, **options: Any) -> Any:
+            return await call(*arguments, **options)
+
+        return call_async if inspect.iscoroutinefunction(original) else call
+
+    patch(owner, name, wrap)
 
 
 def _with_any_message(original: Callable[..., Any]) -> Callable[..., Any]:
-    def create(self: MessageFactory, data: Mapping[str, Any]) -> Any:
-        if not _loading.get():
-            return original(self, data)
+    def create(self: MessageFactory, data: Mapping[str, Any], *arguments: Any, **options: Any) -> Any:
         cls = self._message_types.get(data.get("type", ""))
         if cls is None and "source" in data:  # it was registered for a member that has left the team
             content = data.get("content", "")
@@ -212,17 +211,17 @@ def _with_any_message(original: Callable[..., Any]) -> Callable[..., Any]:
             return TextMessage(source=data["source"], content=text)
         if cls is not None and issubclass(cls, StructuredMessage):  # saved by field name, but loaded by alias
             return cls.model_validate(data, by_name=True)
-        return original(self, data)
+        return original(self, data, *arguments, **options)
 
     return create
 
 
 def _with_present_members(original: Callable[..., Any]) -> Callable[..., Any]:
-    async def load_state(self: BaseGroupChat, state: Mapping[str, Any]) -> None:
-        stored = state.get("agent_states") if _loading.get() else None
+    async def load_state(self: BaseGroupChat, state: Mapping[str, Any], *arguments: Any, **options: Any) -> None:
+        stored = state.get("agent_states")
         if stored is not None and list(stored) != [*self._participant_names, self._group_chat_manager_name]:
             state = {**state, "agent_states": await _reconciled(self, stored)}
-        await original(self, state)
+        await original(self, state, *arguments, **options)
 
     return load_state
 
@@ -253,11 +252,9 @@ async def _reconciled(team: BaseGroupChat, stored: Mapping[str, Any]) -> dict[st
 def _with_triggers(original: Callable[..., Any]) -> Callable[..., Any]:
     """The state omits which edges have made a node ready. Without them, a loop runs only once more."""
 
-    async def load_state(self: GraphFlowManager, state: Mapping[str, Any]) -> None:
-        if not _loading.get():
-            return await original(self, state)  # type: ignore[no-any-return]
+    async def load_state(self: GraphFlowManager, *arguments: Any, **options: Any) -> None:
         unqueued = {node: dict.fromkeys(groups, False) for node, groups in self._activation.items()}
-        await original(self, state)
+        await original(self, *arguments, **options)
         self._triggered_activation_groups = {}
         groups = {node: set(counts) for node, counts in self._remaining.items()}
         is_same = groups == {node: set(counts) for node, counts in self._origin_remaining.items()}
@@ -276,11 +273,10 @@ def _with_triggers(original: Callable[..., Any]) -> Callable[..., Any]:
 def _with_new_context(original: Callable[..., Any]) -> Callable[..., Any]:
     """The selector appends the loaded thread to whatever its context has."""
 
-    async def load_state(self: SelectorGroupChatManager, state: Mapping[str, Any]) -> None:
-        if _loading.get():
-            await self._model_context.clear()
-            for message in self._model_context._initial_messages or ():
-                await self._model_context.add_message(message)
-        await original(self, state)
+    async def load_state(self: SelectorGroupChatManager, *arguments: Any, **options: Any) -> None:
+        await self._model_context.clear()
+        for message in self._model_context._initial_messages or ():
+            await self._model_context.add_message(message)
+        await original(self, *arguments, **options)
 
     return load_state

@@ -13,6 +13,7 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from functools import cache
 from io import BytesIO
+from typing import Any
 
 import PIL.Image
 from autogen_core import Image
@@ -85,10 +86,11 @@ def undecoded() -> AbstractContextManager[None]:
 def _patch_parser() -> None:
     original = vars(Image)["from_base64"]
 
-    def from_base64(cls: type[Image], base64_str: str) -> Image:
-        if _is_undecoded_wanted.get() and cls is Image:
-            return EncodedImage(base64_str)
-        image: Image = original.__get__(None, cls)(base64_str)
+    def from_base64(cls: type[Image], *arguments: Any, **options: Any) -> Image:
+        given = [*arguments, *options.values()]
+        if _is_undecoded_wanted.get() and cls is Image and len(given) == 1:  # a further argument may affect decoding
+            return EncodedImage(given[0])
+        image: Image = original.__get__(None, cls)(*arguments, **options)
         return image
 
     Image.from_base64 = classmethod(from_base64)  # type: ignore[assignment, method-assign]

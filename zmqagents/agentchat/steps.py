@@ -26,20 +26,7 @@ from zmqagents.agentchat.remote import RemoteAgent
 from zmqagents.agentchat.tool_events import dump_events, load_events
 from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.objects import copied, referenced_by
-from zmqagents.conversations.private_names import require_names
 from zmqagents.runtime.autogen_compat import patch
-
-require_names(
-    "autogen-agentchat",
-    {
-        AssistantAgent: "_execute_tool_call _model_client",
-        BaseGroupChat: "_embedded_runtime",
-        ExternalTermination: "_setted",
-        StaticWorkbench: "_override_name_to_original _tools",
-        UserProxyAgent: "_get_input",
-    },
-)
-require_names("autogen-agentchat", {AssistantAgent._execute_tool_call: "agent_name stream tool_call workbench"})
 
 
 def unrecorded(agent: Participant) -> Iterator[str]:

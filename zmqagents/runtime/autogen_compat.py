@@ -2,7 +2,7 @@
 
 Each patch wraps whatever is installed at that moment and calls it first, so an application's own patches stay in
 effect. Patches are used instead of subclasses because agents must not have to change their base class. Those that
-need the optional AgentChat package are in ``agentchat/compat.py``.
+need the optional AgentChat package are listed in ``agentchat/internals.py``.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ import importlib
 import logging
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 from autogen_core import (
@@ -34,6 +34,7 @@ __all__ = [
     "DataclassJsonMessageSerializer",
     "ProtobufMessageSerializer",
     "PydanticJsonMessageSerializer",
+    "argument_of",
     "enter_handler",
     "extend_serializer_lookup",
     "extra_handled_types",
@@ -46,7 +47,8 @@ logger = logging.getLogger("zmqagents")
 
 MAX_WARNINGS = 1_024  # pairs of agent type and message class per runtime; nothing is logged beyond it
 
-_Lookup = Callable[[type[Any]], list[MessageSerializer[Any]]]
+T = TypeVar("T")
+_Lookup = Callable[..., list[MessageSerializer[Any]]]
 
 # Each of these modules has imported try_get_known_serializers_for_type by name.
 _LOOKUP_HOLDERS = (
@@ -96,14 +98,15 @@ def report_teams() -> None:
 
 
 def _with_report(original: Callable[..., Any]) -> Callable[..., Any]:
-    async def _init(self: Any, runtime: AgentRuntime) -> None:
+    async def _init(self: Any, *arguments: Any, **options: Any) -> None:
+        runtime = arguments[0] if arguments else options.get("runtime")
         report = getattr(type(runtime), "_team_registered", None)
         if report is None:
-            await original(self, runtime)
+            await original(self, *arguments, **options)
             return
         twin = object.__new__(type(self))  # for the factories to close over, or the runtime would keep the team alive
         twin.__dict__ = self.__dict__
-        await original(twin, runtime)
+        await original(twin, *arguments, **options)
         types = [*self._participant_topic_types, self._group_chat_manager_topic_type]
         report(runtime, self, [f"{agent_type}/{self._team_id}" for agent_type in types])
 
@@ -120,11 +123,17 @@ def patch(owner: object, name: str, wrap: Callable[[Any], Any]) -> None:
             setattr(owner, name, wrapper)
 
 
+def argument_of(cls: type[T], arguments: Sequence[Any], options: Mapping[str, Any]) -> T | None:
+    """A call's first argument of this class, so that a wrapper depends on neither its name nor its position."""
+    return next((one for one in (*arguments, *options.values()) if isinstance(one, cls)), None)
+
+
 def _with_fallback(fallback: _Lookup, original: _Lookup) -> _Lookup:
-    def try_get_known_serializers_for_type(cls: type[Any]) -> list[MessageSerializer[Any]]:
+    def try_get_known_serializers_for_type(*arguments: Any, **options: Any) -> list[MessageSerializer[Any]]:
         """AutoGen's serializers for a message type, else those of zmqagents."""
+        cls = arguments[0] if arguments else options.get("cls")
         try:
-            return original(cls) or fallback(cls)
+            return original(*arguments, **options) or fallback(cls)
         except (ValueError, TypeError):  # TypeError: list[str] and the like are not classes
             own = fallback(cls)
             if not own:
@@ -135,13 +144,17 @@ def _with_fallback(fallback: _Lookup, original: _Lookup) -> _Lookup:
 
 
 def _with_warning(original: Callable[..., Any]) -> Callable[..., Any]:
-    async def on_unhandled_message(self: RoutedAgent, message: Any, ctx: MessageContext) -> Any:
+    async def on_unhandled_message(self: RoutedAgent, *arguments: Any, **options: Any) -> Any:
+        is_ours = getattr(self, "runtime", None) in _warned  # an agent that is not registered has no runtime
+        return await (handle if is_ours else original)(self, *arguments, **options)
+
+    async def handle(self: RoutedAgent, message: Any, ctx: MessageContext, *arguments: Any, **options: Any) -> Any:
         if type(message) is UnknownPayload:  # AutoGen logs the message, and its bytes may contain secrets
             message = UnknownPayload(message.type_name, message.data_content_type, b"...")
-        response = await original(self, message, ctx)
-        warned = _warned.get(self.runtime)
+        response = await original(self, message, ctx, *arguments, **options)
+        warned = _warned[self.runtime]
         pair = self.id.type, type(message)
-        if ctx.is_rpc and response is None and warned is not None and pair not in warned and len(warned) < MAX_WARNINGS:
+        if ctx.is_rpc and response is None and pair not in warned and len(warned) < MAX_WARNINGS:
             warned.add(pair)
             logger.warning(
                 "Agents of type %r have no handler for calls with a %s: such a call does nothing, and returns None."
