@@ -1,11 +1,73 @@
-"""Checks, when an adapter is imported, that its framework still has the private names that the adapter uses."""
+"""The packages whose private names we use: their newest tested versions, and the check that those names exist."""
 
 from __future__ import annotations
 
 import inspect
+import re
 from collections.abc import Mapping
 from importlib import metadata
 from typing import Any
+
+NEWEST_TESTED = {
+    "agent-framework-core": "1.26.0",
+    "autogen-agentchat": "0.7.5",
+    "autogen-ext": "0.7.5",
+    "langgraph": "1.3.6",
+    "langgraph-prebuilt": "1.2.0",
+    "pydantic-ai-slim": "2.84.0",
+    "uvicorn": "0.58.0",
+}
+"""The versions that tools/constraints.txt pins."""
+
+FRAMEWORKS = {
+    "agent_framework": "agent-framework-core",
+    "agentchat": "autogen-agentchat",
+    "langgraph": "langgraph",
+    "pydantic_ai": "pydantic-ai-slim",
+}
+"""The distribution of each framework, by the subpackage with its adapter."""
+
+_COMPANIONS = {"langgraph": ["langgraph-prebuilt"]}  # ToolNode is released separately
+
+
+class Versions:
+    """Compares the installed versions of a distribution and its companions with the newest tested ones."""
+
+    def __init__(self, distribution: str) -> None:
+        names = [distribution, *_COMPANIONS.get(distribution, ())]
+        found = {name: version for name in names if (version := installed_version(name))}
+        pins = {name: NEWEST_TESTED[name] for name in names if name in NEWEST_TESTED}
+        releases = [(_release(found[name]), _release(pins[name])) for name in found.keys() & pins.keys()]
+        self.is_newer = any(installed > tested for installed, tested in releases)
+        self.is_older = not self.is_newer and any(installed < tested for installed, tested in releases)
+        self.installed = " with ".join(f"{name} {version}" for name, version in found.items()) or distribution
+        self.tested = " ".join(f"{name}=={version}" for name, version in pins.items())
+        """As arguments for pip; empty if no version is pinned."""
+
+
+def installed_version(distribution: str) -> str | None:
+    """Return its version, or None if it is missing or has no metadata, as in a frozen application."""
+    try:
+        return metadata.version(distribution)
+    except metadata.PackageNotFoundError:
+        return None
+
+
+def _release(version: str) -> list[int]:
+    """The major, minor and patch numbers. A pre-release counts as its release."""
+    return [int(number) for number in re.findall(r"\d+", version)[:3]]
+
+
+def version_advice(distribution: str) -> str:
+    """What to do if the installed version of a distribution doesn't work."""
+    versions = Versions(distribution)
+    if not versions.tested:
+        return f"upgrade zmqagents and {distribution}"
+    if versions.is_newer:
+        return f"upgrade zmqagents, or downgrade to the newest tested version: pip install {versions.tested}"
+    if versions.is_older:
+        return f"upgrade to the newest tested version: pip install {versions.tested}"
+    return f"this is the newest tested version, so reinstall it: pip install --force-reinstall {versions.tested}"
 
 
 def require_names(distribution: str, names_by_owner: Mapping[Any, str]) -> None:
@@ -21,8 +83,8 @@ def require_names(distribution: str, names_by_owner: Mapping[Any, str]) -> None:
     ]
     if missing:
         raise ImportError(
-            f"zmqagents can't host agents of {distribution} {metadata.version(distribution)}, which has no"
-            f" {', '.join(missing)}: upgrade zmqagents, or install an earlier {distribution}"
+            f"zmqagents doesn't work with {Versions(distribution).installed}, which has no"
+            f" {', '.join(missing)}; {version_advice(distribution)}"
         )
 
 
