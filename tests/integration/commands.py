@@ -39,7 +39,7 @@ async def command(*arguments: str, **environment: str) -> AsyncIterator[asyncio.
         "zmqagents.cli",
         *arguments,
         cwd=ROOT,
-        env={**inherited, "COLUMNS": "200", **environment},
+        env={**inherited, "COLUMNS": "200", "ZMQAGENTS_DOCTOR_FRAMEWORKS": "none", **environment},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,

@@ -41,7 +41,7 @@ async def test_isolated_clients_get_an_error_and_doctor_names_them(launch):
         assert outcome["error"] == "UndeliverableException"
         assert "run a forwarder" in outcome["text"]
 
-        command = [*net.inside("out1"), sys.executable, "-m", "zmqagents", "doctor", "--json"]
+        command = [*net.inside("out1"), sys.executable, "-m", "zmqagents", "doctor", "--json", "--frameworks", "none"]
         doctor = await asyncio.create_subprocess_exec(*command, env=site.environment(), stdout=asyncio.subprocess.PIPE)
         report, _ = await asyncio.wait_for(doctor.communicate(), DEADLINE_S)
         [finding] = [one for one in json.loads(report)["findings"] if one["check"] == "connections"]

@@ -13,6 +13,7 @@ from zmqagents._text import printable
 from zmqagents.cli.checks import cluster as cluster_checks
 from zmqagents.cli.checks import host, key, network
 from zmqagents.cli.checks.findings import Finding, Severity, fail, ok
+from zmqagents.cli.checks.frameworks import check_framework, select_frameworks
 from zmqagents.cli.checks.seeds import check_seeds
 from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.session import FAILED
@@ -24,9 +25,14 @@ from zmqagents.errors import ConfigError
 SETTINGS = "settings"
 
 
-async def diagnose(target: Target, *, wait_s: float, as_json: bool) -> None:
+async def diagnose(target: Target, *, wait_s: float, as_json: bool, frameworks: str | None = None) -> None:
     """Run all checks and print their findings. Raises typer.Exit(1) if one fails."""
+    extras = select_frameworks(frameworks)
     findings = await find(target, wait_s)
+    for extra in extras:  # one at a time: this may share a container's memory with a worker
+        if sys.stderr.isatty():
+            print_note(f"testing {extra} ...")
+        findings.append(await check_framework(extra))
     worst = max((finding.status for finding in findings), key=list(Severity).index)
     if as_json:
         print_json({"status": worst.value, "findings": [finding.as_document() for finding in findings]})
@@ -37,7 +43,7 @@ async def diagnose(target: Target, *, wait_s: float, as_json: bool) -> None:
 
 
 async def find(target: Target, wait_s: float) -> list[Finding]:
-    """The findings of all checks. Those that depend on something that is missing are skipped."""
+    """The findings on this host and its cluster. Checks that depend on something that is missing are skipped."""
     findings = [key.check_cluster_key(target), host.check_open_files(), host.check_clock()]
     try:
         config = target.config()

@@ -131,6 +131,7 @@ _DOCTOR_EXAMPLES = """\b
 Examples:
   zmqagents doctor
   zmqagents doctor --cluster shop --key-file cluster.key
+  zmqagents doctor --frameworks none
   zmqagents doctor --json | jq '.findings[] | select(.status != "ok")'
 """
 
@@ -470,16 +471,31 @@ def dashboard(
 
 @app.command(epilog=_DOCTOR_EXAMPLES)
 @takes_target
-def doctor(*, target: Target, wait: DiscoveryWait = 2.0, as_json: AsJson = False, verbose: Verbose = False) -> None:
-    """Diagnose settings and connectivity, and suggest fixes.
+def doctor(
+    *,
+    target: Target,
+    wait: DiscoveryWait = 2.0,
+    frameworks: Annotated[
+        str | None,
+        typer.Option(
+            metavar="NAMES",
+            envvar="ZMQAGENTS_DOCTOR_FRAMEWORKS",
+            help="The frameworks to test, such as langgraph,pydantic-ai, or none. By default, all that are installed.",
+        ),
+    ] = None,
+    as_json: AsJson = False,
+    verbose: Verbose = False,
+) -> None:
+    """Diagnose settings, connectivity and frameworks, and suggest fixes.
 
     Checks this host's settings, key, interfaces, multicast, ports, open-file limit and clock. Then joins the cluster to
     find rejected peers, pairs that can't connect, mismatched protocol versions, size limits, clocks, policies or state
-    stores, workers that have lost the store, and a split cluster. Fails if a check fails.
+    stores, workers that have lost the store, and a split cluster. Finally runs scripted turns of each installed agent
+    framework in an isolated process, to check that approvals and retries work. Fails if a check fails.
     """
     from zmqagents.cli.doctor import diagnose
 
-    run(diagnose(target, wait_s=wait, as_json=as_json), as_json=as_json, verbose=verbose)
+    run(diagnose(target, wait_s=wait, frameworks=frameworks, as_json=as_json), as_json=as_json, verbose=verbose)
 
 
 @app.command(epilog=_GATEWAY_EXAMPLES)

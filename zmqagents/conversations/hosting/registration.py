@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass, field, fields, replace
+from functools import cache
 from importlib import import_module
 from typing import Any, TypeVar, cast
 
@@ -24,6 +25,7 @@ from zmqagents.conversations.history.transcript import TRANSCRIPT_KEY, Transcrip
 from zmqagents.conversations.hosting.agent import DEFAULT_MAX_HISTORY, ConversationAgent
 from zmqagents.conversations.hosting.base import Hosting, OptionsOf
 from zmqagents.conversations.hosting.source import AgentSource, result_of
+from zmqagents.conversations.private_names import FRAMEWORKS, Versions, version_advice
 from zmqagents.conversations.turn import agent_type
 from zmqagents.errors import ConfigError
 from zmqagents.runtime.activations.persistence import Migrate, persistent
@@ -199,9 +201,22 @@ async def host(
             raise ConfigError(f"approvers= can't be enforced for the tool {tool!r} of {name!r}: {why}")
     if checked.approvers and runtime.config.state is None:
         raise ConfigError("approvers= needs a state store: set `state` (ZMQAGENTS_STATE)")
+    for package, distribution in FRAMEWORKS.items():
+        if any(cls.__module__ == f"zmqagents.{package}.adapter" for cls in type(source.first).__mro__):
+            _log_if_untested(distribution)
     # An application's subclass of a built-in adapter serves that framework's RemoteAgent too.
     special = [_REGISTRATIONS[cls.__module__] for cls in type(source.first).__mro__ if cls.__module__ in _REGISTRATIONS]
     await (_imported(special[0]) if special else register)(runtime, source, name, checked)
+
+
+@cache  # once per process, however many agents it hosts
+def _log_if_untested(distribution: str) -> None:
+    if (versions := Versions(distribution)).is_newer:
+        logger.info(
+            "%s is installed, but the newest tested version is %s: run `zmqagents doctor` to check it",
+            versions.installed,
+            versions.tested,
+        )
 
 
 def lenient(adapter: type[Adapter[Any]]) -> type[Adapter[Any]]:
@@ -262,7 +277,19 @@ def _built_in_adapters(agent: object) -> Iterator[type[Adapter[Any]]]:
         frameworks.append("agent_framework")
     for framework in dict.fromkeys(frameworks):
         if framework in ADAPTERS:
-            yield _imported(ADAPTERS[framework])
+            yield _imported_adapter(ADAPTERS[framework])
+
+
+def _imported_adapter(reference: str) -> Any:
+    try:
+        return _imported(reference)
+    except ImportError as error:
+        distribution = FRAMEWORKS[reference.partition(":")[0].split(".")[1]]
+        is_from_require_names = error.name is None
+        if is_from_require_names or not Versions(distribution).is_newer:
+            raise
+        # A new release has moved a private module, so the hint to install our extra wouldn't help.
+        raise ImportError(f"{error.__cause__ or error}; {version_advice(distribution)}") from error
 
 
 def _imported(reference: str) -> Any:
