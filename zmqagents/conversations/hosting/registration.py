@@ -128,6 +128,7 @@ async def host(
     frontend_tools: bool = False,
     approvers: Mapping[str, str] | None = None,
     input_keys: Collection[str] | None = None,
+    bind_answers: bool | None = None,
 ) -> None:
     """Serve an agent of any framework to ``Conversation``. Several processes can host the same name.
 
@@ -155,6 +156,8 @@ async def host(
         approvers: For tools that the framework asks to approve: the group that decides, by the tool's name.
         input_keys: The keys of a graph's state that an HTTP client's ``data`` may fill. By default there are none, or
             all input keys if the graph takes no ``messages``. Python callers may fill any.
+        bind_answers: For LangGraph. If False, an answer goes to the ``interrupt`` in its place, as it does unhosted,
+            even if the value has changed since it was shown. By default the graph then asks again.
 
     Raises:
         TypeError: No adapter takes the agent, or a part of it can't be isolated, persisted and rolled back.
@@ -178,7 +181,7 @@ async def host(
         approvers={} if approvers is None else approvers,
         input_keys=input_keys,
     )
-    source = await source_of(agent, adapter)
+    source = await source_of(agent, adapter, bind_answers=bind_answers)
     name = source.first.name if name is None else name
     if not name or not isinstance(name, str):
         raise ValueError(
@@ -230,7 +233,7 @@ def lenient(adapter: type[Adapter[Any]]) -> type[Adapter[Any]]:
     return type(adapter.__name__, (adapter,), {"unsupported": unsupported})
 
 
-async def source_of(agent: Any, adapter: Any) -> AgentSource:
+async def source_of(agent: Any, adapter: Any, **switches: bool | None) -> AgentSource:
     """Raises TypeError unless it is an agent or a factory of them."""
     if adapter is not None and not (isinstance(adapter, type) and issubclass(adapter, Adapter)):
         raise TypeError(f"adapter={adapter!r:.80}: write a subclass of zmqagents.conversations.Adapter")
@@ -251,7 +254,18 @@ async def source_of(agent: Any, adapter: Any) -> AgentSource:
         frameworks = "AgentChat, Agent Framework, LangGraph or Pydantic AI (for others, pass adapter=)"
         expected = frameworks if adapter is None else adapter.__name__
         raise TypeError(f"host() takes an agent for {expected}, or a function that returns one, not {first!r:.80}")
-    return AgentSource(found, first, factory)
+    return AgentSource(_with_switches(found, switches), first, factory)
+
+
+def _with_switches(adapter: type[Adapter[Any]], switches: Mapping[str, object]) -> type[Adapter[Any]]:
+    """Apply the options that only one framework has, which are class attributes of its adapter. Raises ConfigError."""
+    given = {option: value for option, value in switches.items() if value is not None}
+    for option, value in given.items():
+        if not hasattr(adapter, option):
+            raise ConfigError(f"{option}={value!r:.80}: {adapter.__name__} has no such option")
+        if not isinstance(value, bool):
+            raise ConfigError(f"{option}={value!r:.80}: write True or False")
+    return type(adapter.__name__, (adapter,), given) if given else adapter
 
 
 def _check_takes_no_arguments(factory: Callable[..., object]) -> None:
