@@ -129,6 +129,7 @@ async def host(
     approvers: Mapping[str, str] | None = None,
     input_keys: Collection[str] | None = None,
     bind_answers: bool | None = None,
+    replay_tool_hooks: bool | None = None,
 ) -> None:
     """Serve an agent of any framework to ``Conversation``. Several processes can host the same name.
 
@@ -158,6 +159,8 @@ async def host(
             all input keys if the graph takes no ``messages``. Python callers may fill any.
         bind_answers: For LangGraph. If False, an answer goes to the ``interrupt`` in its place, as it does unhosted,
             even if the value has changed since it was shown. By default the graph then asks again.
+        replay_tool_hooks: For Pydantic AI. Whether a replay runs the tool hooks of capabilities again. By default it
+            skips them, with a warning.
 
     Raises:
         TypeError: No adapter takes the agent, or a part of it can't be isolated, persisted and rolled back.
@@ -181,7 +184,7 @@ async def host(
         approvers={} if approvers is None else approvers,
         input_keys=input_keys,
     )
-    source = await source_of(agent, adapter, bind_answers=bind_answers)
+    source = await source_of(agent, adapter, bind_answers=bind_answers, replay_tool_hooks=replay_tool_hooks)
     name = source.first.name if name is None else name
     if not name or not isinstance(name, str):
         raise ValueError(
