@@ -10,12 +10,13 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, TypeAlias
 
 from zmqagents.state.engine import LockedError
 from zmqagents.state.reads import CountQueues, GetOutcomes, GetRecords, ListRows, Read
 
+SMALL_BATCH = 16  # items; a larger one amortizes its commit, and gains more from running while the callers do
 MAX_BATCH = 1_000  # items in one call to the store
 MAX_BATCH_BYTES = 16 << 20  # more gains nothing, and delays the next batch; a single item may be larger
 _VALUE_BYTES = 16 << 10  # assumed for each value that is read
@@ -66,10 +67,9 @@ class Batches:
     def __iter__(self) -> Iterator[StoreRequest]:
         return chain(*self._halves, self._parked, *self._parked.values(), self._waiting)
 
-    @property
-    def waiting(self) -> int:
-        """How many requests have not been tried yet."""
-        return len(self._waiting)
+    def has_small_batch(self) -> bool:
+        """Whether some items wait, but fewer than SMALL_BATCH. One request may have the states of many agents."""
+        return 0 < sum(len(request.items) for request in islice(self._waiting, SMALL_BATCH)) < SMALL_BATCH
 
     def take(self) -> list[StoreRequest]:
         """The first request, and those for the same method that have other keys, up to the limits; or nothing."""

@@ -47,7 +47,6 @@ _CLOSE_S = 1.0  # for a store that has failed
 _MAX_LOCKED_PAUSE_S = 0.5  # the longest pause before a locked row is retried
 _PAUSE_PER_LOCKED_ROW_S = 0.01  # added per locked row, so that retries leave time for the other rows
 _RESUME_ITERATIONS = 2  # of the event loop, from a result to its caller's next write
-_SMALL_BATCH = 16  # requests; a larger one amortizes its commit, and gains more from running while the callers do
 PURGE_S = 60.0  # between two looks for expired outcomes
 PURGED_OUTCOMES = 2_000  # in one request
 _INVALIDATIONS_PAGE = 16  # most stores have one cluster
@@ -384,7 +383,7 @@ class GroupCommit(Store, RecordStore):
 
     def _awaits_sequels(self, served: list[StoreRequest]) -> bool:
         """If nothing waits, this task ends instead, and the next one starts after all callers have resumed."""
-        return 0 < self._batches.waiting < _SMALL_BATCH and any(request.has_sequel for request in served)
+        return self._batches.has_small_batch() and any(request.has_sequel for request in served)
 
     async def _serve(self, batch: list[StoreRequest]) -> None:
         if not self._is_open:

@@ -10,8 +10,9 @@ import pytest
 
 from tests.twins.store import MemoryData, MemoryStore
 from zmqagents.errors import StoreError
-from zmqagents.state import Change, Row
+from zmqagents.state import Change, Row, open_store
 from zmqagents.state.group_commit import MAX_BATCH, MAX_BATCH_BYTES, GroupCommit
+from zmqagents.state.records import Transaction, Write
 
 
 @pytest.fixture
@@ -165,3 +166,22 @@ async def test_waiting_requests_share_one_failed_attempt_to_open(front, store):
     attempts, store.open = [], hang
     ended = await asyncio.gather(*(front.rows("", "", 1) for _ in range(5)), return_exceptions=True)
     assert ([error.committed for error in ended], len(attempts)) == ([False] * 5, 1)
+
+
+@pytest.mark.parametrize(("waiting", "expected"), [(2, [1, 3]), (42, [1, 42, 1])])
+async def test_batch_waits_for_a_sequel_only_if_it_has_few_items(tmp_path, waiting, expected):
+    def deletions(name, count):
+        return [Transaction([Write(f"{name}/{number}", None, None)]) for number in range(count)]
+
+    async def transact(transactions):
+        if not batches:
+            front.submit(deletions("state", waiting))
+        batches.append(len(transactions))
+        return await commit(transactions)
+
+    front = open_store(f"sqlite:{tmp_path}/shop.db")
+    batches, commit, front.engine.transact = [], front.engine.transact, transact
+    await front.submit(deletions("step", 1), has_sequel=True)
+    await front.submit(deletions("sequel", 1))
+    await front.close()
+    assert batches == expected
