@@ -29,6 +29,7 @@ from zmqagents.cli.session import CommandError
 from zmqagents.cli.state_actions import agents_of, reminders_of
 from zmqagents.cli.store import StoreTarget
 from zmqagents.errors import StoreError
+from zmqagents.runtime.durable.hosts.ownership import CLAIM_KEY, owner_in
 from zmqagents.runtime.durable.store.schema import REMINDER_ROWS, reminder_row_of
 from zmqagents.runtime.legacy import reminders
 from zmqagents.runtime.serialization.state import join_state, split_state
@@ -90,7 +91,7 @@ async def import_states(target: StoreTarget, path: str, *, partial: bool, max_li
             done = stack.enter_context(progress("imported"))
             for rows, records in _batches(stack.enter_context(gzip.GzipFile(fileobj=spool, mode="rb"))):
                 if records:
-                    await durable.import_records(store, records.values())
+                    await _write_records(store, records)
                     counts["records"] = counts.get("records", 0) + len(records)
                 await _write_rows(store, rows)
                 done(len(rows) + len(records))
@@ -174,6 +175,18 @@ def _row(document: Any) -> tuple[str, bytes | StoredRecord]:
     if not isinstance(document["state"], dict):
         raise TypeError("a state is an object")
     return str(parse_agent(str(document["agent"]))), join_state(document["state"], document.get("types"))
+
+
+async def _write_records(store: GroupCommit, records: dict[str, StoredRecord]) -> None:
+    """Write the records, and report a changed claim at once: it takes effect even if the import is interrupted."""
+    owner = owner_in(records.values())
+    earlier = None if owner is None else owner_in(await store.get_records([CLAIM_KEY]))
+    await durable.import_records(store, records.values())
+    if owner != earlier:
+        print_note(
+            f"the store is now claimed by cluster {owner!r}{'' if earlier is None else f' instead of {earlier!r}'}, as"
+            " the exported one was. Other clusters can't use it; `zmqagents state claim` moves or releases the claim"
+        )
 
 
 async def _write_rows(store: GroupCommit, rows: dict[str, bytes]) -> None:

@@ -189,8 +189,8 @@ def import_(
 
     Nothing is written unless all lines are valid and the export has its end. Other missing lines cause a warning.
 
-    Existing data of the same agents is replaced. An interrupted import is safe to retry. Due reminders are delivered
-    once a host of their agents starts.
+    Existing data of the same agents is replaced, and so is the store's claim if the export has one. An interrupted
+    import is safe to retry. Due reminders are delivered once a host of their agents starts.
     """
     from zmqagents.cli import backup
     from zmqagents.cli.store import StoreTarget

@@ -65,6 +65,17 @@ def test_export_can_be_imported_elsewhere(lines: Path, tmp_path: Path) -> None:
     assert state("export", "--state", other).stdout == exported.stdout
 
 
+def test_import_reports_a_claim_only_if_it_changes(lines: Path) -> None:
+    assert not state("import", lines).stderr
+    state("claim", "production")
+    lines.write_text(state("export").stdout)
+    assert not state("import", lines).stderr
+    state("claim", "staging")
+    assert "claimed by cluster 'production' instead of 'staging'" in state("import", lines).stderr
+    state("claim", "--release")
+    assert "claimed by cluster 'production', as" in state("import", lines, "--json").stderr
+
+
 def test_store_is_the_file_of_the_cluster_unless_option_or_environment_name_another(
     lines: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
