@@ -80,6 +80,7 @@ class PgBouncer(PostgresqlServer):
         (self.folder / "conf").write_text(
             f"[databases]\n{database} = host={server.folder} user=postgres\n[pgbouncer]\nlisten_port = 5432\n"
             f"unix_socket_dir = {self.folder}\nauth_type = any\npool_mode = transaction\ndefault_pool_size = 2\n"
+            "admin_users = postgres\n"
         )
 
     def command(self):

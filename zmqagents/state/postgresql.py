@@ -19,7 +19,6 @@ import psycopg
 from psycopg.conninfo import conninfo_to_dict, make_conninfo
 from psycopg.errors import InsufficientPrivilege, ReadOnlySqlTransaction
 
-from zmqagents._logging import get_logger
 from zmqagents._platform.forking import close_in_children
 from zmqagents.errors import StoreError
 from zmqagents.state.chunked_rows import chunk_prefix
@@ -50,13 +49,14 @@ from zmqagents.state.server import (
 from zmqagents.state.store import Row, check_layout
 from zmqagents.state.urls import replica_count, take_option
 
-logger = get_logger()
-
 _LOCK = 0x7A6D71  # "zmq": held while the layout is changed
+
+# It is fixed when a transaction begins. pg_is_in_recovery() can turn false after a statement has taken its snapshot.
+_IS_READ_ONLY = "current_setting('transaction_read_only') = 'on'"
 
 # A dump creates the primary keys after it has loaded all rows.
 _INSPECT = f"""
-SELECT to_regclass('zmqagents_data') IS NOT NULL,
+SELECT {_IS_READ_ONLY}, to_regclass('zmqagents_data') IS NOT NULL,
     to_regproc('zmqagents_transact') IS NOT NULL AND to_regclass('zmqagents_records') IS NOT NULL,
     to_regproc('zmqagents_commit') IS NOT NULL,
     EXISTS (
@@ -77,14 +77,14 @@ FROM zmqagents_data
 _LAST_USED = "SELECT (extract(epoch FROM max(used)) * 1000000)::bigint FROM zmqagents_sessions"
 
 _SETTINGS = f"""
-SELECT current_setting('transaction_read_only') = 'on', current_setting('synchronous_commit'),
+SELECT {_IS_READ_ONLY}, current_setting('synchronous_commit'),
     current_setting('synchronous_standby_names'), bool_and(has_table_privilege(to_regclass(name), privilege))
 FROM unnest(ARRAY{list(TABLES)}) AS name, unnest(ARRAY['SELECT', 'INSERT', 'UPDATE', 'DELETE']) AS privilege
 """
 
 # Precedes the statements of reads. A process that has not written has no session, and may lack the table.
 # Without the lock timeout, reads could deadlock with a restore, and the server might abort the restore.
-_BEFORE_READS = f"SELECT {{}}, {BY_INDEX}, set_config('lock_timeout', '100ms', true), {NOW_US}, {{}}"
+_BEFORE_READS = f"SELECT {{}}, {BY_INDEX}, set_config('lock_timeout', '100ms', true), {NOW_US}, {_IS_READ_ONLY}, {{}}"
 _SESSION_NUMBER = "coalesce((SELECT number FROM {} WHERE id = $1), 0)"
 
 # For a full disk: zmqagents_forget also inserts, into the outcomes and the sessions.
@@ -126,7 +126,7 @@ class PostgresqlStore(ServerEngine):
         self._replicas = replica_count("0" if replicas is None else replicas)
         self._options = _with_defaults(url)
         self._client: Client | None = None
-        self._path = SearchPath()
+        self._path = SearchPath(name)
         self._new_outcomes = _PURGE_AFTER  # purge at once: this process may never write that many
         self._incomplete = ""
         """Why the additions to layout 1 could not be created. The store can be read without them."""
@@ -145,8 +145,7 @@ class PostgresqlStore(ServerEngine):
                 f"replicas={self._replicas} needs synchronous replication; on every server, set synchronous_commit ="
                 f" on and synchronous_standby_names = 'ANY {self._replicas} (*)'"
             )
-        if (surprise := self._path.surprise()) is not None:
-            logger.warning("%s %s", self._name, surprise)
+        self._path.warn_of_later_schema()
         await self._retrying(self._run, _PURGE_SESSIONS)
         await self._retrying(self._purge_outcomes, 0)
         return await super().register(cluster)
@@ -240,10 +239,10 @@ class PostgresqlStore(ServerEngine):
         sent_us = self.clock.uptime_us()
         with _as_store_errors():
             responses = await self._connected().run_together([first, *(queries[kind].statement for kind in sent)])
-        [(*_, now_us, number)] = responses[0]
+        [(*_, now_us, is_read_only, number)] = responses[0]
         self.clock.observe(now_us, sent_us)
-        if number < ticket.confirmed:
-            raise WritesLostError(number)
+        if number < ticket.confirmed:  # a standby may have received the rest, and applies it before its promotion
+            raise UnavailableError(_READ_ONLY, committed=False) if is_read_only else WritesLostError(number)
         rows = dict(zip(sent, responses[1:], strict=True))
         results = {kind: iter(query.results(rows.get(kind, []))) for kind, query in queries.items()}
         return [next(results[type(read)]) for read in reads]
@@ -266,6 +265,10 @@ class PostgresqlStore(ServerEngine):
         except FullError:
             self._new_outcomes = _PURGE_AFTER
             raise
+        except WritesLostError:
+            # The released functions also report a standby's lag as a loss. A read raises the right error for each.
+            await self._read_once([], is_patient=True)
+            raise UnavailableError("a request has reached a lagging standby", committed=False) from None
         self._applied_us = rows[-1][-1]
         return rows
 
@@ -305,7 +308,7 @@ class PostgresqlStore(ServerEngine):
 
     async def _pending_migrations(self) -> list[str]:
         """The statements that bring the schema up to date. Raises StoreError for data that must not be used."""
-        [(has_tables, has_additions, self._can_commit_sets, lacks_keys)] = await self._run(_INSPECT)
+        [(is_read_only, has_tables, has_additions, self._can_commit_sets, lacks_keys)] = await self._run(_INSPECT)
         statements = [] if has_additions else [ADDITIONS]
         if not self._can_commit_sets:
             statements.append(COMMIT_FUNCTION)
@@ -317,8 +320,8 @@ class PostgresqlStore(ServerEngine):
         if lacks_keys or (has_tables and not found):
             raise GoneError("its tables are incomplete, as they are while a dump is being loaded")
         identity, layout = found[0] if found else ("", 0)
-        if self._identity not in ("", identity):
-            raise GoneError
+        if self._identity not in ("", identity):  # a standby may have yet to apply the creation of the tables
+            raise UnavailableError(_READ_ONLY, committed=False) if is_read_only else GoneError()
         check_layout(layout, len(LAYOUTS))
         if layout == len(LAYOUTS):
             return statements

@@ -10,12 +10,15 @@ from __future__ import annotations
 
 from typing import Any
 
+from zmqagents._logging import get_logger
 from zmqagents.state.postgresql_client import Client, Statement, texts
+
+logger = get_logger()
 
 # If it is empty on this connection, the one that the role, the database or the URL have given it counts.
 _INSPECT = """
 SELECT quote_literal(setting), quote_literal(CASE WHEN setting IN ('', '""') THEN reset_val ELSE setting END),
-    pg_backend_pid()
+    quote_literal(reset_val), pg_backend_pid()
 FROM pg_catalog.pg_settings WHERE name = 'search_path'
 """
 
@@ -31,9 +34,10 @@ _RESOLVED = [f"zmqagents_{name}" for name in ("data", "sessions", "claim", "comm
 
 
 class SearchPath:
-    """That of one store. Its methods raise psycopg's errors."""
+    """That of one store. Its methods raise psycopg's errors. ``name`` is for the log."""
 
-    def __init__(self) -> None:
+    def __init__(self, name: str) -> None:
+        self._name = name
         self._literal = ""
         self._schemas: dict[str, str] = {}
         self._first = ""
@@ -42,9 +46,16 @@ class SearchPath:
 
     async def connected(self, client: Client, *, is_first: bool) -> None:
         """Precedes all other statements of a connection."""
-        [(present, configured, process_id)] = await client.run(Statement(_INSPECT))
+        [(present, usable, default, process_id)] = await client.run(Statement(_INSPECT))
         if is_first:
-            self._literal = configured
+            self._literal = usable
+            if usable != default:  # the pooler's own connect_query looks the same, so the path can't be ignored
+                logger.warning(
+                    "%s uses the search_path %s instead of %s, and may find other data there, or none. If another"
+                    " client of the pooler has left that path, give the store a role of its own, and restart. If it is"
+                    " intended, set it with ALTER ROLE ... SET search_path",
+                    *(self._name, usable, default),
+                )
         is_pooled = process_id != client.process_id  # a pooler makes one up
         must_set = is_pooled or present != self._literal
         self.setting = f"set_config('search_path', {self._literal}, true)" if must_set else None
@@ -66,12 +77,12 @@ class SearchPath:
         """For a statement that sets the path itself, and so is parsed without it."""
         return f"{self._schemas[name]}.{name}" if name in self._schemas else name
 
-    def surprise(self) -> str | None:
-        """Says so if the tables are not where they would be created."""
+    def warn_of_later_schema(self) -> None:
+        """Log a warning if the tables are not where they would be created."""
         found = self._schemas.get("zmqagents_data", self._first)
-        if found == self._first:
-            return None
-        return (
-            f"uses the tables in the schema {found}, although its search_path begins with {self._first}. For a store of"
-            f" its own, remove {found} from the search_path; to share that one, put it first"
-        )
+        if found != self._first:
+            logger.warning(
+                "%s uses the tables in the schema %s, although its search_path begins with %s. For a store of its own,"
+                " remove %s from the search_path; to share that one, put it first",
+                *(self._name, found, self._first, found),
+            )

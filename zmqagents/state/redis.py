@@ -284,6 +284,7 @@ class RedisStore(ServerEngine):
             (stored, identity, restored), (seconds, microseconds) = await self._evaluate(scripts.LAYOUT, [TAG])
             self.clock.observe(int(seconds) * 1_000_000 + int(microseconds), sent_us)
             if self._identity and identity != self._identity.encode():
+                await self._evaluate(scripts.REQUIRE_PRIMARY, [TAG])
                 raise GoneError
             layout = int(stored or 0)
             check_layout(layout, len(LAYOUTS))

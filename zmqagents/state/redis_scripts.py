@@ -24,10 +24,17 @@ if (redis.call('HGET', KEYS[1], 'layout') or '0') == ARGV[1] then
 end
 """
 
+# A read-only replica lacks data while it lags or synchronizes, and has lost nothing. So a script reports a loss only
+# after a write that changes nothing, which such a server refuses. ROLE and INFO would need further permissions.
+REQUIRE_PRIMARY = "redis.call('HDEL', KEYS[1], '')"
+
 _BEGIN = f"""
 local data, agents, sessions, used, records, heads, bodies, queues = unpack(KEYS, 1, {len(SHARED_KEYS)})
 local identity, items, ticket, expires = unpack(cmsgpack.unpack(ARGV[1]))
-if identity ~= redis.call('HGET', data, 'identity') then return redis.error_reply('ERR {GONE}') end
+if identity ~= redis.call('HGET', data, 'identity') then
+    {REQUIRE_PRIMARY}
+    return redis.error_reply('ERR {GONE}')
+end
 local time = redis.call('TIME')
 local now = time[1] * 1000000 + time[2]
 local taken, found = {len(SHARED_KEYS)}, {{}}
@@ -35,6 +42,7 @@ local function next_key() taken = taken + 1 return KEYS[taken] end
 local function require_hash(key) redis.call('HGET', key, '') end
 local function require_sorted_set(key) redis.call('ZSCORE', key, '') end
 local function reply(result, lost_after)
+    if lost_after then {REQUIRE_PRIMARY} end
     return cmsgpack.pack({{string.format('%.0f', now), lost_after or false, result}})
 end
 """

@@ -15,6 +15,9 @@ behind a proxy that hides it. The cluster then replays what it has lost (recover
 of its live agents' states (confirmed.py). It repairs nothing in a backup that was restored (restores.py): there, each
 live agent must load its state again.
 
+A replay on a server that has the writes would put older states over newer ones. So a read-only server that lacks some
+only counts as unavailable: it may be a replica that catches up before its promotion.
+
 *Rejected:* reading a row back after a failure, which can't rule out that the write arrives later.
 """
 
@@ -327,10 +330,10 @@ class ServerEngine(Engine):
             await self._rewrite_rows()
         except (WritesLostError, LogsAdoptedError):
             raise
-        except StoreError as error:  # whatever has become of the repair, the caller's request was not sent
+        except StoreError as error:  # whatever has become of the repair, the caller's request was not sent again
+            error.committed = False if loss is None else loss.committed
             if isinstance(error, RejectedError):  # nor is it at fault
-                raise StoreError(f"the repair after a failover fails: {error}", committed=False) from None
-            error.committed = False
+                raise StoreError(f"the repair after a failover fails: {error}", committed=error.committed) from None
             raise
 
     async def _note_loss(self, loss: WritesLostError) -> None:
@@ -338,13 +341,18 @@ class ServerEngine(Engine):
             self._writes.evicted(loss.keys)
             text = "%s has lost committed writes: it has evicted the states of %s live agents%s, which are rewritten"
             logger.warning(text, self._name, f"{len(loss.keys):,}", examples(loss.keys))
-        elif await self._is_restore(loss):
+            return
+        await self.close()  # connecting checks that the data is this store's, and complete
+        # The new connection may lead to a server that has the writes, if an outdated primary has reported the loss.
+        with suppress(WritesLostError):
+            await self._retrying(self._send_reads, Ticket(self._session, 0, loss.number + 1), [])
+            raise UnavailableError("its address has led to servers with different data")
+        if await self._is_restore(loss):
             await self._accept_restore(loss)
         else:
             await self._post_lost_writes(loss)
 
     async def _is_restore(self, loss: WritesLostError) -> bool:
-        await self.close()  # connecting checks that the data is this store's, and complete
         unchecked = Ticket(self._session, 0, 0)
         [[stored_notice]] = await self._retrying(self._send_reads, unchecked, [GetRecords([NOTICE_KEY])])
         return self._restores.is_restore(loss.number, stored_notice, await self._retrying(self._last_used_us))

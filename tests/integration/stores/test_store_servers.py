@@ -81,6 +81,21 @@ async def test_search_path_that_another_client_leaves_in_pgbouncer_changes_nothi
     assert len(await values(url)) == 2
 
 
+@pytest.mark.parametrize(
+    ("statement", "warnings"),
+    [("SET search_path = billing", 1), ("SET search_path = ''", 0), ("SET search_path = shop", 0), ("SELECT 1", 0)],
+)
+async def test_start_on_a_search_path_that_another_client_has_left_gives_a_warning(
+    postgresql_server, database, caplog, statement, warnings
+):
+    name, url = database
+    sql(url, f"CREATE SCHEMA billing; CREATE SCHEMA shop; ALTER DATABASE {name} SET search_path = shop")
+    with running(PgBouncer(postgresql_server, name)) as pooler:
+        sql(pooler.url, statement)
+        await values(pooler.url)
+    assert len(caplog.messages) == caplog.text.count("uses the search_path 'billing' instead of 'shop'") == warnings
+
+
 async def test_tables_in_a_later_schema_of_the_search_path_give_a_warning(database, caplog):
     _, url = database
     schema = '"Bob\'s{stage}"'
