@@ -18,7 +18,7 @@ from typing import Any, TypeVar, cast
 from zmqagents._logging import get_logger
 from zmqagents._tasks import create_task, raise_if_interrupted
 from zmqagents.errors import ConfigError, StoreError
-from zmqagents.state.batching import MAX_BATCH, MAX_BATCH_BYTES, Batches, Method, StoreRequest, expected_bytes
+from zmqagents.state.batching import Batches, Method, StoreRequest, expected_bytes
 from zmqagents.state.clock import host_now_us
 from zmqagents.state.engine import Engine, GoneError, LockedError, RejectedError, measure_queues, size_of
 from zmqagents.state.reads import (
@@ -35,8 +35,6 @@ from zmqagents.state.records import MAX_NUMBER, QueueSize, RecordStore, StoredRe
 from zmqagents.state.recovery import POLL_S
 from zmqagents.state.server import ServerEngine
 from zmqagents.state.store import Change, Row, Store
-
-__all__ = ["MAX_BATCH", "MAX_BATCH_BYTES", "TIMEOUT_S", "GroupCommit"]
 
 logger = get_logger()
 T = TypeVar("T")

@@ -150,10 +150,6 @@ class PostgresqlStore(ServerEngine):
         await self._retrying(self._purge_outcomes, 0)
         return await super().register(cluster)
 
-    async def measure_clock(self) -> None:
-        """As in ``Engine``. The response to any reads has the time."""
-        await self.read([])
-
     # -- rows --------------------------------------------------------------------------------------------------
 
     async def _send_claim(self, ticket: Ticket, keys: Sequence[str]) -> list[Row]:

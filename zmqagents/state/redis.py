@@ -83,10 +83,6 @@ class RedisStore(ServerEngine):
         await self._run(scripts.PROBE, [], [f"{TAG}:probe"])
         return await super().register(cluster)
 
-    async def measure_clock(self) -> None:
-        """As in ``Engine``. Every response has the time."""
-        await self.read([])
-
     # -- rows --------------------------------------------------------------------------------------------------
 
     async def _send_claim(self, ticket: Ticket, keys: Sequence[str]) -> list[Row]:

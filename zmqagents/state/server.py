@@ -150,6 +150,10 @@ class ServerEngine(Engine):
         """As in ``Engine``. Lost writes are repaired first: a lost outcome, for one, would run a call twice."""
         return await self._repairing(super().read, reads)
 
+    async def measure_clock(self) -> None:
+        """As in ``Engine``. The response to any reads has the time."""
+        await self.read([])
+
     async def forget(self, keys: Sequence[str]) -> None:
         """As in ``Store``."""
         await self._repairing(self._forget, [*keys, *map(_alias, keys)])

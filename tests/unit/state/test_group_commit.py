@@ -11,7 +11,8 @@ import pytest
 from tests.twins.store import MemoryData, MemoryStore
 from zmqagents.errors import StoreError
 from zmqagents.state import Change, Row, open_store
-from zmqagents.state.group_commit import MAX_BATCH, MAX_BATCH_BYTES, GroupCommit
+from zmqagents.state.batching import MAX_BATCH, MAX_BATCH_BYTES
+from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import Transaction, Write
 
 
