@@ -1,10 +1,22 @@
-"""How much memory this process uses."""
+"""How much memory this process uses, and whether its garbage collector is ours to configure.
+
+Only fixed settings are safe. Before Python 3.12, a function in ``gc.callbacks`` lets threads switch within any
+allocation, so that ``list(d.items())`` is no longer atomic.
+"""
 
 from __future__ import annotations
 
+import gc
 import os
 import sys
 from pathlib import Path
+
+_DEFAULT_THRESHOLDS = {(700, 10, 10), (2_000, 10, 10), (2_000, 10, 0)}  # until 3.12, since 3.13, and incremental
+
+
+def has_default_collector() -> bool:
+    """False if the application has configured the collector itself."""
+    return gc.isenabled() and gc.get_threshold() in _DEFAULT_THRESHOLDS
 
 
 def memory_bytes() -> int:

@@ -15,7 +15,7 @@ import uvicorn
 from sse_starlette.sse import AppStatus
 from starlette.types import ASGIApp
 
-from zmqagents._platform.collector import has_default_collector, postpone_full_collections
+from zmqagents._platform.memory import has_default_collector
 from zmqagents.http.event_stream import SEND_TIMEOUT_S
 
 SHUTDOWN_S = 20  # for calls in flight; below the 30 s after which Kubernetes kills a pod
@@ -84,12 +84,11 @@ def run(main: Coroutine[Any, Any, None]) -> None:
 
 
 def tune_collector() -> None:
-    """For a process that only serves, once its imports are done. Call it in the event loop."""
+    """For a process that only serves, once its imports are done."""
     if not has_default_collector():  # the module of the authentication hook has set it
         return
     gc.freeze()  # or each full collection would stall all requests while it traverses the imported modules
     gc.set_threshold(YOUNG_OBJECTS)
-    postpone_full_collections()
 
 
 async def serve(

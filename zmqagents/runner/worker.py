@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
 import logging
 from collections.abc import Callable
@@ -11,7 +12,7 @@ from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontext
 from typing import Any
 
 from zmqagents._logging import get_logger, log_to_stderr
-from zmqagents._platform.collector import has_default_collector, postpone_full_collections
+from zmqagents._platform.memory import has_default_collector
 from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
 from zmqagents._tasks import create_task
 from zmqagents.errors import ConfigError, StoreError
@@ -23,6 +24,8 @@ from zmqagents.runtime.runtime import ZmqAgentRuntime
 logger = get_logger()
 
 CHECK_S = 5.0  # between readiness checks while all is well
+# The objects of a batch of jobs are freed before a collection visits them. More would let garbage cycles pile up.
+YOUNG_OBJECTS = 5_000
 
 
 async def serve(
@@ -53,7 +56,7 @@ async def serve(
             if not launch.application.verbose:
                 fold_logged_tracebacks()
         if has_default_collector():
-            postpone_full_collections()
+            gc.set_threshold(YOUNG_OBJECTS)
         await _Worker(runtime, send, monitored=launch.application.monitored).run(stop_requested)
 
 

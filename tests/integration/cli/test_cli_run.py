@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import ctypes
-import gc
 import json
 import os
 import re
@@ -310,24 +309,20 @@ async def test_fixed_port_is_served_again_after_a_reload(run, cluster):
     assert {(await newcomer.send_message("", CLERK))["pid"]} == await runner.ready() != old
 
 
-BUSY = """
+COLLECTOR = """
 import asyncio, gc, sys
 
-async def load():
-    usual = gc.get_threshold()
-    tasks = [asyncio.create_task(asyncio.sleep(0)) for _ in range(2_000)]
-    objects = [[] for _ in range(1_000_000)]
-    print("postponed:", gc.get_threshold() != usual, file=sys.stderr)
+async def report():
+    print(f"threshold {{gc.get_threshold()[0]}}, callbacks {{gc.callbacks}}", file=sys.stderr)
 
 async def setup(runtime):
     {settings}
-    runtime.load = asyncio.create_task(load())
+    runtime.report = asyncio.create_task(report())
 """
 
 
-@pytest.mark.skipif(gc.get_threshold()[2] == 0, reason="an incremental collector is left alone")
-@pytest.mark.parametrize(("settings", "is_postponed"), [("pass", True), ("gc.set_threshold(900)", False)])
-async def test_busy_worker_postpones_full_collections_unless_its_application_has_settings(run, settings, is_postponed):
-    runner = run("--workers", "1", app=BUSY.format(settings=settings))
-    await runner.logs("postponed:")
-    assert f"postponed: {is_postponed}" in runner.log
+@pytest.mark.parametrize(("settings", "threshold"), [("pass", 5_000), ("gc.set_threshold(900)", 900)])
+async def test_worker_only_sets_a_collector_threshold_unless_its_application_has_one(run, settings, threshold):
+    runner = run("--workers", "1", app=COLLECTOR.format(settings=settings))
+    await runner.logs("callbacks")
+    assert f"threshold {threshold}, callbacks []" in runner.log
