@@ -16,7 +16,7 @@ from .peers.base import Adapter
 
 INSTALL_EXTRA = "not installed: pip install '.[bench]'"
 MODEL_LIMIT = 8  # concurrent requests that a provider accepts
-RELEASES = {"0.2.0": "e8de1f9", "0.3.0": "093f5914", "0.4.0": "57919256"}  # their commits
+RELEASES = {"0.2.0": "e8de1f9", "0.3.0": "093f5914", "0.4.0": "57919256", "0.5.0": "87d5d249"}  # their commits
 LATEST = list(RELEASES)[-1]
 BASELINE = "0.3.0"  # the goals for lower CPU times are fractions of this release's
 NO_CLUSTER_KEYS = "needs cluster keys, not in this version"
@@ -134,9 +134,10 @@ STEPS = 10
 JOB_QUEUES = ("zmqagents-postgresql", "zmqagents-redis")
 STATEFUL_JOBS = {"postgresql": "jobs-postgresql", "sqlite": "zmqagents-job", "redis": "jobs-redis"}
 TURN_HOSTS = ("turns-pydantic-ai", "turns-langgraph")
-TOKEN_STREAMS = ("tokens-1", "tokens-50", "tokens-1000", "tokens-pydantic-ai")
+TOKEN_STREAMS = ("tokens-1", "tokens-50", "tokens-1000", "tokens-8000", "tokens-pydantic-ai")
 DISTANCE_S = 0.02  # a round trip to a database in another region
 
+_ON_UVLOOP = "zmqagents on PostgreSQL, uvloop"  # as the worker and the caller of Restate are
 _USER_LIMITS = {"max_requests_per_user": 64, "max_turns_per_user": 16}
 
 _ALL = (
@@ -211,13 +212,16 @@ _ALL = (
     _behind_gateway(
         _on_server(
             "jobs-http",
-            "zmqagents on PostgreSQL",
+            _ON_UVLOOP,
             "zmqagents_http_jobs",
             "postgresql",
+            "uvloop",
             idempotent=True,
-            gateway_uvloop=True,
+            uvloop=True,
         )
     ),
+    _on_server("jobs-uvloop", _ON_UVLOOP, _JOBS, "postgresql", "uvloop", type="kept", uvloop=True),
+    _on_server("steps-uvloop", _ON_UVLOOP, _STEPS, "postgresql", "uvloop", type="planner", steps=STEPS, uvloop=True),
     _restate("restate", "Restate"),
     _restate("restate-http", "Restate", idempotent=True, http=True),
     _restate("restate-steps", "Restate", steps=STEPS),
@@ -296,6 +300,7 @@ _ALL = (
     _token_streams("tokens-1", "a lone stream", 1),
     _token_streams("tokens-50", "50 streams", 50),
     _token_streams("tokens-1000", "1,000 streams", 1_000),
+    _token_streams("tokens-8000", "8,000 streams", 8_000),
     _token_streams("tokens-pydantic-ai", "Pydantic AI, hosted", 50, "pydantic_ai"),
     Contender(
         "pydantic-ai",
@@ -319,6 +324,7 @@ _IN_CPU_ROWS = (
 _IN_RELEASES = {
     "0.2.0": ("store-sqlite", "zmqagents-hosted", *JOB_QUEUES),
     BASELINE: ("store-sqlite", *_IN_CPU_ROWS),
+    "0.4.0": ("store-sqlite",),
     LATEST: ("turns-counted", "zmqagents-large-steps", *STORES, *_IN_CPU_ROWS, *TOKEN_STREAMS),
 }
 

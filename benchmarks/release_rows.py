@@ -45,7 +45,6 @@ def _latest_row(name: str, title: str, goals: _Goals, how: Measure, *peers: str)
 
 
 _ON_POSTGRESQL = STATEFUL_JOBS["postgresql"]
-_CHEAPER_CALLS = {"zmqagents": (1.0, 0.9)}
 _TOKEN_RATE = f"{token_measures.TOKENS_PER_S:,} a second"
 
 RELEASE_ROWS = (
@@ -54,16 +53,14 @@ RELEASE_ROWS = (
         f"a call, {IN_FLIGHT} in flight",
         "µs",
         {"zmqagents": (1.0, 0.9)},
-        _CHEAPER_CALLS,
         how=measures.cpu_of_calls,
     ),
-    _latest_row("cpu-lone-call", "CPU of a lone call", _CHEAPER_CALLS, measures.cpu_of_lone_calls),
+    _latest_row("cpu-lone-call", "CPU of a lone call", {"zmqagents": _NO_SLOWER}, measures.cpu_of_lone_calls),
     _cpu_row(
         "cpu-events",
         "each delivery of events to 4 processes",
         "µs",
         {"zmqagents": (0.9, 0.75)},
-        _CHEAPER_CALLS,
         how=measures.cpu_of_events,
         prepare=measures.prepare_publish,
     ),
@@ -82,8 +79,32 @@ RELEASE_ROWS = (
         f"a job that changes a state, {IN_FLIGHT} in flight",
         "µs",
         {_ON_POSTGRESQL: (0.65, 0.45), STATEFUL_JOBS["sqlite"]: (0.8, 0.5), STATEFUL_JOBS["redis"]: (0.8, 0.5)},
-        {_ON_POSTGRESQL: (0.95, 0.8)},
+        {_ON_POSTGRESQL: (1.0, 0.9)},
         how=job_measures.cpu_per_job,
+    ),
+    *(
+        Row(
+            name,
+            f"{title}, {in_flight} in flight, beside release {LATEST}",
+            "jobs/s",
+            MORE,
+            (own, f"{own}-{LATEST}"),
+            partial(job_measures.jobs, in_flight=in_flight),
+            goals=(Goal(own, f"{own}-{LATEST}", must=must),),
+        )
+        for name, title, own, in_flight, must in (
+            ("latest-jobs", "jobs that change a state", _ON_POSTGRESQL, IN_FLIGHT, 1.1),
+            ("latest-steps", f"jobs of {STEPS} steps", "zmqagents-steps", STEP_JOBS_IN_FLIGHT, 1.0),
+        )
+    ),
+    Row(
+        "gc-pause",
+        f"a worker's longest garbage collection with 8,000 open turns, beside release {LATEST}",
+        "ms",
+        LESS,
+        ("tokens-8000", f"tokens-8000-{LATEST}"),
+        token_measures.longest_pause,
+        most_rounds=3,
     ),
     _cpu_row("cpu-lone-job", "a lone job", "µs", {_ON_POSTGRESQL: (0.9, 0.7)}, how=measures.cpu_of_lone_calls),
     _cpu_row(
@@ -91,19 +112,18 @@ RELEASE_ROWS = (
         f"a job of {STEPS} steps, {STEP_JOBS_IN_FLIGHT} in flight",
         "µs",
         {"zmqagents-steps": (0.8, 0.55)},
-        {"zmqagents-steps": (0.9, 0.7)},
         how=partial(job_measures.cpu_per_job, in_flight=STEP_JOBS_IN_FLIGHT),
     ),
     _latest_row(
         "cpu-tokens",
         f"CPU of a token streamed over HTTP, {_TOKEN_RATE}",
-        dict.fromkeys(("tokens-50", "tokens-1000"), (0.65, 0.4)),
+        dict.fromkeys(("tokens-50", "tokens-1000"), _NO_SLOWER),
         token_measures.cpu_per_token,
     ),
     _latest_row(
         "cpu-agent-tokens",
         f"CPU of a token that Pydantic AI streams over HTTP, 50 streams, {_TOKEN_RATE}",
-        {"tokens-pydantic-ai": (0.7, 0.5)},
+        {"tokens-pydantic-ai": _NO_SLOWER},
         token_measures.cpu_per_token,
         "pydantic-ai",
     ),

@@ -397,9 +397,9 @@ _ALL = (
         f"jobs that change a state, from Python, {IN_FLIGHT} in flight, with fsync",
         "jobs/s",
         MORE,
-        ("jobs-postgresql", "restate"),
+        ("jobs-uvloop", "restate"),
         job_measures.jobs,
-        goals=(Goal("jobs-postgresql", "restate", must=2, aim=3.5),),
+        goals=(Goal("jobs-uvloop", "restate", must=2, aim=3.5),),
     ),
     Row(
         "restate-http",
@@ -415,9 +415,9 @@ _ALL = (
         f"jobs of {STEPS} steps, from Python, {STEP_JOBS_IN_FLIGHT} in flight, with fsync",
         "jobs/s",
         MORE,
-        ("zmqagents-steps", "restate-steps"),
+        ("steps-uvloop", "restate-steps"),
         partial(job_measures.jobs, in_flight=STEP_JOBS_IN_FLIGHT),
-        goals=(Goal("zmqagents-steps", "restate-steps", must=1.5, aim=2.5),),
+        goals=(Goal("steps-uvloop", "restate-steps", must=1.5, aim=2.5),),
     ),
     Row(
         "distant-turns",

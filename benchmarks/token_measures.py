@@ -10,7 +10,7 @@ from .measures import Sample
 from .stages import Stage
 from .wire import BenchError
 
-TOKENS_PER_S = 1_000  # of all streams together; release 0.4.0 can't take many more with Pydantic AI
+TOKENS_PER_S = 1_000  # of all streams together
 MIN_PAUSE_S = 0.05  # the mean between two tokens of one stream
 QUICK_STREAMS = 20  # opening a thousand takes seconds, which a quick run doesn't spend
 
@@ -36,6 +36,16 @@ async def cpu_per_token(stage: Stage, seconds: float) -> Sample:
     return Sample(cpu_s / max(got["tokens"], 1) * 1e6, details)
 
 
+async def longest_pause(stage: Stage, seconds: float) -> Sample:
+    """Milliseconds of the worker's longest garbage collection, while all turns start, stream and end."""
+    sides = [*stage.servers, *stage.gateways]
+    for side in sides:
+        await side.ask("time_pauses")
+    await cpu_per_token(stage, seconds)
+    worker, server = [await side.ask("pauses") for side in sides]
+    return Sample(worker.pop("longest ms"), worker | {f"server's {name}": value for name, value in server.items()})
+
+
 async def delay_of_tokens(stage: Stage, seconds: float) -> Sample:
     """Median microseconds from a token's emission to its reader."""
     details = (await cpu_per_token(stage, seconds)).details
@@ -54,8 +64,8 @@ async def delay_of_first_token(stage: Stage, seconds: float) -> Sample:
 
 
 async def _finish(stage: Stage, count: int) -> None:
-    """Raises BenchError unless each stream reports its turn's success. Release 0.4.0 fails that under load."""
+    """Raises BenchError unless each stream reports its turn's success."""
     await stage.servers[0].ask("finish")
     complete = await stage.caller.ask("ends")
-    if complete < count and not stage.contender.release:
+    if complete < count:
         raise BenchError(f"{count - complete} of {count} streams have ended without their last event")

@@ -7,13 +7,15 @@ goes to standard error, so that standard output carries only responses.
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import sys
 from collections.abc import Coroutine
+from importlib import import_module
 from typing import Any
 
 from .contenders import CONTENDERS, adapter_of
-from .peers.base import Side
+from .peers.base import Address, Side
 from .serving import serve
 from .wire import BenchError
 
@@ -26,6 +28,14 @@ def make_side(contender_name: str, role: str, index: int) -> Side:
     if kind is None:
         raise BenchError(f"{contender_name} has no {role}")
     return kind(contender.options, index)
+
+
+def tune_as_worker(release: str) -> None:
+    """Configure the garbage collector as ``zmqagents run`` does in that release, or in this tree."""
+    if release == "0.5.0":
+        import_module("zmqagents._platform.collector").postpone_full_collections()
+    elif not release:
+        gc.set_threshold(import_module("zmqagents.runner.worker").YOUNG_OBJECTS)
 
 
 def run(main: Coroutine[Any, Any, None], *, uvloop: bool) -> None:
@@ -46,7 +56,14 @@ def start() -> None:
     side = make_side(contender_name, role, int(index))
     options = CONTENDERS[contender_name].options
     uvloop = bool(options.get("uvloop") or options.get(f"{role}_uvloop"))
-    run(serve(side.commands(), side.stop, answers), uvloop=uvloop)
+
+    async def start_side(address: Address) -> Address:
+        address = await side.start(address)
+        if role != "caller" and side.has_our_runtime:
+            tune_as_worker(CONTENDERS[contender_name].release)
+        return address
+
+    run(serve(side.commands() | {"start": start_side}, side.stop, answers), uvloop=uvloop)
 
 
 if __name__ == "__main__":

@@ -30,6 +30,11 @@ class Side:
         self.options = options
         self.index = index
 
+    @property
+    def has_our_runtime(self) -> bool:
+        """Whether it has started a runtime of zmqagents. It compares names, so that no rival imports that class."""
+        return any(type(value).__name__ == "ZmqAgentRuntime" for value in vars(self).values())
+
     def commands(self) -> dict[str, Command]:
         """The commands that the conductor can send."""
         return {"start": self.start, "cpu_s": self.cpu_s}

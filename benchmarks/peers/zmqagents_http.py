@@ -69,9 +69,10 @@ class ConversationHost(HttpSide):
     async def start(self, address: Address) -> Address:
         """See Side."""
         folder = self._stack.enter_context(tempfile.TemporaryDirectory(prefix="zmqagents-bench-"))
-        runtime = make_runtime({"settings": {"state": f"sqlite://{folder}/states.db", "drain_timeout_s": 1}}, address)
-        await conversations.host(runtime, object(), name=NAME, adapter=WriterAdapter)
-        await self._stack.enter_async_context(runtime)
+        settings = {"state": f"sqlite://{folder}/states.db", "drain_timeout_s": 1}
+        self._runtime = make_runtime({"settings": settings}, address)
+        await conversations.host(self._runtime, object(), name=NAME, adapter=WriterAdapter)
+        await self._stack.enter_async_context(self._runtime)
         return address
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from starlette.types import ASGIApp
 
+from benchmarks.pauses import PauseTimer
 from benchmarks.serving import Command
 from zmqagents import conversations
 from zmqagents.conversations import TextDelta, TurnContext, TurnResponse, TurnResult
@@ -45,7 +46,7 @@ class TokenHost(Server):
 
     def commands(self) -> dict[str, Command]:
         """See Side."""
-        return super().commands() | MODEL.commands()
+        return super().commands() | MODEL.commands() | PauseTimer().commands()
 
     async def start(self, address: Address) -> Address:
         """See Side."""
@@ -64,6 +65,10 @@ class TokenHost(Server):
 
 class TokenGateway(WebServer):
     """The web server, which has no store."""
+
+    def commands(self) -> dict[str, Command]:
+        """See Side."""
+        return super().commands() | PauseTimer().commands()
 
     async def create_app(self, address: Address) -> ASGIApp:
         """See WebServer."""
