@@ -1,11 +1,25 @@
-"""Uvicorn's protocol for httptools, with the limits that its several times slower one for h11 has."""
+"""Uvicorn's protocol for httptools, with the limits that its several times slower one for h11 has.
+
+The import raises ImportError if Uvicorn lacks one of the internal names that this relies on.
+"""
 
 from __future__ import annotations
 
 import asyncio
 
 import httptools
-from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol, RequestResponseCycle
+
+from zmqagents.conversations.private_names import require_names
+
+require_names(
+    "uvicorn",
+    {
+        HttpToolsProtocol: "_unset_keepalive_if_required cycle headers logger on_body on_header on_headers_complete"
+        " on_message_complete parser pipeline scope send_400_response transport url",
+        RequestResponseCycle: "keep_alive response_complete transport",
+    },
+)
 
 MAX_HEAD_BYTES = 64 << 10  # as for h11, it limits what is buffered of a head or trailer that has not ended yet
 MAX_PIPELINED = 128  # a queued request takes a hundred times its size in memory

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import gc
 import socket
-from collections.abc import Collection, Coroutine, Iterator
+from collections.abc import Coroutine, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 from importlib.util import find_spec
@@ -15,8 +15,12 @@ import uvicorn
 from sse_starlette.sse import AppStatus
 from starlette.types import ASGIApp
 
+from zmqagents._logging import get_logger
 from zmqagents._platform.memory import has_default_collector
+from zmqagents.conversations.private_names import require_names
 from zmqagents.http.event_stream import SEND_TIMEOUT_S
+
+logger = get_logger()
 
 SHUTDOWN_S = 20  # for calls in flight; below the 30 s after which Kubernetes kills a pod
 IDLE_S = 15.0  # to send a request's headers, or the rest of a body that was refused
@@ -42,14 +46,23 @@ class _Progress:
     unsent_bytes: int = 0
 
 
-async def _close_stalled(connections: Collection[Any]) -> None:
+async def _close_stalled(server: uvicorn.Server) -> None:
     """Uvicorn's only timeout starts after a response, and any byte stops it. And closing waits until all is read."""
+    try:
+        from uvicorn.protocols.http.h11_impl import H11Protocol, RequestResponseCycle  # noqa: PLC0415 - they may move
+        from uvicorn.server import ServerState  # noqa: PLC0415
+
+        require_names("uvicorn", {uvicorn.Server: "server_state", ServerState: "connections"})
+        require_names("uvicorn", {H11Protocol: "cycle transport", RequestResponseCycle: "response_complete"})
+    except ImportError as error:
+        logger.warning("the connections of stalled clients stay open: %s", error)
+        return
     loop = asyncio.get_running_loop()
     known: dict[Any, _Progress] = {}
     while True:
         await asyncio.sleep(SWEEP_S)
         now_s = loop.time()
-        known = {one: known.get(one) or _Progress(now_s, now_s) for one in connections}
+        known = {one: known.get(one) or _Progress(now_s, now_s) for one in server.server_state.connections}
         for connection, progress in known.items():
             cycle = connection.cycle
             unsent_bytes = connection.transport.get_write_buffer_size()
@@ -68,8 +81,11 @@ def _protocol() -> Any:
     """Uvicorn's parser in Python serves where the extra was installed before it included httptools."""
     if find_spec("httptools") is None:
         return "h11"
-    from zmqagents.http.connection import HttpConnection  # noqa: PLC0415 - it needs httptools
-
+    try:
+        from zmqagents.http.connection import HttpConnection  # noqa: PLC0415 - it needs httptools
+    except ImportError as error:  # a release of Uvicorn has changed its internals
+        logger.warning("falling back to the slower HTTP parser h11: %s", error)
+        return "h11"
     return HttpConnection
 
 
@@ -101,6 +117,7 @@ async def serve(
     shutdown_s: int | None = None,
 ) -> None:
     """Serve until the event is set. Then streams end, so that clients resume elsewhere, and calls may finish."""
+    require_names("uvicorn", {uvicorn.Server: "capture_signals should_exit"})  # a clean stop has no fallback
     config = uvicorn.Config(
         app,
         log_level="info" if access_log else "warning",
@@ -115,7 +132,7 @@ async def serve(
     server = _StoppableServer(config)
     serving = asyncio.create_task(server.serve([listener]))
     serving.add_done_callback(lambda _: stop_requested.set())
-    closing = asyncio.create_task(_close_stalled(server.server_state.connections))
+    closing = asyncio.create_task(_close_stalled(server))
     try:
         await stop_requested.wait()
     finally:
