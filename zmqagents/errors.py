@@ -19,6 +19,7 @@
         ├── InputRequiredError       the conversation waits for the answers to its open requests
         ├── InvalidAnswerError       (also ValueError) the answers don't match those requests; nothing has changed
         │   ├── NotApproverError     the user may not decide this request
+        │   ├── QuestionChangedError a graph's question keeps changing, so no answer applies
         │   └── AlreadyDecidedError  another decision stands
         ├── ReplaceRefusedError      (also ValueError) the turn is not the last, or tools have finished in it
         ├── UnsupportedError         (also NotImplementedError) the hosted agent or its worker lacks this feature
@@ -150,6 +151,13 @@ class NotApproverError(InvalidAnswerError):
 
 class AlreadyDecidedError(InvalidAnswerError):
     """Another approver was first, and that decision stands."""
+
+
+class QuestionChangedError(InvalidAnswerError):
+    """A graph's ``interrupt`` keeps getting other values than were shown. The next answer makes it ask anew.
+
+    No ``Retry`` covers it, since a retry would be that next answer, and would hide the error.
+    """
 
 
 class ReplaceRefusedError(ZmqAgentsError, ValueError):

@@ -114,6 +114,8 @@ class TurnContext:
         """As passed to ``host``."""
         self.state = state
         """From the last ``TurnResult``; None in the first turn. Don't change it: a rollback needs it."""
+        self.state_after_failure = state
+        """What the host retains if the turn fails. An adapter may replace it with one that has the same requests."""
         self.token = token
         """Cancelled when the turn is aborted."""
         self.is_streaming = is_streaming
@@ -169,6 +171,10 @@ class TurnContext:
         """Tells its log entries from those of a paused turn. It also fits those of a failed turn with its answers."""
         origin = self.identity.origin
         return digest_of([origin, sorted(self.notes.newest_answers)]) if origin else self.identity.id
+
+    def note_effect(self) -> None:
+        """Count what has finished as a tool: if this turn fails, the same answers continue it, and no others."""
+        self._recording.add_tool(is_repeat=False)
 
     def notes_after_failure(self) -> dict[str, Any] | None:
         """For the host: what a turn needs to continue this one; None if this one has finished no tool."""

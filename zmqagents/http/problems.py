@@ -74,6 +74,14 @@ _MEANINGS: tuple[tuple[Any, str, str], ...] = (
     (errors.InputRequiredError, "input-required", "the conversation waits for the answers to its open requests"),
     (errors.NotApproverError, "forbidden", "only an approver other than the requester can decide this request"),
     (errors.AlreadyDecidedError, "already-decided", "the request is decided, and the first decision stands"),
+    (
+        errors.QuestionChangedError,
+        "invalid-answer",
+        (
+            "the question keeps changing, so the answer was not applied; answer again to see the current one. To fix"
+            " the graph, compute what varies in an earlier node or in a @task, or pass bind_answers=False to host()"
+        ),
+    ),
     (errors.InvalidAnswerError, "invalid-answer", _ANSWER_RULES),
     (errors.ReplaceRefusedError, "not-replaceable", _REPLACE_RULES),
     (errors.UnsupportedError, "not-implemented", "this agent, or the release of its worker, lacks this feature"),

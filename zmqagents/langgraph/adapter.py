@@ -41,6 +41,8 @@ class LangGraphAdapter(Adapter[Graph]):
     can_edit_arguments = True
     reviews_as_approvals: ClassVar[bool] = True
     """If False, a request of ``HumanInTheLoopMiddleware`` is a question, which takes all its kinds of decisions."""
+    bind_answers: ClassVar[bool] = True
+    """The option of ``host``."""
 
     _run: GraphRun | None = None
     """Of the running turn, or of one that was cancelled."""
@@ -99,7 +101,7 @@ class LangGraphAdapter(Adapter[Graph]):
             raise ValueError("this conversation was stored by another framework: delete it, or use another name")
         if unknown := sorted(turn.options.keys() - _OPTIONS):
             raise TypeError(f"options returned {unknown}: a graph takes {', '.join(_OPTIONS)}")
-        run = await GraphRun.restored(turn, self._serde)
+        run = await GraphRun.restored(turn, self._serde, bind_answers=self.bind_answers)
         run.saver.reuse(run.root.thread_id, self._long_lists or {})
         self._long_lists = None
         graph = self._graph_with(run.saver)

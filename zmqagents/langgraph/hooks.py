@@ -22,6 +22,7 @@ from langchain_core.runnables.config import var_child_runnable_config
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, interrupt
 
+from zmqagents.conversations.objects import setting
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.questions import Questions
 from zmqagents.langgraph.refusals import Refusals
@@ -86,9 +87,15 @@ def _get_config(proceed: partial[Any], /, *args: Any, **kwargs: Any) -> Any:
     if caller.f_code is not interrupt.__code__:
         return config
     hooks, task = hosted
-    is_alone = hooks.tracker.is_alone(task, getattr(config.get("callbacks"), "parent_run_id", None))
-    value, given = caller.f_locals["value"], config["configurable"]
-    return {**config, "configurable": hooks.questions.configurable_for(task, value, given, is_alone=is_alone)}
+    run_id = getattr(config.get("callbacks"), "parent_run_id", None)
+    configurable = hooks.questions.configurable_for(
+        task,
+        caller.f_locals["value"],
+        config["configurable"],
+        is_alone=hooks.tracker.is_alone(task, run_id),
+        is_placed=hooks.tracker.is_placed(task, run_id),
+    )
+    return {**config, "configurable": configurable}
 
 
 @_wrapping(internals.PregelLoop, "__init__")
@@ -184,11 +191,8 @@ async def _pass_config(
     """In an asynchronous run on Python 3.10, LangGraph gives no node the config that ``interrupt`` looks up."""
     if config is None:
         return await proceed()
-    previous = var_child_runnable_config.set(config)
-    try:
+    with setting(var_child_runnable_config, config):
         return await proceed()
-    finally:
-        var_child_runnable_config.reset(previous)
 
 
 if sys.version_info < (3, 11):

@@ -24,6 +24,7 @@ from langgraph.types import Command
 
 from zmqagents.conversations import TurnContext
 from zmqagents.conversations.messages import TurnPart
+from zmqagents.conversations.objects import setting
 from zmqagents.langgraph.blobs import Blob
 from zmqagents.langgraph.internals import CHECKPOINTER, SEND, TASK_NODE, TASK_PATH, TASK_SUPERSTEP
 from zmqagents.langgraph.saver import TurnSaver
@@ -62,11 +63,8 @@ def recording(root: Graph, turn: TurnContext, saver: TurnSaver) -> Iterator[None
         for node in graph.nodes.values():
             if node.node is not None and not isinstance(node.node, _RecordedNode):
                 node.node = _RecordedNode(node.node, graph, is_retried=bool(node.retry_policy or graph.retry_policy))
-    previous = current_scope.set(NodeScope(turn, saver))
-    try:
+    with setting(current_scope, NodeScope(turn, saver)):
         yield
-    finally:
-        current_scope.reset(previous)
 
 
 def put(part: TurnPart, _model_call: object = None) -> None:

@@ -115,11 +115,14 @@ def counterpart_of(new: Occurrence, unused: Sequence[Occurrence]) -> Occurrence 
     return None
 
 
-def predecessor_of(new: Occurrence, unused: Sequence[Occurrence]) -> Occurrence | None:
-    """The latest occurrence in the same place. In concurrent branches a position identifies nothing."""
+def predecessor_of(new: Occurrence, unused: Sequence[Occurrence], *, is_placed: bool = False) -> Occurrence | None:
+    """The latest occurrence in the same place. In concurrent branches a position identifies nothing.
+
+    For the exception, see ``TaskTracker.is_placed``.
+    """
     for earlier in reversed(unused):
         if (earlier["scope"], earlier["position"]) == (new["scope"], new["position"]):
-            return earlier if earlier["is_alone"] and new["is_alone"] else None
+            return earlier if is_placed or (earlier["is_alone"] and new["is_alone"]) else None
     return None
 
 

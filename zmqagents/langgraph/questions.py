@@ -2,6 +2,10 @@
 
 LangGraph keeps a list of answers for each task, and hands them out in the order of the calls. That list is still
 maintained, for hosts of earlier releases, but it is read only for a question that one of them has asked.
+
+An answer is *missed* if its task runs again, and asks something else instead of taking it. A model's wording would do
+that forever, so the conversation's state counts such turns in a row, and the one that reaches the limit fails.
+With ``bind_answers=False``, a call that has a fixed place in its task takes that place's answer whatever its value.
 """
 
 from __future__ import annotations
@@ -13,6 +17,8 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+from zmqagents.conversations import TurnContext
+from zmqagents.errors import QuestionChangedError
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.memos import REMEDY, Memo, counterpart_of, occurrence_of, predecessor_of, without
 from zmqagents.langgraph.recorder import Recorder
@@ -22,11 +28,16 @@ from zmqagents.langgraph.tasks import Task
 
 logger = logging.getLogger("zmqagents")
 
+MAX_MISSES = 2
+# A concurrent branch also misses its answer if another one asks first. This allows for five such questions.
+MAX_CONCURRENT_MISSES = 5
+
 
 class Questions:
     """For one attempt at a turn."""
 
-    def __init__(self, saver: TurnSaver, recorder: Recorder, refusals: Refusals) -> None:
+    def __init__(self, saver: TurnSaver, recorder: Recorder, refusals: Refusals, *, bind_answers: bool) -> None:
+        self.bind_answers = bind_answers
         self._saver = saver
         self._memos = saver.memos
         self._recorder = recorder
@@ -35,6 +46,11 @@ class Questions:
         self.has_answers = False
         self._shown: dict[str, Any] = {}
         """The values of the interrupts that this turn answers, by id."""
+        self._newest: list[Memo] = []
+        """The questions that this turn answers."""
+        self._taken: list[Memo] = []
+        self._changed_scope: str | None = None
+        """Names a task that has passed another value in the place of an answered one."""
 
     def take_answers(self, answers: Mapping[str, Any]) -> None:
         """The turn begins. Of concurrent questions in one task, LangGraph has shown only one: the others ask again."""
@@ -44,10 +60,40 @@ class Questions:
             for question in questions:
                 if "answer" not in question and question["id"] in answers:
                     question["answer"] = answers[question["id"]]
+                    self._newest.append(question)
             questions[:] = [question for question in questions if "answer" in question]
 
-    def configurable_for(self, task: Task, value: Any, given: Mapping[str, Any], *, is_alone: bool) -> dict[str, Any]:
-        """The "configurable" with which this call of ``interrupt`` returns its answer, or else asks."""
+    def count_misses(self, turn: TurnContext) -> int:
+        """After the run, return how many turns in a row have missed an answer. Raises QuestionChangedError."""
+        # A task that has finished without asking has no memos left.
+        unfinished = [one for questions in self._memos.lists("questions") for one in questions]
+        missed = [one for one in without(self._newest, self._taken) if one in unfinished]
+        count: int = turn.state.get("misses", 0) + 1 if missed else 0
+        # A failure would leave requests open whose answers the graph has acted on.
+        has_progress = len(missed) < len(self._newest)
+        if has_progress or count < (MAX_MISSES if self._changed_scope else MAX_CONCURRENT_MISSES):
+            return count
+        if any("node" in entry for entry in turn.notes.log):  # a task has finished, and must not be repeated
+            turn.note_effect()
+        turn.state_after_failure = {**turn.state, "misses": 0}
+        raise QuestionChangedError(
+            f"{self._changed_scope or missed[0]['scope']!r} has passed another value to interrupt() than was answered,"
+            f" {count} times in a row: {REMEDY}"
+            + (
+                ", or pass bind_answers=False to host()"
+                if self._changed_scope
+                else " (bind_answers=False doesn't apply to concurrent branches)"
+            )
+            + ". Answer again to see the current value"
+        )
+
+    def configurable_for(
+        self, task: Task, value: Any, given: Mapping[str, Any], *, is_alone: bool, is_placed: bool
+    ) -> dict[str, Any]:
+        """The "configurable" with which this call of ``interrupt`` returns its answer, or else asks.
+
+        The flags are those of the ``TaskTracker``.
+        """
         with self._memos.lock:
             questions, used = self._memos.of(task.owner.name, "questions"), task.owner.used_answers
             position = sum(scope == task.name for scope, _ in used)
@@ -66,7 +112,8 @@ class Questions:
                     f"concurrent branches of {task.name!r} pass equal values to interrupt(), so their answers may be"
                     " swapped: put the item into the value"
                 )
-            if (answered := self._answered(task, new, unused)) is not None:
+            if (answered := self._answered(task, new, unused, is_placed=is_placed)) is not None:
+                self._taken.append(answered)
                 used.append((task.name, answered))
                 self._refusals.answered(value)
             else:
@@ -80,9 +127,10 @@ class Questions:
         send = given[internals.SEND] if is_sequential else lambda _: None
         return {**given, internals.SCRATCHPAD: scratchpad, internals.NAMESPACE: namespace, internals.SEND: send}
 
-    def _answered(self, task: Task, new: Memo, unused: list[Memo]) -> Memo | None:
-        predecessor = predecessor_of(new, unused)
-        if predecessor is not None and predecessor["digest"] is None:  # an earlier release has not kept its value
+    def _answered(self, task: Task, new: Memo, unused: list[Memo], *, is_placed: bool) -> Memo | None:
+        predecessor = predecessor_of(new, unused, is_placed=is_placed)
+        # Without a digest, an earlier release has asked it, and has not kept its value.
+        if predecessor is not None and (predecessor["digest"] is None or not self.bind_answers):
             return predecessor
         found = counterpart_of(new, unused)
         if found is not None and found["digest"] != new["digest"]:
@@ -91,6 +139,8 @@ class Questions:
                 f" the same: {REMEDY}"
             )
         elif found is None and any(one["scope"] == task.name for one in unused):
+            if predecessor is not None:
+                self._changed_scope = task.name
             logger.warning(
                 "%r asks again, since its value for interrupt() is not the one that was answered: %s",
                 task.name,

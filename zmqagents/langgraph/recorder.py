@@ -24,11 +24,12 @@ from langchain_core.callbacks import AsyncCallbackHandler
 from zmqagents._tasks import create_task
 from zmqagents.conversations import ToolCall, ToolResult, TurnContext
 from zmqagents.conversations.messages import ConversationPart, TurnPart
+from zmqagents.conversations.objects import setting
 from zmqagents.conversations.replay.notes import warn_of_unread_refusal
 from zmqagents.errors import MessageTooLargeError
 from zmqagents.langgraph.context import ContextLog, paths_in
 from zmqagents.langgraph.memos import Kind, Memo, Memos, without
-from zmqagents.langgraph.tasks import Task, TaskParts, current_prefix, current_task, digest_of_tool
+from zmqagents.langgraph.tasks import Task, TaskParts, current_prefix, current_task, digest_of_tool, running_tasks
 from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
 from zmqagents.runtime.events.storage import step_prefix
 
@@ -392,10 +393,8 @@ class Recorder:
 
     def put(self, part: TurnPart, model_call: UUID | None = None) -> None:
         """Stream a part of the running task. A token comes with the id of its model call."""
-        task = current_task()
-        while task is not None:
+        for task in running_tasks():
             task.parts.add(part, model_call)
-            task = task.outer
         self._submit(partial(self._turn.emit, part))
 
     def _replay_parts(self, namespace: str | None) -> None:
@@ -438,11 +437,8 @@ class TaskGate(AsyncCallbackHandler):
 
 async def _within(prefix: str, function: Callable[..., Awaitable[None]], *arguments: Any) -> None:
     """Take a step as a part of a running one. A stopping worker would hold back any other, and wait for that one."""
-    previous = step_prefix.set(lambda: prefix)
-    try:
+    with setting(step_prefix, lambda: prefix):
         await function(*arguments)
-    finally:
-        step_prefix.reset(previous)
 
 
 def _running_loop() -> asyncio.AbstractEventLoop | None:

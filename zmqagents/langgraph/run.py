@@ -10,10 +10,10 @@ finds the graphs that tools call.
 from __future__ import annotations
 
 import base64
-from collections.abc import AsyncIterator, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from contextvars import ContextVar
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 from langchain_core.callbacks import BaseCallbackHandler
 from langchain_core.runnables import RunnableConfig
@@ -26,6 +26,7 @@ from langgraph.runtime import Runtime
 
 from zmqagents.conversations import ToolCall, ToolResult, TurnContext
 from zmqagents.conversations.messages import shows_dialogue
+from zmqagents.conversations.objects import setting
 from zmqagents.langgraph import internals, legacy
 from zmqagents.langgraph.context import ContextLog
 from zmqagents.langgraph.entries import Entry, in_force, invalid_answers
@@ -42,8 +43,6 @@ from zmqagents.langgraph.tasks import Graph, TaskTracker, current_prefix, leave_
 from zmqagents.langgraph.tool_calls import ToolCalls, finished_calls
 from zmqagents.runtime.events.storage import step_prefix
 
-T = TypeVar("T")
-
 # LangChain adds these handlers to every run in the context, even one that drops its caller's callbacks.
 _tracker: ContextVar[TaskTracker | None] = ContextVar("zmqagents_langgraph_tracker", default=None)
 _counter: ContextVar[UsageCounter | None] = ContextVar("zmqagents_langgraph_usage", default=None)
@@ -54,7 +53,9 @@ register_configure_hook(_counter, inheritable=True)
 class GraphRun:
     """Starts at the conversation's state."""
 
-    def __init__(self, turn: TurnContext, serde: SerializerProtocol | None, log: Sequence[Entry] | None) -> None:
+    def __init__(
+        self, turn: TurnContext, serde: SerializerProtocol | None, log: Sequence[Entry] | None, *, bind_answers: bool
+    ) -> None:
         self.turn = turn
         self.root = Place(turn.identity.conversation, "")
         self.config: RunnableConfig = {"configurable": {"thread_id": self.root.thread_id}}
@@ -65,15 +66,18 @@ class GraphRun:
         self.saver = TurnSaver(serde=serde) if self.is_legacy else LoggingSaver(self._recorder, serde=serde)
         self.saver.restore(self.root.thread_id, turn.state or {})
         self.refusals = Refusals(self.saver.memos, self._recorder)
+        self.questions = Questions(self.saver, self._recorder, self.refusals, bind_answers=bind_answers)
         self._first = self.saver.latest(self.root)
         for file in () if self.is_legacy else turn.input.files:  # 0.3.0 reads no files beside the checkpoints
             if file.content is not None:
                 self.saver.add_file(base64.b64encode(file.content).decode())
 
     @classmethod
-    async def restored(cls, turn: TurnContext, serde: SerializerProtocol | None) -> GraphRun:
+    async def restored(
+        cls, turn: TurnContext, serde: SerializerProtocol | None, *, bind_answers: bool = True
+    ) -> GraphRun:
         """With the turn's log, which ``catch_up`` applies."""
-        return cls(turn, serde, await turn.read_log())
+        return cls(turn, serde, await turn.read_log(), bind_answers=bind_answers)
 
     def catch_up(self) -> None:
         """Go on to where the earlier attempts have ended."""
@@ -131,10 +135,10 @@ class GraphRun:
         }
         hooks = None if tracker is None else self._hooks(tracker)
         with (
-            _setting(_tracker, tracker),
-            _setting(_counter, counter),
-            _setting(current_hooks, hooks),
-            _setting(is_in_turn, True),
+            setting(_tracker, tracker),
+            setting(_counter, counter),
+            setting(current_hooks, hooks),
+            setting(is_in_turn, True),
         ):
             if tracker is None:
                 why = "release 0.3.0 has begun the turn, or hosts the graph too"
@@ -150,7 +154,7 @@ class GraphRun:
                 # A finished call counts as a task here. Its entry has no id, since release 0.4.0 would repeat it.
                 self._recorder.context.replay([{"task_id": "", **one} if "memo" in one else one for one in entries])
             try:
-                with _setting(step_prefix, current_prefix):
+                with setting(step_prefix, current_prefix):
                     async with self._recorder.running():
                         # A tool's result is a part before it is logged.
                         handlers += [Settler(tracker, self._recorder), tracker, TaskGate(self._recorder)]
@@ -168,9 +172,14 @@ class GraphRun:
         has_memos = "memos" in (self.turn.state or {})
         return Hooks(
             tracker,
-            Questions(self.saver, self._recorder, self.refusals),
+            self.questions,
             self.refusals,
-            Subgraphs(self.saver, self._recorder, is_answer=self.turn.input.answers is not None),
+            Subgraphs(
+                self.saver,
+                self._recorder,
+                is_answer=self.turn.input.answers is not None,
+                bind_answers=self.questions.bind_answers,
+            ),
             ToolCalls(self.saver, self._recorder, has_memos=has_memos) if has_call_tasks else None,
         )
 
@@ -201,11 +210,16 @@ class GraphRun:
         return [*others, *finished_calls(self.saver)]
 
     def state(self, *, is_waiting: bool) -> dict[str, Any]:
-        """The conversation's next state. A graph that waits for answers also needs its running subgraphs."""
+        """The conversation's next state. A graph that waits for answers also needs its running subgraphs.
+
+        Raises QuestionChangedError if the graph would keep asking.
+        """
         places = self.saver.places(self.root.thread_id)
         state = self.saver.state_of(place for place in places if is_waiting or place.has_memory)
         if not is_waiting or self.is_legacy:  # a run without hooks has outdated them
             state.pop("memos", None)
+        elif misses := self.questions.count_misses(self.turn):
+            state["misses"] = misses
         return state
 
 
@@ -217,12 +231,3 @@ def _graph_at(root: Graph, namespace: str) -> Graph | None:
         if not isinstance(graph, Pregel):
             return None
     return graph
-
-
-@contextmanager
-def _setting(variable: ContextVar[T], value: T) -> Iterator[None]:
-    previous = variable.set(value)
-    try:
-        yield
-    finally:
-        variable.reset(previous)

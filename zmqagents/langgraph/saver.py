@@ -26,8 +26,6 @@ from zmqagents.langgraph.blobs import Blob, Stored, keys_in
 from zmqagents.langgraph.lists import Blocks
 from zmqagents.langgraph.memos import Memos
 
-Snapshot: TypeAlias = dict[str, list[dict[str, Any]]]
-"""Stored records by namespace, oldest first."""
 LongLists: TypeAlias = Mapping[tuple[str, str], Blocks]
 """By namespace and channel."""
 

@@ -25,11 +25,12 @@ class Start(NamedTuple):
 class Subgraphs:
     """For one attempt at a turn."""
 
-    def __init__(self, saver: TurnSaver, recorder: Recorder, *, is_answer: bool) -> None:
+    def __init__(self, saver: TurnSaver, recorder: Recorder, *, is_answer: bool, bind_answers: bool) -> None:
         self._saver = saver
         self._memos = saver.memos
         self._recorder = recorder
         self._is_answer = is_answer
+        self._resumes_by_place = is_answer and not bind_answers
         self._since_s = time.time()
 
     def start(self, task: Task, nodes: Iterable[str], given: Any, place: Place, *, is_alone: bool) -> Start:
@@ -41,8 +42,12 @@ class Subgraphs:
             new = occurrence_of(call, scope=task.name, position=position, is_alone=is_alone, since_s=self._since_s)
             unused = [one for one in without(known, used) if one["scope"] == task.name]
             found, predecessor = counterpart_of(new, unused), predecessor_of(new, unused)
-            if found is None and predecessor is not None and predecessor.get("follows_change"):
-                # Its input differs in every run, so each answer would repeat its finished tools. It resumes with the
+            if (
+                found is None
+                and predecessor is not None
+                and (self._resumes_by_place or predecessor.get("follows_change"))
+            ):
+                # If its input differs in every run, each answer would repeat its finished tools. It resumes with the
                 # input that it had, and so with the very question that was answered.
                 found = predecessor
             if found is not None:
@@ -97,6 +102,8 @@ class Subgraphs:
                 )
             elif not is_equal:
                 self._recorder.add_memo(caller.owner.name, "tasks", {**new, "index": index})
+            elif pushed is not None:
+                caller.repeated_tasks.add(pushed.id)
             return pushed
 
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol, TypeAlias
@@ -19,6 +19,7 @@ from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.pregel import Pregel
 
 from zmqagents.conversations.messages import TextDelta, TurnPart
+from zmqagents.conversations.objects import setting
 from zmqagents.conversations.turn import digest_of
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.branches import RunTree, is_spawned_by_application
@@ -115,6 +116,8 @@ class Task:
     """The index for its next new ``@task``."""
     unused_tasks: dict[int, Memo] | None = None
     """The ``@task``s of its earlier runs, by index; None until it calls one."""
+    repeated_tasks: set[str] = field(default_factory=set)
+    """The ids of those that it has called again with equal arguments."""
     used_answers: list[tuple[str, Memo]] = field(default_factory=list)
     """In this try, each with the name of the task or call that has got it."""
     used_subgraphs: list[Memo] = field(default_factory=list)
@@ -180,14 +183,9 @@ def call_within(outer: Task, tool: str) -> Task:
     return task
 
 
-@contextmanager
-def running(call: Task) -> Iterator[None]:
+def running(call: Task) -> AbstractContextManager[None]:
     """Surrounds a call of a ``ToolNode``, which has no callbacks of its own."""
-    previous = _task.set(call)
-    try:
-        yield
-    finally:
-        _task.reset(previous)
+    return setting(_task, call)
 
 
 def leave_tasks() -> None:
@@ -238,6 +236,11 @@ class TaskTracker(BaseCallbackHandler):
         root = next((one for one in task.and_outer() if one.is_call or one.namespace is not None), task)
         return not root.is_spawned and self._runs.is_on_main_path(run_id, root.run_id)
 
+    def is_placed(self, task: Task, run_id: UUID | None) -> bool:
+        """Whether the caller is on the main path of a ``@task`` that its arguments tell from concurrent ones."""
+        is_repeated = task.outer is not None and task.id in task.outer.repeated_tasks
+        return is_repeated and self._runs.is_on_main_path(run_id, task.run_id)
+
     def on_chain_start(
         self,
         serialized: Any,
@@ -256,7 +259,7 @@ class TaskTracker(BaseCallbackHandler):
         ):
             return
         known = self._tasks.get(metadata[internals.TASK_NAMESPACE])
-        if known is not None and any(task is known for task in _running_tasks()):
+        if known is not None and known in running_tasks():
             return  # a runnable within the task has the name of its node
         is_retry = known is not None and known.caller_run_id == parent_run_id
         task = known if known is not None and is_retry else _new_task(metadata, inputs, parent_run_id)
@@ -344,7 +347,8 @@ def digest_of_tool(name: str, arguments: Any) -> str:
     return digest_of([name, text_of(arguments)])
 
 
-def _running_tasks() -> Iterator[Task]:
+def running_tasks() -> Iterator[Task]:
+    """The innermost running task, and those around it."""
     task = current_task()
     return iter(()) if task is None else task.and_outer()
 
@@ -368,7 +372,8 @@ def _new_task(metadata: Mapping[str, Any], given: Any, caller_run_id: UUID | Non
     index = next((one for one in path if type(one) is int), None)  # among the Sends, or among the caller's tasks
     tools = tools_in(given)
 
-    task.name = position_of(node, tools, task.superstep, index, subgraph)
+    position = str(task.superstep) if index is None else f"{task.superstep}.{index}"
+    task.name = " ".join([node, *tools, position, *([f"of call {subgraph}"] if subgraph else [])])
     task.has_call_as_input = bool(tools)
     task.source = _indexed(node, index)
     task.inner_source = _indexed(tools[0] if tools else node, index)
@@ -380,12 +385,6 @@ def _new_task(metadata: Mapping[str, Any], given: Any, caller_run_id: UUID | Non
         task.source = f"{around}/{task.source}"
         task.inner_source = f"{around}/{task.inner_source}"
     return task
-
-
-def position_of(node: str, tools: list[str], superstep: int, index: int | None, subgraph: int) -> str:
-    """The name of a task within the one around it."""
-    position = str(superstep) if index is None else f"{superstep}.{index}"
-    return " ".join([node, *tools, position, *([f"of call {subgraph}"] if subgraph else [])])
 
 
 def tools_in(given: Any) -> list[str]:

@@ -5,7 +5,9 @@ import json
 from collections import Counter
 from functools import partial
 
+import langgraph.types
 import pytest
+from langgraph.func import entrypoint
 from pydantic_ai import Agent
 from pydantic_ai.messages import ToolReturnPart, UserPromptPart
 from pydantic_ai.models.function import DeltaToolCall, FunctionModel
@@ -150,6 +152,23 @@ async def test_retry_runs_a_failed_message_or_approval_again_but_no_finished_too
     for payload in (True, True, {"approved": True}):
         assert (await run(resume=approval(asked, payload)))["outcome"] == "failed"
     assert (texts(await run(resume=approval(asked)))[-1], poet["paid"]) == ("2: a pay", 1)
+
+
+async def test_question_that_keeps_changing_tells_the_client_the_fix_and_a_retry_asks_anew(worker, serve):
+    prices = iter([10, 11, 12, 12])
+    await host(worker, entrypoint()(lambda _: langgraph.types.interrupt(f"Pay {next(prices)}?")), name="till")
+    client = await serve(worker, conversations=["till"])
+
+    async def last_event(**members):
+        body = {"threadId": "c", "runId": "r", "messages": [{"id": "m1", "role": "user", "content": "Buy"}], **members}
+        return (await all_events(client, "/ag-ui/till", "POST", json=body))[-1].data
+
+    asked = await last_event(resume=approval((await last_event())["outcome"]))
+    failed = await last_event(resume=approval(asked["outcome"]))
+    assert (failed["type"], failed["code"]) == ("RUN_ERROR", "invalid-answer")
+    assert "@task, or pass bind_answers=False" in failed["message"]
+    [anew] = (await last_event(resume=approval(asked["outcome"])))["outcome"]["interrupts"]
+    assert anew["message"] == "Pay 12?"
 
 
 async def test_regenerate_and_edit_replace_the_last_turn(poet, run):

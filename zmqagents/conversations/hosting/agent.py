@@ -349,6 +349,10 @@ class ConversationAgent(LoadedConversation):
             if job is not None and not answering.has_finished_tools(turn):
                 with suppress(StateError):  # it must not replace the turn's error; a late answer is then refused
                     await self._note_answering_job(None)
+            if turn.state_after_failure is not start.state:
+                with suppress(StateError):  # likewise; the next turn then starts where this one did
+                    await self._commit_snapshot(turn.state_after_failure, self._transcript)
+                    self._state = turn.state_after_failure  # a call commits only when it ends
             await self._after_abort(adapter, turn.token)
             cause = turn.token.cause_of(error) if isinstance(error, Exception) and is_job(ctx) else error
             if cause is error:
@@ -390,7 +394,7 @@ class ConversationAgent(LoadedConversation):
 
     async def _note_answering_job(self, job: AnsweringJob | None) -> None:
         if self._transcript.phase.job != job:
-            await self._commit_transcript(self._transcript.with_answering_job(job))
+            await self._commit_snapshot(self._state, self._transcript.with_answering_job(job))
 
     def _context(
         self, request: TurnRequest, turn_id: str, start: TurnStart, journal: TurnJournal | None

@@ -119,12 +119,13 @@ class LoadedConversation(HostedAgent, Evictable):
         self._committed = None
         return response
 
-    async def _commit_transcript(self, transcript: Transcript) -> None:
+    async def _commit_snapshot(self, state: Any, transcript: Transcript) -> None:
         """Replace it in the middle of a job, whatever becomes of that. Raises StateError."""
 
         def change() -> None:
+            self._state = state
             self._transcript = transcript
-            self._committed = self._state, transcript
+            self._committed = state, transcript
 
         await commit_change(change)
 

@@ -464,6 +464,8 @@ def ancestry_of(error: BaseException, aliases: Iterable[str] = ()) -> set[str]:
     A group has those of its members too, as for ``except*``.
     Those of ``aliases`` are included that name one of these classes in another module.
     """
+    if isinstance(error, errors.QuestionChangedError):  # no Retry may match it
+        return set()
     names = {name for cls in type(error).__mro__ for name in qualified_names(cls)}
     names |= {name for name in vars(error).get(_ORIGIN, {}).get("classes", ()) if isinstance(name, str)}
     names |= vars(error).get(_WRAPPED, set())

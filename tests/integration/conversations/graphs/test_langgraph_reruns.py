@@ -22,7 +22,7 @@ from langgraph.types import Command, RetryPolicy, Send, interrupt
 from tests.integration.clusters import within
 from tests.integration.conversations.graphs.support import Model, Notes, calling, chain, retried
 from tests.timeouts import DEADLINE_S
-from zmqagents import Retry, step
+from zmqagents import QuestionChangedError, Retry, step
 from zmqagents.conversations import ask
 from zmqagents.langgraph import LangGraphAdapter, settling
 from zmqagents.langgraph.run import GraphRun
@@ -264,9 +264,11 @@ async def test_value_that_changes_in_every_run_never_gets_an_answer(hosted, ran,
     values = (first + runs * change for runs in itertools.count())
     chat = await hosted(chain(pay=lambda _: ran.append(interrupt(f"Pay {next(values)}?"))))
     response = await chat.send(**START_DATA)
-    for later in range(1, 4):
+    for later in (1, 3):
         response, _ = await answered(chat, response, True)
         assert [request.text for request in response.requests] == [f"Pay {first + later * change}?"]
+        with pytest.raises(QuestionChangedError):
+            await answered(chat, response, True)
     assert ran == []
     assert "in an earlier node or in a @task" in caplog.text
 
