@@ -1,7 +1,7 @@
 """All that the adapter relies on beyond LangGraph's public API.
 
 A release that lacks one of the required names fails here, at import, before anything is wrapped. No import can check
-the string constants below, or these behaviours; only running a graph does:
+the string constants below, or these behaviours; ``zmqagents doctor`` runs graphs that use the main ones.
 
 | module | relies on |
 |---|---|
@@ -28,7 +28,7 @@ from langgraph._internal import _constants, _runnable, _scratchpad
 from langgraph.prebuilt import ToolNode
 from langgraph.pregel import Pregel, _loop
 
-from zmqagents.conversations.private_names import require_names
+from zmqagents.conversations.private_names import require_names, version_advice
 
 require_names(
     "langgraph",
@@ -47,7 +47,7 @@ require_names(
     },
 )
 if "get_config" not in types.interrupt.__code__.co_varnames:  # else no answer would be bound to its question
-    raise ImportError("zmqagents can't host graphs of this LangGraph: upgrade zmqagents, or install an earlier one")
+    raise ImportError(f"zmqagents can't host graphs of this LangGraph: {version_advice('langgraph')}")
 
 PregelLoop = _loop.PregelLoop  # one run of a graph
 RunnableCallable = _runnable.RunnableCallable  # the function of a node
