@@ -75,6 +75,8 @@ class Entry(Struct, omit_defaults=True, gc=False):
     compensation: str = ""
     """For a failure: names an inner step that has acted on it."""
     calls: dict[str, CallRound] | None = None
+    has_stale_calls: bool = False
+    """Whether its next try would get stored responses that may no longer hold; see ``execution/scopes.py``."""
     changed: str = ""
     """Lists the keys of the agent's state that it has changed without committing them."""
     site: tuple[str, int] | None = None

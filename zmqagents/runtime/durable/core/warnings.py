@@ -1,4 +1,4 @@
-"""What a replay can't vouch for. A warning names the step or the key, and what to change; it changes no result."""
+"""What a replay can't vouch for. A warning names the step or the key, and what to change."""
 
 from __future__ import annotations
 
@@ -71,6 +71,23 @@ class Doubt(Enum):
         "{} has repeated a call after the callee may have forgotten its outcome, so it may have been applied twice:"
         " submit a job instead"
     )
+    STALE_RESPONSES = (
+        "{} runs again after it repeated a message, as a poll does, or made a call while it was cut off, as to release"
+        " a lock. A persisted agent answers its calls with their earlier responses: make one call per step, or pass a"
+        " fresh message_id to each call that must run again"
+    )
+    SAME_CHILD = (
+        "{} failed again with the same child job, since a retry reuses a child that has succeeded: if the step"
+        " rejects its result, pass a fresh job_id to submit"
+    )
+    SHIFTED_ITEMS = (
+        "{} did not finish, and its item got another item's result in the replay, because the loop's items have"
+        " changed: load them in a step, and put the item into the step's name. A renamed step runs again"
+    )
+    NO_SOURCE = (
+        "{} may belong to another item of a loop, and the handler's source file is missing or has changed: restart"
+        " with the source in place and resume the job, or put the item into the name or id"
+    )
     UNRECORDED = "{} was not recorded, since the journal is full, so a replay may repeat it: pass an id"
     FUTILE_RETRIES = (
         "{} failed, and no retry runs it again, since the job has gone on from that: use resume(rerun=...), and raise"
@@ -84,6 +101,10 @@ class Doubt(Enum):
         # The items of a loop, whose names differ, would crowd out all else.
         subject = f"{self.name} {place or name}"
         return JobWarning(subject, self.value.format(name) + (f" ({place})" if place else ""))
+
+
+FATAL = (Doubt.SHIFTED_ITEMS, Doubt.NO_SOURCE)
+"""These make the job a dead letter, also after ``resume()``, since it would skip or repeat an item."""
 
 
 def with_warning(warnings: tuple[JobWarning, ...], new: JobWarning) -> tuple[JobWarning, ...]:

@@ -297,8 +297,8 @@ class Attempt:
         return self._apply(record.message, t.Succeeded(encode(body) if record.message.kind is Kind.JOB else None))
 
     def _halted(self) -> t.Transition | None:
-        warning = self.handler.halting_warning
-        return None if warning is None else self._given_up(f"strict_replay has stopped it: {warning}")
+        reason = self.handler.reason_to_halt()
+        return None if reason is None else self._given_up(reason)
 
     def _given_up(self, reason: str) -> t.Transition:
         logger.error("%s is a dead letter: %s", self.record.message.label, reason)

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from zmqagents.runtime.activations.interleaving import Stepwise
-from zmqagents.runtime.durable.core.entries import Entry, Path, label_of, rerun_name_of
+from zmqagents.runtime.durable.core.entries import CallRound, Entry, Path, label_of, rerun_name_of
 from zmqagents.runtime.durable.core.warnings import Doubt
 from zmqagents.runtime.durable.execution.control import Control, Suspendable
 from zmqagents.runtime.durable.execution.identities import Identities
@@ -16,6 +16,7 @@ from zmqagents.runtime.durable.execution.journal import Journal
 from zmqagents.runtime.durable.execution.replay import Order
 from zmqagents.runtime.durable.execution.scopes import CallInStep, Scope
 from zmqagents.runtime.durable.execution.stacks import Site
+from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
 from zmqagents.state.store import OUTCOMES_KEPT_S
 
 T = TypeVar("T")
@@ -71,6 +72,8 @@ class ReplayAudit:
 
     def check_skipped(self, scope: Path, order: Order, identities: Identities) -> None:
         """The handler, or the step with this path, has returned."""
+        if (displaced := next(iter(identities.displaced.values()), None)) is not None:
+            self.warn(Doubt.SHIFTED_ITEMS, label_of(displaced), _site_in(displaced))
         if self._attempt.is_turn or not (scope or self._journal.loaded_count):
             return
         entries = [one for counts in self._journal.entries.names_in(scope).values() for one in counts.values()]
@@ -99,24 +102,40 @@ class ReplayAudit:
         if names and not self._attempt.is_turn:
             self.warn(Doubt.FUTILE_RETRIES, f"step {', '.join(names[:10])}")
 
+    def check_child_not_rejected(self, scope: Scope, step: Entry, error: BaseException | None) -> None:
+        """A step's last try has ended. If a retry succeeds with the same child, that child was not at fault."""
+        is_retry = step.tries > 0 or step.is_rerun
+        if scope.has_reused_child and is_retry and error is not None and unavailable_in(error) is None:
+            self.warn(Doubt.SAME_CHILD, label_of(step))
+
     def record_call(self, scope: Scope, step: Entry, call: CallInStep, message_class: type) -> None:
         """Store a step's first call of each class, so that its repeat after a crash shows if the message varies.
 
         The call doesn't wait for the write, since the step's later events would then overtake it.
         """
-        journal = self._journal
         scope.called_with = scope.called_with or set()
         if message_class in scope.called_with or self._attempt.is_turn or not self._control.is_recording:
             return
         scope.called_with.add(message_class)
-        sent = {call.name: replace(call.round, sent_ms=call.round.sent_ms or journal.now_ms())}
+        self._store_calls(step, {call.name: replace(call.round, sent_ms=call.round.sent_ms or self._journal.now_ms())})
+
+    def record_stale_calls(self, step: Entry) -> None:
+        """Store that a running step needs a warning if it is cut off and runs again."""
+        if not step.has_stale_calls:
+            step.has_stale_calls = True
+            self._store_calls(step, {})
+
+    def _store_calls(self, step: Entry, sent: dict[str, CallRound]) -> None:
+        journal = self._journal
         stored = journal.entries.find("step", step.path)
         if stored is None:
             journal.append(replace(step, calls=sent))
         else:
             stored.calls = (stored.calls or {}) | sent
+            stored.has_stale_calls = step.has_stale_calls
             journal.amend(stored)
-        journal.write_soon(at_once=True)
+        if self._control.is_recording:  # else the write that ends the attempt has it
+            journal.write_soon(at_once=True)
 
     def check_calls_repeated(self, scope: Scope, step: Entry) -> None:
         """A step has succeeded after a try in which it made calls. One of those may have been applied."""

@@ -74,14 +74,14 @@ class Suspendable(Protocol):
     def should_hand_over(self) -> bool:
         """Whether this process is stopping, and another host can continue the job."""
 
-    def must_halt(self) -> bool:
-        """Whether the job has a new warning, and ``strict_replay`` is set."""
+    def reason_to_halt(self) -> str | None:
+        """Why the job must become a dead letter: a fatal warning, or with ``strict_replay`` any new one."""
 
     def can_roll_back_alone(self) -> bool:
         """Whether the job's changes can be undone without those that other callers know to have happened."""
 
     def hand_over(self) -> None:
-        """Cancel the handler, so that another attempt continues the job, unless it ``must_halt``."""
+        """Cancel the handler, so that another attempt continues the job, unless it has a ``reason_to_halt``."""
 
     def abandon(self) -> None:
         """Cancel the handler, since its record is no longer this attempt's."""
@@ -197,7 +197,7 @@ class Control:
         """Something new is about to run. This never returns if the handler is about to be cancelled instead."""
         if self.phase is HandlerPhase.CANCELLING:
             await self._park()
-        must_halt = self._journal.warnings and self.phase is HandlerPhase.RUNNING and self._attempt.must_halt()
+        must_halt = self._journal.warnings and self.phase is HandlerPhase.RUNNING and self._attempt.reason_to_halt()
         if not self.has_handler_ended and (must_halt or (is_between_steps and self._attempt.should_hand_over())):
             self._is_handing_over = True
             await self._park()

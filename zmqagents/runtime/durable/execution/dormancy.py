@@ -177,7 +177,7 @@ class Dormancy:
         if job.entries < MIN_ENTRIES or self._sleeps_too_long() or self._steps.journal.now_ms() >= self._replay_due_ms:
             return False
         # The next attempt of a suspect of a crash has to pass the quarantine, and a closing one to reopen its mailbox.
-        if handler.replays_always or handler.is_turn or handler.must_halt() or job.crashes or job.is_closing:
+        if handler.replays_always or handler.is_turn or handler.reason_to_halt() or job.crashes or job.is_closing:
             return False
         return self._jobs.has_room(self._size_bytes()) and self._is_alone() and self._has_no_changes()
 

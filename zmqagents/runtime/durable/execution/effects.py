@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Coroutine
 from typing import Any
 
@@ -44,9 +45,15 @@ def as_call_of_job(call: Call, work: Coroutine[Any, Any, Any], *, needs_id: bool
             attempt.warn(Doubt.REPEATED_EFFECT, f"a call to {call.key}")
         steps.note_unrecorded_effect()
         return work
+    if scope.calls:  # this call may undo one of those, as in ``finally``
+        scope.handled_at_call = sys.exc_info()[1] or scope.handled_at_call
+        if attempt.is_interrupted():
+            steps.audit.record_stale_calls(scope.entry)
     if not needs_id or attempt.is_interrupted():
         return work
-    step_call = scope.new_call(scope.entry, call.key, call.message)
+    step_call, is_repeat = scope.new_call(scope.entry, call.key, call.message)
+    if is_repeat:
+        steps.audit.record_stale_calls(scope.entry)
     steps.audit.check_not_expired(scope, scope.entry, step_call)
     steps.audit.record_call(scope, scope.entry, step_call, type(call.message))
     call.message_id = step_call.message_id

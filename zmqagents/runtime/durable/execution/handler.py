@@ -23,7 +23,7 @@ from zmqagents.runtime.durable.core.entries import label_of
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import CancellationSeen
-from zmqagents.runtime.durable.core.warnings import Doubt, with_warning
+from zmqagents.runtime.durable.core.warnings import FATAL, Doubt, with_warning
 from zmqagents.runtime.durable.execution.agent_state import AgentState
 from zmqagents.runtime.durable.execution.control import HandlerPhase, Staying
 from zmqagents.runtime.durable.execution.journal import Journal
@@ -62,6 +62,7 @@ class AttemptHandler:
         self.standing_back_ms: int | None = None
         self.missed_entry = ""
         """Names a step or a wait that the handler of a cancelled job has not replayed."""
+        self.fatal_warning: str | None = None
         self.is_turn = False
         """Whether it is a conversation's. A cancellation then ends it at once, also while it replays its journal."""
         self.state: AgentState | None = None
@@ -320,6 +321,8 @@ class AttemptHandler:
             return
         journal, site = steps.journal, site or self.site()
         warning = doubt.about(name, "" if site is None else f"{PurePath(site.file).name}, line {site.line}")
+        if doubt in FATAL:
+            self.fatal_warning = self.fatal_warning or warning.text
         earlier, journal.warnings = journal.warnings, with_warning(journal.warnings, warning)
         is_stored = journal.warnings is not earlier
         self._services.warnings.add(journal.job, doubt, warning.text, site, is_stored=is_stored)
@@ -330,16 +333,13 @@ class AttemptHandler:
         """See ``Suspendable``."""
         return Site.of(own_frames()) or Site.of(suspended_frames(self.running.task))
 
-    def must_halt(self) -> bool:
+    def reason_to_halt(self) -> str | None:
         """See ``Suspendable``."""
-        return self.halting_warning is not None
-
-    @property
-    def halting_warning(self) -> str | None:
-        """The first warning that makes the job a dead letter."""
-        if not self._services.is_strict or self.steps is None or self.steps.journal.is_cancelled:
+        if self.steps is None or self.steps.journal.is_cancelled:  # a clean-up can't wait for an operator
             return None
-        return next((one.text for one in self.steps.journal.warnings if not one.is_accepted), None)
+        warnings = self.steps.journal.warnings if self._services.is_strict else ()
+        reasons = (f"strict_replay has stopped it: {one.text}" for one in warnings if not one.is_accepted)
+        return self.fatal_warning or next(reasons, None)
 
 
 def _owner_of_timer(context: Context) -> object:

@@ -37,6 +37,8 @@ class _Name(NameUse):
     """By digest: the task and the opaque values of a concurrent step that has got a stored outcome."""
     set_aside: dict[bytes, list[Entry]] = field(default_factory=dict)
     """By digest: the operations that only an equal message can claim."""
+    unfinished: dict[bytes, Entry] = field(default_factory=dict)
+    """By their arguments: the stored steps that have to run again, and that this attempt has yet to ask for."""
 
 
 class Identities:
@@ -56,6 +58,8 @@ class Identities:
         """For each entry that one of them has claimed: the first entry of that task."""
         self._rounds: Rounds | None = None
         """Created by the first failure, or by the first step that has run again."""
+        self.displaced: dict[Path, Entry] = {}
+        """The unfinished steps whose arguments have got another step's result, until their own place is reached."""
 
     def tasks(self) -> list[asyncio.Task[Any]]:
         """Those besides the owner that have begun a step, a wait or an operation here."""
@@ -108,9 +112,25 @@ class Identities:
             found = self._take(use, stored, entry, name, match.count)
             has_changed = match.kind is MatchKind.AMBIGUOUS
             self._check_distinct(use, entry, arguments, found)
-        if has_changed and found is not None and found.has_ended and found.outcome != "abandoned":
-            self._warn(Doubt.OTHER_ARGUMENTS, label_of(entry))
+        if found is not None:
+            self._check_arguments(use, entry, found, has_changed=has_changed)
         return found
+
+    def _check_arguments(self, use: _Name, entry: Entry, found: Entry, *, has_changed: bool) -> None:
+        """Warn of a replay with other arguments, and stop a loop whose items have shifted.
+
+        A loop that passes today's date also gets earlier results for a failed step's arguments. But it then asks for
+        that step with the same ones, so nothing is lost.
+        """
+        if not found.has_ended:
+            was_displaced = self.displaced.pop(found.path, None) is not None
+            use.unfinished.pop(entry.arguments, None)
+            if was_displaced and has_changed:
+                self._warn(Doubt.SHIFTED_ITEMS, label_of(found))
+        elif has_changed and found.outcome != "abandoned":
+            self._warn(Doubt.OTHER_ARGUMENTS, label_of(entry))
+            if found.outcome == "done" and (own := use.unfinished.get(entry.arguments)) is not None:
+                self.displaced[own.path] = own
 
     async def claim_operation(self, entry: Entry, name: str) -> Entry | None:
         """As ``claim``, for a submission or a signal whose ``arguments`` are set.
@@ -170,6 +190,7 @@ class Identities:
         use = self._names.get((kind, name))
         if use is None:
             use = self._names[kind, name] = _Name()
+            use.unfinished = {one.arguments: one for one in stored.values() if not one.has_ended}
             for count, one in stored.items():
                 use.is_shared |= one.is_shared
                 use.is_of_0_4_0 |= bool(one.digest) and not one.arguments

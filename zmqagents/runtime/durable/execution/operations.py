@@ -95,6 +95,8 @@ class JobOperations:
         if stored is None and not journal.job.has_operations and steps.is_repeating:  # an earlier release has run it
             steps.audit.warn(Doubt.REPEATED_EFFECT, name)
         if stored is not None and stored.has_ended:
+            child = journal.entries.find("job", ((key_of(child_of, Kind.JOB, stored.token), 0),)) if child_of else None
+            scope.has_reused_child |= child is not None and child.has_ended and not child.has_failed
             return self._replayed(scope, entry, stored)
         entry.token = token if stored is None else stored.token
         if stored is not None and not stored.outcome:

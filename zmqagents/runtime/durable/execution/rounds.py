@@ -7,7 +7,7 @@ whole stack of the application, so only a loop comes back to it. Positions are c
 stored, so a deploy may move the code.
 
 Only an item that is catching up looks at rounds, and only for steps that the source has inside the loop. All other
-steps of one task are matched by name and count.
+steps of one task are matched by name and count. Without the source, such a job is a dead letter.
 """
 
 from __future__ import annotations
@@ -49,33 +49,39 @@ def _key_of(entry: Entry) -> Round:
     return entry.kind, *entry.path[-1]
 
 
-def _share_a_loop(one: _Position, other: _Position) -> bool:
-    """Whether the source has a loop around both, in a function that both are in. False without the source."""
+def _share_a_loop(one: _Position, other: _Position) -> bool | None:
+    """Whether the source has a loop around both, in a function that both are in. None if that needs missing source."""
+    verdict: bool | None = False
     for (code, line), (other_code, other_line) in zip(reversed(one[1]), reversed(other[1]), strict=False):
         if code is not other_code:
             break
-        loops = (lines for lines in _loops_in(code.co_filename) if lines.start >= code.co_firstlineno)
-        if any(line in lines and other_line in lines for lines in loops):
+        loops = _loops_in(code.co_filename, code.co_name, code.co_firstlineno)
+        if loops is None:  # it may be a generated wrapper, around a function that has the loop
+            verdict = None
+        elif any(line in lines and other_line in lines for lines in loops):
             return True
         if line != other_line:
             break
-    return False
+    return verdict
 
 
-@lru_cache(maxsize=64)
-def _loops_in(file: str) -> list[range]:
-    """The lines of each loop, without its ``else``."""
+@lru_cache(maxsize=256)
+def _loops_in(file: str, function: str, first_line: int) -> list[range] | None:
+    """The lines of each loop from that line on, without its ``else``. None unless the function begins there."""
     try:
         tree = ast.parse("".join(linecache.getlines(file)))
     except (SyntaxError, ValueError):  # the file has changed since its import
-        return []
+        return None
     loops = []
+    is_found = function.startswith("<")  # a lambda or a comprehension has no name to look for
     for node in ast.walk(tree):
         if isinstance(node, ast.For | ast.AsyncFor | ast.While):
             loops.append(range(node.lineno, (node.body[-1].end_lineno or node.lineno) + 1))
         elif isinstance(node, ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp):
             loops.append(range(node.lineno, (node.end_lineno or node.lineno) + 1))
-    return loops
+        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name == function:
+            is_found |= first_line == (node.decorator_list[0] if node.decorator_list else node).lineno
+    return [lines for lines in loops if lines.start >= first_line] if is_found else None
 
 
 class Rounds:
@@ -149,7 +155,9 @@ class Rounds:
         own = [count for key in progress.since_rerun for count in counts.get(key, ()) if not use.is_claimed(count)]
         # A step after the loop has the last round too, and comes next if the loop breaks at its first success.
         is_in_loop = progress.rerun_at is not None and _share_a_loop(progress.rerun_at, self._position(entry))
-        if not own and not is_in_loop:
+        if not own and is_in_loop is None:  # it gets an unused count, and the job halts before anything new runs
+            self._warn(Doubt.NO_SOURCE, label_of(following))
+        elif not own and not is_in_loop:
             return use.next_count
         self.passed_over.add(following.index)
         return min(own) if own else use.unused_count(stored)

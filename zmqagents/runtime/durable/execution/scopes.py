@@ -1,7 +1,9 @@
 """A running step, or the handler around all steps: what happens in it besides its steps and waits.
 
 **Calls.** A call in a step gets an id that its repeat gets too, so a persisted callee applies it once. The id changes
-only if the callee has responded and the step has then failed, since that step's retry wants a new response.
+only if the callee has responded and the step has then failed, since that step's retry wants a new response. The old
+responses are *stale* if the step polls, or undoes a call while it is cut off. New ids would apply a debit twice, and
+nothing tells a debit from a poll, so such a step gets a warning when it runs again.
 
 **Compensation.** An outage runs a job again by itself, which is wrong once the job has acted on the failure. A step or
 a child that begins after it has done so, unless its task was under way before and the exception never passed through
@@ -14,7 +16,7 @@ import asyncio
 import hashlib
 import sys
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from traceback import walk_tb
 from types import FrameType
 from typing import Any, NamedTuple
@@ -29,8 +31,9 @@ from zmqagents.runtime.durable.execution.identities import Identities
 from zmqagents.runtime.durable.execution.journal import Journal
 from zmqagents.runtime.durable.execution.outcomes import raised_from
 from zmqagents.runtime.durable.execution.replay import Order
-from zmqagents.runtime.durable.execution.stacks import may_be_older, outermost_frame
+from zmqagents.runtime.durable.execution.stacks import existing_tasks, outermost_frame
 from zmqagents.runtime.durable.execution.step_parts import StepParts
+from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
 from zmqagents.runtime.serialization.failures import is_failure, members_of
 
 
@@ -39,8 +42,8 @@ class Failure(NamedTuple):
 
     error: BaseException
     entry: Entry
-    marker: asyncio.Task[Any] | None = None
-    """A task that was created when it failed."""
+    older_tasks: Container[object]
+    """For an outage: tasks that existed before it, including those that have begun no step yet."""
 
 
 class _Sequel(NamedTuple):
@@ -48,6 +51,8 @@ class _Sequel(NamedTuple):
 
     entry: Entry
     seen: int
+    first_seen: int
+    """As ``seen``, when its task first began something."""
     task: asyncio.Task[Any] | None
     frame: FrameType | None
     handled: BaseException | None
@@ -83,7 +88,15 @@ class Scope(Struct, eq=False):
     failures: dict[int, Failure] = field(default_factory=dict)
     """By the ``id`` of the exception."""
     sequels: list[_Sequel] | None = None
+    first_seen: dict[object, int] = field(default_factory=dict)
+    """By task, from the first failure on; see ``_Sequel``."""
+    tasks_at_outage: Container[object] = ()
+    """Only the handler's scope has them, from the attempt's first outage on."""
+    has_reused_child: bool = False
+    """Whether a submit has returned a child that an earlier try had seen succeed."""
     calls: list[CallInStep] | None = None
+    handled_at_call: BaseException | None = None
+    """The latest exception in whose ``except`` or ``finally`` block it has made a further call."""
     called_with: set[type] | None = None
     """The classes of the messages that it has sent."""
     counts: Counter[tuple[str, bytes]] | None = None
@@ -120,12 +133,14 @@ class Scope(Struct, eq=False):
 
     # -- calls -----------------------------------------------------------------------------------------------------
 
-    def new_call(self, step: Entry, recipient: str, message: Any) -> CallInStep:
-        """The step is about to make a call."""
-        name = self.new_id(recipient, digest_of_value((type(message).__name__, message))).hex()
+    def new_call(self, step: Entry, recipient: str, message: Any) -> tuple[CallInStep, bool]:
+        """Returns the call that the step is about to make, and whether this try has sent an equal message before."""
+        content = digest_of_value((type(message).__name__, message))
+        is_repeat = (recipient, content) in (self.counts or ())
+        name = self.new_id(recipient, content).hex()
         self.calls = self.calls or []
         self.calls.append(CallInStep(name, (step.calls or {}).get(name, CallRound())))
-        return self.calls[-1]
+        return self.calls[-1], is_repeat
 
     def end_calls(self, step: Entry, error: BaseException) -> None:
         """The step has ended without a result. Its entry gets the rounds of its next try."""
@@ -134,6 +149,7 @@ class Scope(Struct, eq=False):
             unanswered = {id(call.error) for call in self.calls if not call.has_outcome}
             is_unanswered = not unanswered.isdisjoint(map(id, raised_from(error)))
             has_failed = is_failure(error) and not is_unanswered
+            step.has_stale_calls = not has_failed and (step.has_stale_calls or self.handled_at_call is error)
             step.calls = (step.calls or {}) | {
                 call.name: CallRound(call.round.number + 1) if call.has_outcome and has_failed else call.round
                 for call in self.calls
@@ -143,11 +159,18 @@ class Scope(Struct, eq=False):
 
     def add_failure(self, error: BaseException, entry: Entry) -> None:
         """One of its steps is about to raise this."""
-        # It needs asyncio's default name, which has its number.
-        marker = asyncio.ensure_future(asyncio.sleep(0)) if is_failure(error) else None
-        self.failures[id(error)] = Failure(error, entry, marker)
         if self.inside is not None:
             self.inside[1].note_failure(entry)
+            if not self.failures:  # ``note_beginning`` has skipped the tasks so far
+                self.first_seen = dict.fromkeys([self.owner, *self.inside[1].tasks()], -1)
+        older_tasks = () if unavailable_in(error) is None else self._tasks_at_first_outage()
+        self.failures[id(error)] = Failure(error, entry, older_tasks)
+
+    def _tasks_at_first_outage(self) -> Container[object]:
+        if self.outer is not None:
+            return self.outer._tasks_at_first_outage()  # noqa: SLF001 - of this class
+        self.tasks_at_outage = self.tasks_at_outage or existing_tasks(asyncio.get_running_loop())
+        return self.tasks_at_outage
 
     def note_beginning(self, entry: Entry, seen: int) -> None:
         """A step or a child begins, or is replayed. ``seen`` is the latest outcome of this scope so far."""
@@ -155,7 +178,8 @@ class Scope(Struct, eq=False):
         if self.failures or handled is not None:
             task = asyncio.current_task()
             self.sequels = self.sequels or []
-            self.sequels.append(_Sequel(entry, seen, task, outermost_frame(task), handled))
+            first_seen = self.first_seen.setdefault(task, seen)
+            self.sequels.append(_Sequel(entry, seen, first_seen, task, outermost_frame(task), handled))
 
     def raised(self, error: BaseException) -> list[Entry]:
         """Those of its steps whose failures this exception is, was raised from, or has as members."""
@@ -178,9 +202,10 @@ class Scope(Struct, eq=False):
 
 
 def _follows(sequel: _Sequel, failure: Failure, frames: frozenset[FrameType]) -> bool:
-    if sequel.seen < failure.entry.index or sequel.task is None or failure.marker is None:
+    if sequel.seen < failure.entry.index or sequel.task is None or not is_failure(failure.error):
         return False
-    return sequel.frame in frames or may_be_older(failure.marker, sequel.task)
+    was_under_way = sequel.first_seen < failure.entry.index or sequel.task in failure.older_tasks
+    return sequel.frame in frames or not was_under_way
 
 
 def _with_frames(

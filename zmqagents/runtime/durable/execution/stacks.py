@@ -6,9 +6,10 @@ import asyncio
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import Context
+from functools import lru_cache
 from types import CoroutineType, FrameType
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 SCAN_S = 0.05  # for which one scan of a loop's timers serves all jobs; a job is suspended after 0.1 s of idleness
 
@@ -63,10 +64,11 @@ class Site(NamedTuple):
 # -- age -----------------------------------------------------------------------------------------------------------
 
 
-def may_be_older(task: asyncio.Task[Any], other: asyncio.Task[Any]) -> bool:
-    """Whether the task was created before the other. Only the default names of tasks tell that."""
-    number, other_number = (one.get_name().removeprefix("Task-") for one in (task, other))
-    return not (number.isdecimal() and other_number.isdecimal()) or int(number) < int(other_number)
+@lru_cache(maxsize=1)
+def existing_tasks(loop: asyncio.AbstractEventLoop) -> WeakSet[asyncio.Task[Any]]:
+    """The loop's tasks. An outage fails thousands of jobs at once, so one listing serves a whole iteration."""
+    loop.call_soon(existing_tasks.cache_clear)
+    return WeakSet(asyncio.all_tasks(loop))
 
 
 def outermost_frame(task: asyncio.Task[Any] | None) -> FrameType | None:

@@ -147,6 +147,7 @@ class StepRunner:
                 Arguments(function, scope.owner).describe(entry, is_concurrent=True)
             pause_ms = None if error is None else policy.pause_ms(error, entry.tries)
             if error is None or pause_ms is None:
+                self.audit.check_child_not_rejected(inner, entry, error)
                 entry.outlasts_timeout = timed_wait is not None and timed_wait.has_ended
                 parts = inner.parts or ()
                 error = await self.end(scope, entry, result, error, parts, may_refuse=policy.is_of_adapter)
@@ -170,6 +171,8 @@ class StepRunner:
 
     async def _admit(self, scope: Scope, entry: Entry, task: asyncio.Task[Any] | None) -> None:
         """Returns once a step may have its effect."""
+        if entry.has_stale_calls:
+            self.attempt.warn(Doubt.STALE_RESPONSES, label_of(entry))
         if max(entry.seen) >= self.journal.job.entries:  # what the handler has seen must hold before it acts on it
             await self.flush()
         if scope is self.root:
@@ -203,6 +206,8 @@ class StepRunner:
                 self.audit.check_calls_repeated(inner, entry)
             if inner.inside is not None or self.journal.entries.names_in(entry.path):
                 self.audit.check_skipped(entry.path, *self.inside(inner))
+                if self.inside(inner)[1].displaced:  # halt before its result is stored, or a resumed job would go on
+                    await self.control.admit()
             return result, None, inner
         except BaseException as error:
             inner.end_calls(entry, error)
@@ -429,6 +434,7 @@ class StepRunner:
             if entry.arguments and stored.has_ended and order.is_out_of_place(stored):
                 self.attempt.warn(Doubt.OUT_OF_PLACE, label_of(entry))
             entry.calls = stored.calls
+            entry.has_stale_calls = stored.has_stale_calls and not stored.has_result
             entry.replaces = stored.index if stored.released and stored.replaces is None else stored.replaces
         if self.attempt.replays_always:
             entry.site = self.attempt.site()

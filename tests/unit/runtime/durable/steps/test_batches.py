@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import linecache
 import sys
 from itertools import product
+from pathlib import Path
 
 import pytest
 from autogen_core import AgentId
@@ -185,10 +187,18 @@ async def test_item_that_an_operator_runs_again_gets_steps_and_waits_of_its_own(
     assert (await job.result(), await warnings_of(job)) == (shipped_once(3), ())
 
 
-async def test_loop_without_its_source_gets_a_warning(host, monkeypatch):
-    monkeypatch.setattr(rounds, "_loops_in", lambda _: [])
-    job = await host.submit(batch_of((1, 0), without_arguments), ACTOR, retry=AGAIN)
-    assert "step 'ship' follows a step that has run again" in (await warnings_of(job))[0]
+@pytest.mark.parametrize("then", [with_arguments, with_a_child])
+@pytest.mark.parametrize("source", ["", "def (", "\n" + Path(__file__).read_text()], ids=["gone", "broken", "moved"])
+async def test_loop_is_a_dead_letter_until_its_source_is_back(host, monkeypatch, source, then):
+    with monkeypatch.context() as patch:
+        patch.setattr(rounds, "_loops_in", rounds._loops_in.__wrapped__)
+        patch.setitem(linecache.cache, __file__, (0, None, source.splitlines(keepends=True), __file__))
+        job = await host.submit(batch_of((1, 0), then), ACTOR, retry=AGAIN)
+        with pytest.raises(JobFailedError, match="source file is missing or has changed"):
+            await job.result()
+    assert (calls["ship 0"], calls["ship 1"]) == (0, 1)
+    await job.resume()
+    assert await job.result() == shipped_once(2)
 
 
 async def test_step_after_a_concurrent_failure_gets_a_warning(host):

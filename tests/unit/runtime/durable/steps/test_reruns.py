@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import sys
+from contextlib import suppress
+from unittest.mock import Mock
 
 import pytest
 
@@ -126,6 +128,36 @@ async def test_outage_in_a_batch_runs_it_again_by_itself(host, collects):
     job = await host.submit(script(batch), ACTOR)
     await job.result()
     assert ([calls[str(item)] for item in range(6)], await warnings_of(job)) == ([2, 1, 2, 1, 1, 1], ())
+
+
+@pytest.mark.parametrize("name", [None, "item", "Task-999999999"])
+@pytest.mark.parametrize("has_begun", [False, True])
+async def test_siblings_next_step_is_no_compensation_whatever_its_tasks_name(host, name, has_begun):
+    async def sibling():
+        await (step("read", asyncio.sleep, 1) if has_begun else asyncio.sleep(1))
+        return await step("file", paid, "file")
+
+    async def batch(_):
+        if has_begun:  # so its task is not among those of the attempt's first outage
+            with suppress(PeerLost):
+                await step("optional", lost_once, "optional")
+        tasks = [asyncio.create_task(one, name=name) for one in (step("ship", lost_once, "ship"), sibling())]
+        await asyncio.wait(tasks)
+        return [task.result() for task in tasks]
+
+    assert await (await host.submit(script(batch), ACTOR)).result() == repr(["ship", "file 1"])
+
+
+@pytest.mark.parametrize(("function", "listings"), [(flaky, 0), (lost_once, 1)])
+async def test_tasks_are_listed_only_in_an_outage_and_once(host, monkeypatch, function, listings):
+    async def batch(_):
+        for item in "abc":
+            with suppress(Exception):
+                await step(item, function, item)
+
+    monkeypatch.setattr(asyncio, "all_tasks", listed := Mock(wraps=asyncio.all_tasks))
+    await (await host.submit(script(batch), ACTOR)).result()
+    assert listed.call_count == listings
 
 
 # -- batches

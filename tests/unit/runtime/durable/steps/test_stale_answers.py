@@ -1,0 +1,148 @@
+"""A step's next try gets the responses and the children of the previous one, which is wrong for some steps."""
+
+from __future__ import annotations
+
+import asyncio
+from uuid import uuid4
+
+import pytest
+
+from tests.integration.clusters import eventually
+from tests.unit.runtime.durable.steps.scripts import (
+    ACTOR,
+    SOLOIST,
+    Actor,
+    Soloist,
+    calls,
+    flaky,
+    paid,
+    reach,
+    script,
+    warnings_of,
+)
+from zmqagents import JobFailedError, Retry, step
+
+AGAIN = Retry(attempts=3, backoff_s=0)
+
+
+async def counted(_):
+    return await paid("applied")
+
+
+def ask(agent, text, **options):
+    return agent.send_message(f"{script(counted)} {text}", SOLOIST, **options)
+
+
+async def hang_once():
+    if await paid("work") == "work 1":
+        await asyncio.Event().wait()
+
+
+async def locking(agent, new_id=lambda: None):
+    await ask(agent, "take", message_id=new_id())
+    try:
+        await hang_once()
+    finally:
+        await ask(agent, "give", message_id=new_id())
+
+
+async def polling(agent, new_id=lambda: None):
+    for _ in range(2):
+        await ask(agent, "ready?", message_id=new_id())
+    await hang_once()
+
+
+async def two_calls(agent):
+    await ask(agent, "debit")
+    await ask(agent, "credit")
+    await hang_once()
+
+
+def cut_off_by_attempt(host, function, *arguments):
+    work = script(lambda agent: step("work", function, agent, *arguments))
+    return host.submit(work, ACTOR, attempt_timeout_s=1, retry=AGAIN)
+
+
+def cut_off_by_handler(host, function):
+    return host.submit(script(lambda agent: asyncio.wait_for(step("work", function, agent), 1)), ACTOR, retry=AGAIN)
+
+
+@pytest.mark.parametrize("cut_off", [cut_off_by_attempt, cut_off_by_handler])
+@pytest.mark.parametrize("function", [locking, polling])
+async def test_lock_or_poll_gets_a_warning_before_it_runs_again(start_host, function, cut_off):
+    job = await cut_off(await start_host(Actor, Soloist, strict_replay=True), function)
+    with pytest.raises(JobFailedError, match=r"step 'work' runs again .* fresh message_id"):
+        await job.result()
+    assert calls["work"] == 1
+
+
+async def test_poll_gets_a_warning_after_a_crash_and_keeps_its_ids(start_host, kill):
+    await start_host(Soloist)
+    first = await start_host(Actor, drain_timeout_s=0)
+    job = await first.submit(script(lambda agent: step("work", polling, agent)), ACTOR)
+    await eventually(lambda: calls["work"])
+    kill(first)
+    [warning] = await warnings_of((await start_host(Actor)).job(ACTOR, job.id))
+    assert ("fresh message_id" in warning, calls["applied"]) == (True, 2)
+
+
+async def test_lock_gets_a_warning_after_its_worker_has_stopped(start_host):
+    await start_host(Soloist)
+    first = await start_host(Actor, drain_timeout_s=0.1)
+    job = await first.submit(script(lambda agent: step("work", locking, agent)), ACTOR)
+    await eventually(lambda: calls["work"])
+    second = await start_host(Actor)
+    await first.stop()
+    [warning] = await warnings_of(second.job(ACTOR, job.id))
+    assert "fresh message_id" in warning
+
+
+@pytest.mark.parametrize("function", [locking, polling])
+async def test_fresh_ids_ask_again_without_a_warning(host, function):
+    job = await cut_off_by_attempt(host, function, lambda: uuid4().hex)
+    assert (await warnings_of(job), calls["applied"]) == ((), 4)
+
+
+@pytest.mark.parametrize("function", [locking, polling])
+async def test_steps_own_timeout_asks_again_without_a_warning(host, function):
+    job = await host.submit(script(lambda agent: step.options(timeout_s=1, retry=AGAIN)("a", function, agent)), ACTOR)
+    assert (await warnings_of(job), calls["applied"]) == ((), 4)
+
+
+async def test_different_calls_are_applied_once_without_a_warning(host):
+    assert (await warnings_of(await cut_off_by_attempt(host, two_calls)), calls["applied"]) == ((), 2)
+
+
+async def test_step_that_never_runs_again_gets_no_warning(host):
+    job = await host.submit(script(lambda agent: step("work", locking, agent)), ACTOR, attempt_timeout_s=1)
+    assert not (await reach(job, "failed")).warnings
+
+
+# -- children
+
+
+async def draft(agent, new_id=lambda: None):
+    child = await agent.runtime.submit(script(counted), SOLOIST, job_id=new_id())
+    if await child.result() == "'applied 1'":
+        raise ValueError("the draft is unusable")
+
+
+@pytest.mark.parametrize(("of_step", "of_job"), [(AGAIN, None), (None, AGAIN)])
+async def test_retry_that_rejects_the_same_child_gets_a_warning(host, of_step, of_job):
+    editor = script(lambda agent: step.options(retry=of_step)("draft", draft, agent))
+    [warning] = await warnings_of(await host.submit(editor, ACTOR, retry=of_job))
+    assert ("fresh job_id" in warning, calls["applied"]) == (True, 1)
+
+
+async def test_fresh_job_id_gets_another_child(host):
+    editor = script(lambda agent: step.options(retry=AGAIN)("draft", draft, agent, lambda: uuid4().hex))
+    assert not (await reach(await host.submit(editor, ACTOR), "succeeded")).warnings
+
+
+async def test_retry_that_succeeds_with_the_same_child_gets_no_warning(host):
+    async def publish(agent):
+        await (await agent.runtime.submit(script(counted), SOLOIST)).result()
+        await flaky("upload", 2)
+
+    job = await host.submit(script(lambda agent: step.options(retry=AGAIN)("publish", publish, agent)), ACTOR)
+    assert ((await reach(job, "succeeded")).warnings, calls["applied"]) == ((), 1)
