@@ -40,6 +40,7 @@ async def test_isolated_clients_get_an_error_and_doctor_names_them(launch):
         outcome = await ask(caller, "call", agent_type="b", key="k", number=0)
         assert outcome["error"] == "UndeliverableException"
         assert "run a forwarder" in outcome["text"]
+        assert "holds the GIL" in outcome["text"]
 
         command = [*net.inside("out1"), sys.executable, "-m", "zmqagents", "doctor", "--json", "--frameworks", "none"]
         doctor = await asyncio.create_subprocess_exec(*command, env=site.environment(), stdout=asyncio.subprocess.PIPE)
@@ -58,3 +59,44 @@ async def test_large_message_crosses_a_slow_link_behind_nat(launch, sender, rece
         await site.is_whole()
         outcomes = await ask(site.actors[sender], "call_at_once", agent_type=receiver, count=1, size=300_000)
         assert outcomes == {"300000": 1}
+
+
+async def test_large_message_crosses_a_slow_link_within_a_subnet(launch):
+    with lab(flat(("out1", "a"))) as net:
+        net.throttle("a", 256)
+        site = Site(net, launch)
+        for host in ("out1", "a"):
+            await ask(await site.start(host, kinds={host: "holder"}), "let_go")
+        await site.is_whole()
+        outcomes = await ask(site.actors["out1"], "call_at_once", agent_type="a", count=1, size=150_000)
+        assert outcomes == {"150000": 1}
+
+
+PUBLISHER = """
+import asyncio
+from autogen_core import AgentId, TopicId
+from tests.integration.messages import Text
+from zmqagents import ZmqAgentRuntime
+
+async def main():
+    async with ZmqAgentRuntime() as runtime:
+        await runtime.wait_for_agents("ear")
+        await runtime.agent_metadata(AgentId("ear", "a"))  # so the link is up
+        await runtime.publish_message(Text("x" * 100_000), TopicId("news", "a"))
+        await asyncio.sleep(0)
+        input()
+
+asyncio.run(main())
+"""
+
+
+async def test_event_crosses_a_subnet_while_its_publisher_blocks(launch):
+    with lab(flat(("out1", "a"))) as net:
+        site = Site(net, launch)
+        listener = await site.start("out1", kinds={"ear": "listener"}, subscribe={"ear": "news"})
+        command = [*net.inside("a"), sys.executable, "-c", PUBLISHER]
+        script = await asyncio.create_subprocess_exec(*command, env=site.environment(), stdin=asyncio.subprocess.PIPE)
+        try:
+            assert len(await ask(listener, "heard", count=1)) == 1
+        finally:
+            await script.communicate(b"\n")

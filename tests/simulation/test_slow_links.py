@@ -8,6 +8,7 @@ from tests.simulation.application import FETCH
 from tests.simulation.forwarders import Forwarder
 from tests.simulation.network import Network
 from tests.simulation.process import FEATURES, FEATURES_OF_0_4, Process, converged
+from zmqagents.protocol.state import NodeLimits
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.records import SubscriptionKind
 
@@ -19,10 +20,12 @@ def need_s(size_bytes):
     return 8 * size_bytes / BITS_PER_S
 
 
-def laptop_and_workers(route="nat", count=1, *, is_slow=True, jitter_s=0.01, burst_bytes=0, features=FEATURES):
+def laptop_and_workers(
+    route="nat", count=1, *, is_slow=True, jitter_s=0.01, burst_bytes=0, features=FEATURES, limits=None
+):
     network = Network(slowest_s=jitter_s)
-    workers = [Process(network, f"worker-{letter}") for letter in "abcdefgh"[:count]]
-    laptop = Process(network, "laptop", features=features)
+    workers = [Process(network, f"worker-{letter}", limits=limits) for letter in "abcdefgh"[:count]]
+    laptop = Process(network, "laptop", features=features, limits=limits)
     if is_slow:
         network.throttle("laptop", BITS_PER_S, burst_bytes=burst_bytes)
     if route == "nat":
@@ -175,3 +178,29 @@ def test_blocked_event_loop_is_not_taken_for_a_slow_link(blocked, block_s):
     for number in range(100):
         network.after(number * (block_s + 1e-6), lambda: busy.freeze(block_s))
     network.run_until(upload(laptop, worker, 1_000_000), within_s=2.0 + 4 * block_s)
+
+
+# -- within a subnet
+
+SUBNET = NodeLimits(is_on_subnet=lambda _: True)
+
+
+@pytest.mark.parametrize("size_bytes", [20_000, 120_000])
+@pytest.mark.parametrize(("route", "has_arrived"), [("direct", True), ("forwarder", False)])
+def test_event_leaves_before_its_publisher_blocks_only_on_a_direct_path(route, has_arrived, size_bytes):
+    network, laptop, [worker] = laptop_and_workers(route, is_slow=False, limits=SUBNET)
+    is_uploaded = upload(laptop, worker, size_bytes)
+    network.run(0.0002)  # until its flush
+    laptop.freeze(10.0)
+    network.run(1.0)
+    assert is_uploaded() == has_arrived
+
+
+@pytest.mark.parametrize("size_bytes", [60_000, 300_000])
+@pytest.mark.parametrize("route", ["direct", "nat"])
+@pytest.mark.parametrize("count", [1, 3])
+def test_slow_link_within_a_subnet_delivers(route, size_bytes, count):
+    network, laptop, workers = laptop_and_workers(route, count, limits=SUBNET)
+    within_s = 15.0 + 2 * need_s(count * size_bytes)
+    network.run_until(are_answered(*[fetch(laptop, worker, size_bytes) for worker in workers]), within_s=within_s)
+    network.run_until(upload(laptop, workers[0], size_bytes), within_s=within_s)

@@ -183,8 +183,12 @@ class MessageRouter:
     def _use_features(self, peer: Peer, path: PathId, now_s: float) -> None:
         record = self._membership.get(peer.node_id)
         if record is not None and SEGMENTS in record.features:
-            is_local = self._membership.shares_host(record) and not self._dialling.attachments.owns(path)
-            peer.link.start_pacing(now_s, may_be_slow=not is_local)
+            is_direct = not self._dialling.attachments.owns(path)
+            peer.link.start_pacing(
+                now_s,
+                may_be_slow=not (is_direct and self._membership.shares_host(record)),
+                is_on_subnet=is_direct and any(map(self._state.limits.is_on_subnet, record.endpoints)),
+            )
         self._link_gossip.link_up(peer, now_s)
 
     def _is_introduced(self, peer: Peer, envelope: f.Envelope) -> bool:

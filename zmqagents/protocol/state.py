@@ -38,6 +38,8 @@ class NodeLimits:
     """How long an event waits for a host of its recipient's type, and a subscription outlives its node."""
     reach_wait_s: float = 30.0
     """How long a message waits for a connection with a member."""
+    is_on_subnet: Callable[[str], bool] = lambda _endpoint: False
+    """Whether this machine reaches an endpoint without a router, which selects the first pacing window."""
 
 
 class NodeCounters(Struct):
@@ -189,7 +191,8 @@ class NodeState:
         return (
             f"{self.label(node_id)} is a member, but this process can't connect to it ({endpoints or 'no address'}),"
             " nor the reverse. If NAT, a firewall or client isolation is between them, run a forwarder that both can"
-            " reach, and set broker_url in both"
+            " reach, and set broker_url in both. A worker that holds the GIL, as in a long call of a C extension,"
+            " can't accept a connection either: move that work to a process pool"
         )
 
     def violation_of(self, node_id: NodeId) -> str:

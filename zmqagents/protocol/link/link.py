@@ -117,8 +117,10 @@ class Link:
     __slots__ = (
         "_ack_at_s",
         "_delivered",
+        "_first_window_bytes",
         "_gap",
         "_gap_seen",
+        "_has_lost_burst",
         "_hello_pending",
         "_highest_sent",
         "_inflight_bytes",
@@ -136,7 +138,6 @@ class Link:
         "_probe_token",
         "_probe_wait_s",
         "_queued",
-        "_reads_segments",
         "_unacked",
         "_unacked_in",
         "_waiting_bytes",
@@ -165,8 +166,10 @@ class Link:
         self._limits = limits or LinkLimits()
         self._loop = loop or LoopWatch()
         self._max_payload_bytes = max_payload_bytes
-        self._reads_segments = False
-        """Whether the peer does."""
+        self._first_window_bytes = math.inf
+        """The pacing window after a retransmission. Infinite unless the peer reads segments."""
+        self._has_lost_burst = False
+        """Whether a path has failed with more in flight than a slow one can carry."""
         self.counters = LinkCounters()
         self.is_first = False
         """Whether neither end can know of another session: a stranger has greeted first, and nothing was reset."""
@@ -442,8 +445,12 @@ class Link:
     def resend(self) -> None:
         """Queue all unacknowledged frames again, in order, ahead of new ones. They may have overloaded the path."""
         if self._unacked or self._pacer.flights:
-            self._is_cautious = not self._reads_segments
-            self._pacer.restart(is_paced=self._reads_segments)
+            self._is_cautious = self._first_window_bytes == math.inf
+            # A few small frames prove nothing: the path also changes when both ends have dialled.
+            if not self._is_cautious and self._waiting_bytes > self._limits.pacing.initial_bytes:
+                self._has_lost_burst = True
+                self._first_window_bytes = self._limits.pacing.initial_bytes
+            self._pacer.restart(self._first_window_bytes)
         if self._unacked:
             self.counters.resends += len(self._unacked)
             self._queued[:0] = self._unacked
@@ -461,12 +468,14 @@ class Link:
         if self.status is LinkStatus.IDLE:
             self.status = LinkStatus.GREETING
 
-    def start_pacing(self, now_s: float, *, may_be_slow: bool) -> None:
+    def start_pacing(self, now_s: float, *, may_be_slow: bool, is_on_subnet: bool) -> None:
         """The link is up on a new path, and the peer reads segments."""
-        self._reads_segments = True
+        limits = self._limits.pacing
+        is_likely_fast = may_be_slow and is_on_subnet and not self._has_lost_burst
+        self._first_window_bytes = limits.subnet_bytes if is_likely_fast else limits.initial_bytes
         self._pacer.shortest_s = math.inf
         if may_be_slow:
-            self._pacer.restart(is_paced=True)
+            self._pacer.restart(self._first_window_bytes)
             self._probe_at_s = now_s  # measures the round trip before any transfer fills the queue
 
     def stop_pacing(self) -> None:

@@ -11,6 +11,10 @@ at once. The window grows while they meet no queue, and shrinks if they do, as i
 the time for which their event loops were blocked, so a busy peer is not taken for a slow network. On a fast path the
 window soon reaches ``max_bytes``, and pacing ends until the next retransmission.
 
+A subnet is rarely slow, so its first window is large. Where that overloads the path, the connection breaks once, and
+the link's later paths start with the small one. Rejected: small segments in the large window; with several senders,
+more calls failed.
+
 Rejected: longer timeouts, which would delay every failover. Rejected: pacing only after a lost connection; the first
 large message would break all connections of its machine. Rejected: smaller fragments alone; they would let calls
 overtake each other, and can't shrink a frame that was sent whole before its path became slow.
@@ -47,6 +51,8 @@ class PacingLimits(Struct, frozen=True, kw_only=True):
 
     initial_bytes: int = 4 << 10
     """The first window on a path: at 256 kbit/s, four links can start together without outlasting ZMTP's timeout."""
+    subnet_bytes: int = 128 << 10
+    """The same within a subnet. An ordinary message leaves at once, even if its sender then blocks the event loop."""
     min_bytes: int = 1 << 10
     """The smallest window and segment. Headers add a sixth to it."""
     max_bytes: int = 2 << 20
@@ -123,10 +129,10 @@ class Pacer:
         self._congested_bytes = math.inf
         """The window after the path's latest queue; infinite if none was seen."""
         self._flown_s = -math.inf
-        self.restart(is_paced=False)
+        self.restart(math.inf)
 
-    def restart(self, *, is_paced: bool) -> None:
-        """The path is new, or has lost something: forget the window and what is in flight."""
+    def restart(self, window_bytes: float) -> None:
+        """The path is new, or has lost something: forget what is in flight. An infinite window paces nothing."""
         self.flights: deque[_Flight] = deque()
         self._in_flight_bytes = 0
         self._encoded = b""
@@ -134,9 +140,7 @@ class Pacer:
         self._unmeasured: _Flight | None = None
         self._unmeasured_bytes = 0
         self._delays_s: deque[float] = deque([0.0] * JITTER_SAMPLES, JITTER_SAMPLES)
-        limits = self._limits
-        first_bytes = limits.initial_bytes if self._congested_bytes == math.inf else limits.min_bytes
-        self._set_window(first_bytes if is_paced else math.inf)
+        self._set_window(window_bytes if self._congested_bytes == math.inf else self._limits.min_bytes)
 
     def _set_window(self, window_bytes: float) -> None:
         limits = self._limits

@@ -214,6 +214,7 @@ class Cluster:
             heartbeat_s=config.heartbeat_s,
             host_wait_s=config.discovery_timeout_s,
             reach_wait_s=config.send_timeout_s,
+            is_on_subnet=self._presence.is_on_subnet,
         )
         return Node(self._record(self._presence.advertised(bound)), limits, now_s=driver.now_s, gather=self._gather)
 

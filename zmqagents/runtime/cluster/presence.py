@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from functools import partial
+from ipaddress import ip_address, ip_network
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -17,8 +18,10 @@ from zmqagents._tasks import create_task
 from zmqagents.config import RuntimeConfig
 from zmqagents.discovery.addresses import advertised_as, to_advertise, to_bind
 from zmqagents.discovery.base import Advertisement, CombinedDiscovery, Discovery, Found
+from zmqagents.discovery.interfaces import TUNNEL_PREFIXES
 from zmqagents.discovery.network import POLL_S, NetworkState, can_change, read_network, to_rebind
 from zmqagents.driver import Driver
+from zmqagents.endpoints import parse_endpoint
 from zmqagents.errors import ConfigError
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.protocol.wire.records import REACHES_STORE, REPAIRS_STORE, STORES_EVENTS, WITHDRAWN, HostedType, Record
@@ -59,6 +62,16 @@ class Presence:
                 advertised_as(advertise, bound.gossip_endpoints, gossip=True),
             )
         return Bound(to_advertise(bound.endpoints, host), to_advertise(bound.gossip_endpoints, host))
+
+    def is_on_subnet(self, endpoint: str) -> bool:
+        """Whether this machine now reaches a peer's endpoint without a router or a tunnel."""
+        try:
+            address = ip_address(parse_endpoint(endpoint).host)
+        except ValueError:  # a peer may announce anything
+            return False
+        adapters = (one for one in self._network.host.adapters if not one.name.startswith(TUNNEL_PREFIXES))
+        networks = (ip_network(network, strict=False) for adapter in adapters for network in adapter.networks)
+        return not address.is_loopback and any(address in network for network in networks)
 
     async def start(self, driver: Driver, found: Found) -> None:
         """Announce the driver's node. Raises ConfigError for an unknown interface."""
