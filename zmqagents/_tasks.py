@@ -1,4 +1,4 @@
-"""Creates the library's tasks, and keeps exceptions of user code from ending them."""
+"""Creates the library's tasks, completes its futures, and keeps exceptions of user code from ending its tasks."""
 
 from __future__ import annotations
 
@@ -51,6 +51,18 @@ def create_task(
     returned = True
     task.add_done_callback(lambda _: work.close())  # it was never awaited if the task was cancelled early
     return task
+
+
+def try_set_result(future: asyncio.Future[T] | None, result: T) -> None:
+    """Complete the future, unless its waiter was cancelled or another outcome came first."""
+    if future is not None and not future.done():
+        future.set_result(result)
+
+
+def try_set_exception(future: asyncio.Future[Any], error: BaseException) -> None:
+    """Fail the future, unless its waiter was cancelled or another outcome came first."""
+    if not future.done():
+        future.set_exception(error)
 
 
 def raise_if_interrupted(error: BaseException) -> None:

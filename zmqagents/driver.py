@@ -15,7 +15,7 @@ from typing import Any, Protocol
 
 from msgspec.structs import astuple
 
-from zmqagents._tasks import raise_if_interrupted
+from zmqagents._tasks import raise_if_interrupted, try_set_exception, try_set_result
 from zmqagents._text import printable
 from zmqagents.errors import BackpressureError
 from zmqagents.protocol import effects as e
@@ -262,8 +262,7 @@ class Driver:
         self._woken_version = hosts
         waiters, self._waiters = self._waiters, {}
         for waiter in waiters:
-            if not waiter.done():
-                waiter.set_result(None)
+            try_set_result(waiter, None)
 
     def _wake_late(self) -> None:
         self._wake_timer = None
@@ -476,5 +475,4 @@ class Driver:
 
 
 def _expire(waiter: asyncio.Future[None]) -> None:
-    if not waiter.done():
-        waiter.set_exception(TimeoutError())
+    try_set_exception(waiter, TimeoutError())

@@ -37,7 +37,6 @@ from zmqagents.errors import ConfigError
 logger = get_logger()
 
 PREFIX = "zak1-"
-CURVE_SECRET_BYTES = 32
 
 _SECRET_BYTES = 32  # as many as CURVE's own keys have; its security is 128 bits
 _CHECK_BYTES = 4  # makes the length a multiple of three, so that base64 needs no padding and is unique

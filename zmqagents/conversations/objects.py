@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import copy
 import inspect
-from collections.abc import AsyncGenerator, Callable, Iterator
-from contextlib import aclosing, contextmanager, nullcontext, suppress
-from contextvars import ContextVar, Token
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from functools import partial
 from types import NoneType
 from typing import Any
 
+from zmqagents._variables import iterate_with, setting  # noqa: F401
 from zmqagents.runtime.context import acting_as
 from zmqagents.runtime.serialization.state import JsonList
 
@@ -18,38 +19,6 @@ _IMMUTABLE = frozenset({str, int, float, bool, NoneType})
 
 is_in_factory = ContextVar("zmqagents_in_factory", default=False)
 """Whether the factory of a hosted agent is running."""
-
-
-@contextmanager
-def setting(variable: ContextVar[Any], value: Any) -> Iterator[None]:
-    """The variable has this value during the block."""
-    previous = variable.set(value)
-    try:
-        yield
-    finally:
-        _reset(variable, previous)
-
-
-async def iterate_with(variable: ContextVar[Any], value: Any, items: Any) -> AsyncGenerator[Any, None]:
-    """The variable has this value only while ``items`` produces one, since its reader has the same context."""
-    iterator = aiter(items)
-    async with aclosing(items) if hasattr(items, "aclose") else nullcontext():
-        while True:
-            previous = variable.set(value)  # as ``setting`` does, whose generator would cost each token as much again
-            try:
-                item = await anext(iterator)
-            except StopAsyncIteration:
-                return
-            finally:
-                _reset(variable, previous)
-            yield item
-
-
-def _reset(variable: ContextVar[Any], previous: Token[Any]) -> None:
-    try:  # noqa: SIM105 - it runs for each token
-        variable.reset(previous)
-    except ValueError:  # the garbage collector is closing the coroutine, in another context
-        pass
 
 
 @contextmanager

@@ -6,6 +6,8 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable
 
+from zmqagents._tasks import try_set_result
+
 
 class SendQueue:
     """Sends messages in order, as fast as the receiver accepts them."""
@@ -47,8 +49,7 @@ class SendQueue:
                     self._waiting.popleft()
                     self.waiting_bytes -= len(message)
                     self._emptied.set()
-                    if sent is not None and not sent.done():
-                        sent.set_result(None)
+                    try_set_result(sent, None)
                 self._filled.clear()
         finally:
             self._closed = True

@@ -18,7 +18,7 @@ from autogen_ext.runtimes.grpc.protos import agent_worker_pb2 as pb2
 from google.protobuf.message import DecodeError
 
 from zmqagents._logging import get_logger
-from zmqagents._tasks import create_task
+from zmqagents._tasks import create_task, try_set_result
 from zmqagents.config import Settings
 from zmqagents.gateway.client import GatewayClient
 from zmqagents.gateway.payloads import DOTNET_READS, PYTHON_READS
@@ -132,7 +132,7 @@ class Service:
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, text)
         self._ends[client] = end
         if former is not None:
-            _end(former, grpc.StatusCode.ABORTED, "replaced by a new connection with this client-id")
+            try_set_result(former, (grpc.StatusCode.ABORTED, "replaced by a new connection with this client-id"))
         try:
             async with client.turn:
                 if not end.done():
@@ -164,7 +164,9 @@ class Service:
             try:
                 await worker.serve(messages, end)
             except DecodeError:
-                _end(end, grpc.StatusCode.INVALID_ARGUMENT, "not a valid message in AutoGen's gRPC protocol")
+                try_set_result(
+                    end, (grpc.StatusCode.INVALID_ARGUMENT, "not a valid message in AutoGen's gRPC protocol")
+                )
             finally:
                 logger.info("%s disconnected; its registrations are retained for %g s", worker.name, RETENTION_S)
         finally:
@@ -246,7 +248,7 @@ class Service:
         workers = [client.worker for client in self._ends if client.worker is not None]
         await asyncio.gather(*(worker.leave() for worker in workers))
         for end in self._ends.values():
-            _end(end, grpc.StatusCode.UNAVAILABLE, STOPPED)
+            try_set_result(end, (grpc.StatusCode.UNAVAILABLE, STOPPED))
 
     async def stopped(self) -> None:
         """Return when all members have left, after all connections have ended."""
@@ -261,11 +263,6 @@ def _has_token(metadata: dict[str, str], token: str) -> bool:
     """Whether the token is in the metadata: by itself, or, as AutoGen's workers can send it, in the user agent."""
     given = [metadata.get("authorization", "").removeprefix("Bearer "), *metadata.get("user-agent", "").split()]
     return any(hmac.compare_digest(one.encode(), token.encode()) for one in given)
-
-
-def _end(end: asyncio.Future[Reason], code: grpc.StatusCode, text: str) -> None:
-    if not end.done():
-        end.set_result((code, text))
 
 
 async def _or_refuse(work: Awaitable[None], context: Context) -> None:

@@ -16,7 +16,7 @@ from autogen_ext.runtimes.grpc.protos.agent_worker_pb2 import Message, RpcReques
 from google.protobuf.message import DecodeError
 
 from zmqagents._logging import get_logger
-from zmqagents._tasks import create_task, raise_if_interrupted
+from zmqagents._tasks import create_task, raise_if_interrupted, try_set_exception
 from zmqagents.errors import (
     BackpressureError,
     CallTimeoutError,
@@ -306,8 +306,7 @@ class GrpcWorker:
     def _end_calls(self) -> None:
         self._is_gone = True
         for pending in self._pending.values():
-            if not pending.response.done():
-                pending.response.set_exception(self._lost(pending.agent))
+            try_set_exception(pending.response, self._lost(pending.agent))
         for call in self._calls:
             call.cancel()
 

@@ -17,7 +17,7 @@ import json
 import math
 from collections import Counter
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
 from time import monotonic
@@ -26,6 +26,7 @@ from typing import Any, Protocol, TypeAlias, cast
 from autogen_core import MessageContext
 from msgspec import Struct
 
+from zmqagents._variables import setting
 from zmqagents.errors import CallTimeoutError
 from zmqagents.protocol.agents.call_chains import Chains
 from zmqagents.protocol.causality.ancestry import Ancestry
@@ -242,14 +243,9 @@ def call_timeout(timeout_s: float) -> Iterator[None]:
         yield
 
 
-@contextmanager
-def until(deadline_s: float | None) -> Iterator[None]:
+def until(deadline_s: float | None) -> AbstractContextManager[None]:
     """Calls made inside this block have the deadline ``deadline_s``, or none; outer deadlines don't apply."""
-    token = _deadline_s.set(deadline_s)
-    try:
-        yield
-    finally:
-        _deadline_s.reset(token)
+    return setting(_deadline_s, deadline_s)
 
 
 def set_deadline(deadline_s: float | None) -> None:
@@ -348,14 +344,9 @@ def as_user(user: User | str | None) -> User | None:
     return User(user) if isinstance(user, str) else user
 
 
-@contextmanager
-def acting_as(user: User | None) -> Iterator[None]:
+def acting_as(user: User | None) -> AbstractContextManager[None]:
     """The calls, jobs and signals of this block, and of the tasks that it starts, are this user's, or nobody's."""
-    token = current_actor.set(_NamedActor(user))
-    try:
-        yield
-    finally:
-        current_actor.reset(token)
+    return setting(current_actor, _NamedActor(user))
 
 
 def add_user(context: Context, user: User | None) -> Context:

@@ -13,7 +13,7 @@ from autogen_core.exceptions import MessageDroppedException
 from autogen_core.logging import DeliveryStage, MessageKind
 
 from zmqagents._logging import get_logger
-from zmqagents._tasks import catch_exit, result_or_exit
+from zmqagents._tasks import catch_exit, result_or_exit, try_set_exception
 from zmqagents._text import printable
 from zmqagents.errors import CallTimeoutError
 from zmqagents.protocol.members.placement import Policy
@@ -202,8 +202,7 @@ class Sender:
             response.add_done_callback(lambda done: task.cancel() if done.cancelled() else None)
 
         def refuse(error: BaseException) -> None:
-            if not response.done():
-                response.set_exception(error)
+            try_set_exception(response, error)
 
         def expire() -> None:
             if is_sent:

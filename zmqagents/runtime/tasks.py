@@ -12,7 +12,7 @@ from typing import Any, cast
 
 from autogen_core import AgentId, CancellationToken
 
-from zmqagents._tasks import create_task
+from zmqagents._tasks import create_task, try_set_exception, try_set_result
 from zmqagents.errors import CallTimeoutError, RuntimeNotStartedError
 from zmqagents.runtime.serialization.exceptions import cancelled_itself, timed_out
 
@@ -84,8 +84,7 @@ class Tasks:
 
     def close(self) -> None:
         """The runtime has stopped. Running tasks continue."""
-        if not self.sentinel.done():
-            self.sentinel.set_result(None)
+        try_set_result(self.sentinel, None)
 
     @property
     def cut_off(self) -> bool:
@@ -136,7 +135,7 @@ class Tasks:
         timer = None
         if deadline_s is not None:
             late = timed_out(str(recipient), max(deadline_s - self._loop.time(), 0.0))
-            timer = self._loop.call_at(deadline_s, _fail, followed, late)
+            timer = self._loop.call_at(deadline_s, try_set_exception, followed, late)
         if token is not None:
             token.link_future(followed)
         try:
@@ -169,8 +168,3 @@ class Tasks:
         for outcome in await asyncio.gather(*tasks, return_exceptions=True):
             if isinstance(outcome, Exception):
                 logger.warning("a task ended with an error while the runtime stopped: %r", outcome)
-
-
-def _fail(future: asyncio.Future[Any], error: Exception) -> None:
-    if not future.done():
-        future.set_exception(error)

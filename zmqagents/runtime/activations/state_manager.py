@@ -27,7 +27,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from autogen_core import Agent
 
-from zmqagents._tasks import create_task, raise_if_interrupted
+from zmqagents._tasks import create_task, raise_if_interrupted, try_set_exception, try_set_result
 from zmqagents._text import abridged, printable
 from zmqagents.errors import SerializationError, StateError, StoreError
 from zmqagents.protocol.wire.ids import AgentKey
@@ -758,8 +758,7 @@ class StateManager:
     def _end_snapshot(self, activation: Activation, request: _Request) -> None:
         activation.saving = None
         for waiter in request.waiters:
-            if not waiter.done():
-                waiter.set_result(None)
+            try_set_result(waiter, None)
         if activation.request is not None and not activation.ended:
             self._changed.append(activation)
             self._start_worker()
@@ -776,8 +775,7 @@ class StateManager:
         activation.ended = activation.ended or reason
         for one in (request, activation.request):
             for waiter in one.waiters if one is not None else ():
-                if not waiter.done():
-                    waiter.set_exception(_not_committed(activation))
+                try_set_exception(waiter, _not_committed(activation))
         activation.request = None
         if is_first:
             if self._activations.get(activation.key) is activation:

@@ -11,7 +11,6 @@ success. A handler that a stop cuts off yields PeerLost, and one that cancels it
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -22,7 +21,7 @@ from autogen_core import AgentId, CancellationToken, MessageContext, UnknownPayl
 from autogen_core.exceptions import UndeliverableException
 from msgspec import Struct
 
-from zmqagents._tasks import Exit, result_or_exit
+from zmqagents._tasks import Exit, result_or_exit, try_set_result
 from zmqagents._text import check_text, printable
 from zmqagents.config import RuntimeConfig
 from zmqagents.driver import Driver
@@ -60,7 +59,6 @@ from zmqagents.runtime.tasks import HAS_TASK_CANCELLING, Tasks, is_cancelled
 from zmqagents.runtime.telemetry.counters import Counts
 from zmqagents.runtime.telemetry.tracing import Telemetry
 
-logger = logging.getLogger("zmqagents")
 T = TypeVar("T")
 
 Failure: TypeAlias = f.Error | CallFailure
@@ -555,7 +553,7 @@ class RpcClient:
         """Send a call once its receiver has capacity, if that is before its deadline."""
         self.queues.wait(node_id, self._kinds[call.window], call, response)
         if call.deadline_s is not None:
-            timer = asyncio.get_running_loop().call_at(call.deadline_s, _end, response, CallFailure.DEADLINE)
+            timer = asyncio.get_running_loop().call_at(call.deadline_s, try_set_result, response, CallFailure.DEADLINE)
             response.add_done_callback(lambda _: timer.cancel())
 
     def _give_up(self, call: Call | OperationCall) -> None:
@@ -630,8 +628,3 @@ def _is_outcome(outcome: f.Error | CallFailure, error: BaseException) -> bool:
     return not denies_execution(error) and not (
         outcome.exception == STATE_ERROR and getattr(error, "committed", None) is None
     )
-
-
-def _end(future: asyncio.Future[Any], outcome: CallFailure) -> None:
-    if not future.done():
-        future.set_result(outcome)

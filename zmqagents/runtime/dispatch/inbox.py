@@ -29,7 +29,7 @@ from autogen_core import Agent, MessageContext
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from zmqagents._tasks import create_task, raise_if_interrupted
+from zmqagents._tasks import create_task, raise_if_interrupted, try_set_exception, try_set_result
 from zmqagents.errors import StateError, StoreError
 from zmqagents.protocol.wire.frames import Stamp
 from zmqagents.protocol.wire.ids import AgentKey
@@ -339,8 +339,7 @@ class Inbox:
                         _redirect(queue)
                 elif not await self._pause_for_retry(key, queue, error):  # only the first event fails with it
                     _, started = queue.waiting.pop(0)
-                    if not started.done():
-                        started.set_exception(error)
+                    try_set_exception(started, error)
             await asyncio.sleep(0)  # the handlers start before anything can pass the queue
         queue.task = None
         queue.stalled = False
@@ -416,8 +415,7 @@ class Inbox:
         queue.stalled = False
         for entry, started in batch:
             entry.activation = activation
-            if not started.done():  # else its task was cancelled
-                started.set_result(None if entry.event.name in handled else agent)
+            try_set_result(started, None if entry.event.name in handled else agent)
         _release_calls(queue, queue.waiting[0][0].rank if queue.waiting else None)
 
     async def _activate(self, key: AgentKey, queue: _EventQueue) -> tuple[Agent, Activation | None]:
@@ -469,12 +467,10 @@ def _redirect(queue: _EventQueue) -> None:
     waiting = queue.waiting
     queue.waiting = []
     for _, started in waiting:
-        if not started.done():
-            started.set_exception(RedirectedError())
+        try_set_exception(started, RedirectedError())
 
 
 def _release_calls(queue: _EventQueue, below_rank: int | None = None) -> None:
     while queue.calls and (below_rank is None or queue.calls[0][0] < below_rank):
         _, call = queue.calls.pop(0)
-        if not call.done():
-            call.set_result(None)
+        try_set_result(call, None)

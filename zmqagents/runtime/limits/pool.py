@@ -33,6 +33,7 @@ from typing import TypeAlias
 from msgspec import Struct, field
 
 from zmqagents._platform import environment
+from zmqagents._tasks import try_set_result
 from zmqagents.config import Concurrency
 from zmqagents.protocol.wire.ids import AgentKey, ChainId, NodeId
 from zmqagents.runtime.context import Lineage
@@ -319,7 +320,7 @@ class Pool:
         if self._dormant or self.evicted:
             self.end_dormancy(contender)
         if contender.granted is not None:
-            _grant(contender)  # a background task of the handler may wait to resume
+            try_set_result(contender.granted, None)  # a background task of the handler may wait to resume
             self.queued.pop(contender, None)
             agent.parked.pop(contender, None)
             self._dequeue(agent, contender)
@@ -414,7 +415,7 @@ class Pool:
             if not contender.started:
                 del self.queued[contender]
                 self._waits.add(monotonic() - contender.queued_s)
-            _grant(contender)
+            try_set_result(contender.granted, None)
         contender.started = True
 
     def _serve_slots(self) -> None:
@@ -439,7 +440,7 @@ class Pool:
         self._active.discard(contender)
         if contender in self._resuming:
             del self._resuming[contender]
-            _grant(contender)
+            try_set_result(contender.granted, None)
         if give_up_slot:
             self._holders.pop(contender, None)
         self._serve_slots()
@@ -525,11 +526,6 @@ def fail(contender: Contender, error: Exception) -> None:
     """End the wait of a queued message with an error."""
     if not contender.started and contender.granted is not None and not contender.granted.done():
         contender.granted.set_exception(error)
-
-
-def _grant(contender: Contender) -> None:
-    if contender.granted is not None and not contender.granted.done():
-        contender.granted.set_result(None)
 
 
 def _descends(contender: Contender, holder: Contender) -> bool:

@@ -25,6 +25,7 @@ from autogen_core.exceptions import UndeliverableException
 from msgspec import Raw, Struct, field
 
 from zmqagents._platform import environment
+from zmqagents._tasks import try_set_exception, try_set_result
 from zmqagents.errors import RuntimeNotStartedError
 from zmqagents.protocol.node import Node
 from zmqagents.protocol.wire import frames as f
@@ -206,8 +207,7 @@ class LongPolls:
         caller.is_resuming = len(outcomes) > 1
         for number, outcome in outcomes:
             ended = caller.waiting.pop(number, None)
-            if ended is not None and not ended.done():
-                ended.set_result(outcome)
+            try_set_result(ended, outcome)
 
     def _polled(self, caller: _Caller, session: str, task: asyncio.Task[None]) -> None:
         caller.polls -= 1
@@ -226,8 +226,7 @@ class LongPolls:
         if not isinstance(error, (RuntimeNotStartedError, *UNREACHABLE)):  # the callers ask again
             error = mark_unavailable(UndeliverableException(str(error)), A_PEER)
         for ended in waiting.values():
-            if not ended.done():
-                ended.set_exception(copy(error))  # a shared one would collect all tracebacks
+            try_set_exception(ended, copy(error))  # a shared one would collect all tracebacks
 
 
 # -- the peer's end ------------------------------------------------------------------------------------------------
@@ -244,8 +243,7 @@ class _Session(Struct):
 
     def wake(self) -> None:
         poll, self.poll = self.poll, None
-        if poll is not None and not poll.done():
-            poll.set_result(None)
+        try_set_result(poll, None)
 
 
 class _Polled:

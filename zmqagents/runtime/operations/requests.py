@@ -23,6 +23,7 @@ from typing import Any, ClassVar, Generic, NamedTuple, Protocol, TypeAlias, Type
 import msgspec
 from autogen_core.exceptions import UndeliverableException
 
+from zmqagents._tasks import try_set_exception, try_set_result
 from zmqagents.driver import Driver
 from zmqagents.errors import CallTimeoutError, PeerLost, ZmqAgentsError
 from zmqagents.protocol.effects import CallFailure
@@ -118,12 +119,10 @@ class _AwaitedResponder:
         self.rest: Callable[[], Awaitable[Any]] | None = None
 
     def respond(self, result: Any) -> None:
-        if not self.ended.done():
-            self.ended.set_result(result)
+        try_set_result(self.ended, result)
 
     def fail(self, error: BaseException) -> None:
-        if not self.ended.done():
-            self.ended.set_exception(error)
+        try_set_exception(self.ended, error)
 
     def defer(self, rest: Callable[[], Awaitable[Any]]) -> None:
         self.rest = rest

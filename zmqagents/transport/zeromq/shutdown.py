@@ -20,6 +20,7 @@ from time import monotonic
 import zmq
 
 from zmqagents._logging import get_logger
+from zmqagents._tasks import try_set_result
 from zmqagents.transport.zeromq.admission import Admission
 from zmqagents.transport.zeromq.monitor import close_monitor, open_monitor
 
@@ -69,8 +70,7 @@ class ContextShutdown:
             self._loop.call_soon_threadsafe(self._finish)
 
     def _finish(self) -> None:
-        if not self._done.done():
-            self._done.set_result(None)
+        try_set_result(self._done, None)
 
 
 def flush(context: zmq.Context[zmq.Socket[bytes]], connections: Sequence[GetConnection], timeout_s: float) -> bool:

@@ -26,6 +26,7 @@ from autogen_core.exceptions import UndeliverableException
 from msgspec import Struct
 
 from zmqagents._platform import environment
+from zmqagents._tasks import try_set_result
 from zmqagents.driver import Driver
 from zmqagents.protocol.wire.frames import AnswerPart, Operation
 from zmqagents.protocol.wire.ids import NodeId
@@ -215,8 +216,7 @@ class Subscription:
         self._wake()
 
     def _wake(self) -> None:
-        if self._arrival is not None and not self._arrival.done():
-            self._arrival.set_result(None)
+        try_set_result(self._arrival, None)
 
 
 class _IncomingFeed(PartQueue):

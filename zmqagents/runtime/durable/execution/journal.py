@@ -14,7 +14,7 @@ from typing import Any, TypeAlias, TypeVar
 
 from msgspec import DecodeError, Struct
 
-from zmqagents._tasks import create_task
+from zmqagents._tasks import create_task, try_set_result
 from zmqagents.errors import StateError, StoreError
 from zmqagents.runtime.durable.core.entries import (
     Entry,
@@ -237,7 +237,7 @@ class Journal:
 
     def unhold(self) -> None:
         """Write what has been asked for meanwhile."""
-        _wake(self._writer)
+        try_set_result(self._writer, None)
         self._end_write([])
 
     def write_with_state(self, step: Entry, commit: Callable[[list[Write]], asyncio.Future[None]]) -> None:
@@ -245,7 +245,7 @@ class Journal:
         callbacks, self._after_next_write = self._after_next_write, []
         self.writes_begun += 1
         changes = self._changes(self._next_header())
-        _wake(self._writer)
+        try_set_result(self._writer, None)
         self._writer = commit(changes.writes)
         self._writer.add_done_callback(partial(self._committed_with_state, step, changes, callbacks))
 
@@ -449,8 +449,3 @@ class Journal:
             if error.is_permanent:
                 self.rejection = error
             raise
-
-
-def _wake(hold: asyncio.Future[Any] | None) -> None:
-    if hold is not None and not hold.done():  # else the journal was aborted
-        hold.set_result(None)

@@ -34,6 +34,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from zmqagents._tasks import try_set_result
 from zmqagents.runtime.durable.core.entries import Entry, Path
 from zmqagents.runtime.durable.execution.journal import Journal
 from zmqagents.runtime.durable.execution.stacks import TimedWait
@@ -188,8 +189,7 @@ class Order:
         """The enclosing step or the handler has ended. The tasks that it has left behind get their outcomes."""
         self._end_pause()
         for slot in self._slots[min([self._cursor, *self._overtaken_from]) :]:
-            if slot.delivery is not None and not slot.delivery.done():
-                slot.delivery.set_result(None)
+            try_set_result(slot.delivery, None)
         self._cursor = len(self._slots)
         self._overtaken_from.clear()
         self._unasked.clear()

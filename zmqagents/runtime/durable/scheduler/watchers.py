@@ -7,10 +7,12 @@ import math
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import TypeAlias
 
 from msgspec import Struct, field
 
+from zmqagents._tasks import try_set_result
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.cluster.view import ClusterView
@@ -91,11 +93,7 @@ class Watchers:
         """As ``add``, with a future."""
         change: asyncio.Future[DurableMessage | None] = self._loop.create_future()
 
-        def resolve(message: DurableMessage | None) -> None:
-            if not change.done():
-                change.set_result(message)
-
-        watcher = self.add(agent, key, resolve, dispatch=dispatch)
+        watcher = self.add(agent, key, partial(try_set_result, change), dispatch=dispatch)
         try:
             yield change
         finally:

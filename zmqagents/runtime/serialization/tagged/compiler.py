@@ -11,8 +11,8 @@ import enum
 import inspect
 import pathlib
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from functools import cache, lru_cache, partial
 from types import NoneType
@@ -24,6 +24,7 @@ from google.protobuf.message import Message
 from pydantic import BaseModel, JsonValue, PydanticUserError, RootModel, SecretBytes, SecretStr
 from typing_extensions import is_typeddict
 
+from zmqagents._variables import setting
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.runtime.serialization import content_types, json_text, pydantic_models
 from zmqagents.runtime.serialization.annotations import (
@@ -155,14 +156,9 @@ def known_class(key: str) -> type[Any]:
     return _STANDARD.get(key) or latest(_known.get(key) or _known_elsewhere(key))
 
 
-@contextmanager
-def reading_own() -> Iterator[None]:
+def reading_own() -> AbstractContextManager[None]:
     """The block reads what a handler has stored for itself, which may have any loaded class. A peer's data may not."""
-    token = _is_reading_own.set(True)
-    try:
-        yield
-    finally:
-        _is_reading_own.reset(token)
+    return setting(_is_reading_own, True)
 
 
 def _loaded(key: str) -> type[Any] | None:

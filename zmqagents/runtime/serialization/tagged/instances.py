@@ -16,7 +16,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import inspect
-from collections.abc import Iterator
 from contextvars import ContextVar
 from functools import partial
 from typing import Any, TypeAlias
@@ -25,6 +24,7 @@ from autogen_core import AgentId, TopicId
 from pydantic import BaseModel, RootModel
 
 from zmqagents._logging import get_logger
+from zmqagents._variables import setting
 from zmqagents.runtime.serialization.annotations import initvars, mentions
 from zmqagents.runtime.serialization.names import describe
 from zmqagents.runtime.serialization.pydantic_models import (
@@ -52,17 +52,12 @@ _MISSING = object()
 _restoring = ContextVar("restoring", default=False)
 
 
-@contextlib.contextmanager
-def restoring() -> Iterator[None]:
+def restoring() -> contextlib.AbstractContextManager[None]:
     """Load data that was dumped from finished instances, whose fields must keep their values.
 
     Plain JSON is different: it may come from the command line or from C#, and rely on ``__post_init__`` to complete it.
     """
-    token = _restoring.set(True)
-    try:
-        yield
-    finally:
-        _restoring.reset(token)
+    return setting(_restoring, True)
 
 
 def changes_fields(cls: type[Any]) -> bool:
