@@ -13,18 +13,20 @@ from tests.requirements import require
 from tests.timeouts import DEADLINE_S
 from zmqagents._platform.locks import FileLock
 
-RELEASES = {"0.1.0": "5ab7fc7", "0.2.0": "e8de1f9", "0.3.0": "093f5914", "0.4.0": "57919256"}
+RELEASES = {"0.1.0": "5ab7fc7", "0.2.0": "e8de1f9", "0.3.0": "093f5914", "0.4.0": "57919256", "0.5.0": "87d5d249"}
 """The commit of each version, oldest first."""
 
-ONLY_IN_SOAKS = {"0.2.0"}  # its jobs and stored work have tests of their own
 PRERELEASE = "f3eb68a"  # claims wire protocol 1, but encodes frames differently
 # The latest Pydantic AI that a release works with. 0.4.0 wraps a method to which 2.84 passes another argument.
 LAST_PYDANTIC_AI = {"0.4.0": "2.82.0"}
 
 
-def each_release():
-    """The versions as test parameters."""
-    return [pytest.param(version, marks=pytest.mark.soak if version in ONLY_IN_SOAKS else ()) for version in RELEASES]
+def each_release(since="0.1.0", *, always_first=True):
+    """The versions from ``since`` on, as test parameters. All are soaks but the latest and, by default, the first."""
+    versions = list(RELEASES)
+    versions = versions[versions.index(since) :]
+    always = {versions[-1], since} if always_first else {versions[-1]}
+    return [pytest.param(version, marks=() if version in always else pytest.mark.soak) for version in versions]
 
 
 def checkout(commit, folder, paths=("zmqagents", "tests")):

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.effort import soak
+from tests.compatibility.releases import each_release
 from tests.integration.clusters import within
 from tests.unit.runtime.durable.speakers import Speaker, Speech, shown, submit
 
@@ -14,7 +14,7 @@ TOKENS, STREAMS = 8, 3
 EXPECTED = [list(range(TOKENS))] * STREAMS
 
 
-@pytest.fixture(params=["0.4.0", *soak("0.3.0")])
+@pytest.fixture(params=each_release("0.3.0", always_first=False))
 def start_old(request, package_of, cluster, launch):
     async def start(**settings):
         place = {"cluster": cluster.name, "discovery": "none", "listen": "loopback", "seeds": cluster.endpoints()}

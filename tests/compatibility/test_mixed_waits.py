@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from tests.compatibility import claims
-from tests.effort import soak
+from tests.compatibility.releases import each_release
 from tests.integration.clusters import eventually, within
 from tests.integration.processes import ROOT
 
@@ -15,7 +15,7 @@ ENGINES = ["sqlite", *(pytest.param(engine, marks=pytest.mark.soak) for engine i
 BATCHES = ["old-1-", "old-2-", "old-3-"]
 
 
-@pytest.fixture(scope="module", params=[*soak("0.3.0"), "0.4.0"])
+@pytest.fixture(scope="module", params=each_release("0.3.0", always_first=False))
 def package(request, package_of):
     return package_of(request.param)
 

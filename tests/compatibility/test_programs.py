@@ -42,6 +42,12 @@ SINCE_0_4_0 = {
     "dashboard route /actions",
     "http route POST /approvals/{}",
 }
+SINCE_0_5_0 = {
+    "zmqagents.StoreError",
+    "zmqagents.Job.resume takes rerun=",
+    "zmqagents.RuntimeConfig defaults to strict_replay=False",
+    "zmqagents state claim --release",
+}
 
 
 @cache
@@ -60,6 +66,7 @@ def test_names_arguments_settings_variables_flags_and_routes_remain(source_of, v
     assert released >= ONE_OF_EACH_KIND
     assert version in ("0.1.0", "0.2.0") or released >= SINCE_0_3_0
     assert version in ("0.1.0", "0.2.0", "0.3.0") or released >= SINCE_0_4_0
+    assert version in ("0.1.0", "0.2.0", "0.3.0", "0.4.0") or released >= SINCE_0_5_0
     lost = sorted(released - interface_of(ROOT))
     assert not lost, "\n".join(lost)
 

@@ -6,6 +6,7 @@ import pytest
 from autogen_core import AgentId
 
 from tests.compatibility.office import clerk, tasks_done
+from tests.compatibility.releases import each_release
 from tests.integration.clusters import within
 from tests.integration.processes import ROOT
 
@@ -14,7 +15,7 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 ENGINES = ["sqlite", *(pytest.param(engine, marks=pytest.mark.soak) for engine in ("redis", "postgresql"))]
 
 
-@pytest.fixture(scope="module", params=["0.2.0", "0.4.0"])
+@pytest.fixture(scope="module", params=each_release("0.2.0", always_first=False))
 def package(request, package_of):
     return package_of(request.param)
 

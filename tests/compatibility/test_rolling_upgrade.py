@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.effort import soak
+from tests.compatibility.releases import each_release
 from tests.integration.actors import ask, start, told
 from tests.integration.clusters import Cluster
 from tests.integration.processes import ROOT, Launch, Program
@@ -48,7 +48,7 @@ def state(request, tmp_path):
     return None if request.param == "memory" else request.getfixturevalue(f"{request.param}_server").fresh_url()
 
 
-@pytest.mark.parametrize("version", ["0.1.0", *soak("0.2.0", "0.3.0"), "0.4.0"])
+@pytest.mark.parametrize("version", each_release())
 async def test_versions_replace_each_other_under_load(cluster: Cluster, launch: Launch, source_of, version, state):
     earlier = source_of(version)
     first = await start(launch, cluster.name, "old-0", "old-1", source=earlier, state=state, **HOSTS)

@@ -8,7 +8,7 @@ from autogen_core import AgentId, TopicId
 
 from tests.compatibility import office
 from tests.compatibility.office import BOSS, RefusedError, Task, clerk, receipt, tasks_done
-from tests.compatibility.releases import run_python
+from tests.compatibility.releases import each_release, run_python
 from tests.databases import RedisServer, running
 from tests.integration.clusters import within
 from tests.integration.commands import run
@@ -18,7 +18,7 @@ from zmqagents.agentchat import RemoteAgent
 pytestmark = pytest.mark.integration
 
 
-@pytest.fixture(scope="module", params=["0.2.0", "0.4.0"])
+@pytest.fixture(scope="module", params=each_release("0.2.0"))
 def package(request, package_of):
     return package_of(request.param)
 

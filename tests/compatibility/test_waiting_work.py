@@ -11,7 +11,7 @@ import pytest
 import pytest_asyncio
 
 from tests.compatibility import claims, helpdesk
-from tests.compatibility.releases import run_python
+from tests.compatibility.releases import each_release, run_python
 from tests.databases import PostgresqlServer, RedisServer, running
 from tests.integration.clusters import new_cluster, within
 from tests.integration.commands import run
@@ -40,7 +40,7 @@ class Upgraded:
         return claims.logged(self.log, chat.id)
 
 
-@pytest.fixture(scope="module", params=["0.3.0", "0.4.0"])
+@pytest.fixture(scope="module", params=each_release("0.3.0"))
 def package(request, package_of):
     return package_of(request.param)
 

@@ -4,6 +4,7 @@ import asyncio
 
 from tests.compatibility import expenses
 from tests.integration.programs.reporting import SETTINGS, Commands, report
+from tests.timeouts import DEADLINE_S
 from zmqagents import ZmqAgentRuntime, __version__
 
 
@@ -14,7 +15,7 @@ async def main():
     if "state" in SETTINGS:
         await expenses.host_accountants(runtime, log)
     await runtime.start()
-    await runtime.wait_for_agents("accountant")
+    await runtime.wait_for_agents("accountant", timeout_s=DEADLINE_S)
     report("started", version=__version__)
     if "state" in SETTINGS:
         await runtime.wait_until_stopped()

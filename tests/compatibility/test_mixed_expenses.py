@@ -1,10 +1,11 @@
-"""Journals, cron reminders, approvals and users move between processes of release 0.4.0 and of this tree."""
+"""Journals, cron reminders, approvals and users move between processes of a release and of this tree."""
 
 import asyncio
 
 import pytest
 
 from tests.compatibility.expenses import STORIES
+from tests.compatibility.releases import each_release
 from tests.integration.processes import ROOT
 from zmqagents import __version__
 
@@ -13,14 +14,18 @@ pytestmark = [pytest.mark.integration, pytest.mark.slow]
 WITHOUT_A_CRASH = [name for name in STORIES if name != "clean-up"]
 
 
-@pytest.mark.parametrize("versions", [("0.4.0", __version__), (__version__, "0.4.0")], ids=["upgrade", "rollback"])
-async def test_stories_continue_on_a_host_of_the_other_version(cluster, launch, package_0_4_0, tmp_path, versions):
+@pytest.mark.parametrize("direction", ["upgrade", "rollback"])
+@pytest.mark.parametrize("release", each_release("0.4.0", always_first=False))
+async def test_stories_continue_on_a_host_of_the_other_version(
+    cluster, launch, package_of, tmp_path, *, release, direction
+):
     """In each half, the client has the version that the host doesn't."""
+    versions = (release, __version__) if direction == "upgrade" else (__version__, release)
     await cluster.host()  # the seed
 
     async def start(version, **settings):
         place = {"cluster": cluster.name, "discovery": "none", "listen": "loopback", "seeds": cluster.endpoints()}
-        source = ROOT if version == __version__ else package_0_4_0
+        source = ROOT if version == __version__ else package_of(version)
         member = await launch("accountant", source=source, log=str(tmp_path / "log"), **place, **settings)
         assert (await member.report("started"))["version"] == version
         return member
