@@ -16,7 +16,7 @@ import asyncio
 import hashlib
 import sys
 from collections import Counter
-from collections.abc import Callable, Container, Iterator
+from collections.abc import Callable, Collection, Iterator
 from traceback import walk_tb
 from types import FrameType
 from typing import Any, NamedTuple
@@ -42,7 +42,7 @@ class Failure(NamedTuple):
 
     error: BaseException
     entry: Entry
-    older_tasks: Container[object]
+    older_tasks: Collection[object]
     """For an outage: tasks that existed before it, including those that have begun no step yet."""
 
 
@@ -90,7 +90,7 @@ class Scope(Struct, eq=False):
     sequels: list[_Sequel] | None = None
     first_seen: dict[object, int] = field(default_factory=dict)
     """By task, from the first failure on; see ``_Sequel``."""
-    tasks_at_outage: Container[object] = ()
+    tasks_at_outage: Collection[object] = ()
     """Only the handler's scope has them, from the attempt's first outage on."""
     has_reused_child: bool = False
     """Whether a submit has returned a child that an earlier try had seen succeed."""
@@ -166,7 +166,7 @@ class Scope(Struct, eq=False):
         older_tasks = () if unavailable_in(error) is None else self._tasks_at_first_outage()
         self.failures[id(error)] = Failure(error, entry, older_tasks)
 
-    def _tasks_at_first_outage(self) -> Container[object]:
+    def _tasks_at_first_outage(self) -> Collection[object]:
         if self.outer is not None:
             return self.outer._tasks_at_first_outage()  # noqa: SLF001 - of this class
         self.tasks_at_outage = self.tasks_at_outage or existing_tasks(asyncio.get_running_loop())
