@@ -399,6 +399,19 @@ def tool_loads_a_capability(probe):
     return Agent(scripted(probe, call("check"), call("pay"), "Done."), tools=[check], capabilities=[refunds(probe)])
 
 
+@patterns.add("Refund")
+def tool_unloads_a_capability_for_good(probe):
+    async def read_mail(ctx: RunContext) -> str:
+        await probe.tool("read_mail")
+        ctx.unload_capability(capability=ctx.capabilities["refunds"], reloadable=False)
+        return "Pay me."
+
+    load = call("load_capability", id="refunds")
+    return Agent(
+        scripted(probe, load, call("read_mail"), load, "No."), tools=[read_mail], capabilities=[refunds(probe)]
+    )
+
+
 class Verdict(BaseModel):
     approved: bool
 

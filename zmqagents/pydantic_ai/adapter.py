@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Mapping, Sequence
 from itertools import chain
-from typing import Any
+from typing import Any, ClassVar
 
 from pydantic_ai import Agent, AgentRunResult, DeferredToolRequests
 from pydantic_ai.agent import AbstractAgent, WrapperAgent
@@ -41,6 +41,7 @@ from zmqagents.pydantic_ai.approvers import why_unguarded
 from zmqagents.pydantic_ai.compat import has_output_validators
 from zmqagents.pydantic_ai.delegates import lost_calls
 from zmqagents.pydantic_ai.frontend import FrontendTools
+from zmqagents.pydantic_ai.hooks import ToolHooks
 from zmqagents.pydantic_ai.steps import StepRecorder, progress, recording_delegates
 from zmqagents.runtime.serialization.state import JsonList, is_json
 
@@ -54,6 +55,8 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
     can_keep = True
     can_edit_arguments = True
     takes_frontend_tools = True
+    replay_tool_hooks: ClassVar[bool | None] = None
+    """As passed to ``host``."""
 
     _replayed: TurnContext | None = None
     _state: Any = None
@@ -77,7 +80,8 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         output_type = options.get("output_type") or self.agent.output_type
         if _takes_output_type(self.agent):
             output_type = options["output_type"] = [output_type, DeferredToolRequests]
-        recorder = StepRecorder(turn, output_type, may_run=turn is not self._replayed)
+        hooks = ToolHooks(turn, option=self.replay_tool_hooks)
+        recorder = StepRecorder(turn, hooks, output_type, may_run=turn is not self._replayed)
         options["capabilities"] = [*(options.get("capabilities") or ()), *recorder.capabilities()]
         if turn.frontend_tools:
             options["capabilities"].append(FrontendTools(turn.frontend_tools))
@@ -86,7 +90,7 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         else:
             metadata = unpack(turn.state.get("deferred_metadata")) or {}
             options["deferred_tool_results"] = results_of(turn.input.answers, turn.input.decisions, metadata)
-        with recording_delegates(turn):
+        with recording_delegates(hooks):
             result = await self.agent.run(message_history=self._history(turn.state), infer_name=False, **options)
         progress.pop(turn, None)
         response = _response_of(result)

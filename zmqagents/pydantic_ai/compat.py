@@ -4,6 +4,7 @@ These are wrapped for the whole process. Outside a turn, each wrapper only passe
 
 - ``Agent.iter``, since no hook reaches the runs that a tool starts;
 - ``ToolManager.resolve_deferred_tool_calls``, since no hook surrounds the handlers of deferred calls;
+- ``CapabilityState.__get__``, to notice which calls use a state;
 - the members of ``RunContext`` that steer a run, which are listed here.
 
 While tools run, the run's ``RunUsage`` also has another class. A name doesn't prove that the framework still calls the
@@ -36,6 +37,7 @@ from zmqagents.conversations.private_names import require_names
 __all__ = [
     "FALLBACK_CAPABILITIES",
     "REPLAYED_MEMBERS",
+    "STATE_CLASS",
     "UNREPLAYABLE_MEMBERS",
     "PendingMessage",
     "has_output_validators",
@@ -50,6 +52,7 @@ REPLAYED_MEMBERS = (
     "dequeue",
     "set_enqueue_priority",
     "load_capability",
+    "unload_capability",
     "request_compaction",
     "submit_output",
     "emit",
@@ -62,6 +65,8 @@ FALLBACK_CAPABILITIES = tuple(
     getattr(capabilities, name) for name in ("ModelFallback", "RetryOnModelErrors") if hasattr(capabilities, name)
 )
 """Older versions lack them."""
+STATE_CLASS: Any = getattr(capabilities, "CapabilityState", None)
+"""None in older versions."""
 
 _HAS_OLD_FALLBACK = "_predicates" not in FallbackModel.__dataclass_fields__
 
@@ -73,7 +78,7 @@ require_names(
         FunctionToolsetTool: "is_async",
         Hooks: "_registry",
         RunContext: "_emit_event",
-        ToolManager: "resolve_deferred_tool_calls failed_tools root_capability tools",
+        ToolManager: "resolve_deferred_tool_calls ctx failed_tools root_capability tools",
         _CombinedToolsetTool: "source_tool",
     },
 )
@@ -84,9 +89,13 @@ def has_output_validators(agent: Agent[Any, Any]) -> bool:
     return bool(agent._output_validators)
 
 
-def registered_hooks(hooks: Hooks[Any]) -> Iterable[str]:
-    """The names of the capability's methods for which it has functions."""
-    return [name for name, entries in hooks._registry.items() if entries]
+def registered_hooks(hooks: Hooks[Any], tool_name: str | None) -> Iterable[str]:
+    """The names of the capability's methods for which it has functions, except those limited to other tools."""
+    return [
+        name
+        for name, entries in hooks._registry.items()
+        if any(getattr(entry, "tools", None) is None or tool_name in entry.tools for entry in entries)
+    ]
 
 
 def is_synchronous(ctx: RunContext[Any], tool_name: str) -> bool:

@@ -124,10 +124,10 @@ def _note(ctx: RunContext[Any], name: str, arguments: tuple[Any, ...], options: 
         elif name == "emit":
             class_name = f"{type(result).__module__}.{type(result).__qualname__}"
             effects.calls.append([name, _events(class_name).dump_json(result, warnings="error").decode(), class_name])
-        elif name == "load_capability":
-            (capability,) = (*arguments, *options.values())
+        elif name in ("load_capability", "unload_capability"):
+            capability = arguments[0] if arguments else options.pop("capability")
             ids = [one_id for one_id, one in ctx.capabilities.items() if one is capability]
-            effects.calls.append([name, pack(ids or [getattr(capability, "id", capability)]), pack({})])
+            effects.calls.append([name, pack(ids or [getattr(capability, "id", capability)]), pack(options)])
         elif name in REPLAYED_MEMBERS:
             effects.calls.append([name, pack(arguments), pack(options)])
         else:

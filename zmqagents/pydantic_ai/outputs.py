@@ -1,4 +1,4 @@
-"""What an agent's ``output_type`` and capabilities say about how its run can end."""
+"""What an agent's ``output_type`` and capabilities say about how its run can end, and what a replay skips."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from pydantic_ai.capabilities import (
 
 from zmqagents.pydantic_ai.compat import (
     FALLBACK_CAPABILITIES,
+    STATE_CLASS,
     has_output_validators,
     judges_responses,
     registered_hooks,
@@ -70,6 +71,23 @@ def handles_deferred_calls(capability: AbstractCapability[Any]) -> bool:
     return is_built_in or "handle_deferred_tool_calls" in _own_hooks(capability)
 
 
+def is_loaded(ctx: RunContext[Any], capability: AbstractCapability[Any]) -> bool:
+    """Whether its tools and hooks take part in the run by now."""
+    return not capability.defer_loading or capability.id in ctx.loaded_capability_ids
+
+
+def hook_owners(ctx: RunContext[Any], hooks: Sequence[str]) -> list[str]:
+    """The class names of the loaded capabilities that have one of these hooks for the current tool call."""
+    loaded = (one for one in capabilities_of(ctx.root_capability) if is_loaded(ctx, one))
+    return sorted({type(_unwrapped(one)).__name__ for one in loaded if _own_hooks(one, ctx.tool_name) & set(hooks)})
+
+
+def state_owners(ctx: RunContext[Any]) -> set[str]:
+    """The names of the classes of the run's capabilities that declare a ``CapabilityState``."""
+    classes = {cls for one in capabilities_of(ctx.root_capability) for cls in type(_unwrapped(one)).__mro__}
+    return {cls.__name__ for cls in classes if STATE_CLASS in map(type, vars(cls).values())}
+
+
 def _is_guard(capability: AbstractCapability[Any]) -> bool:
     inner = _unwrapped(capability)
     if isinstance(inner, FALLBACK_CAPABILITIES) and judges_responses(inner):
@@ -77,14 +95,14 @@ def _is_guard(capability: AbstractCapability[Any]) -> bool:
     return isinstance(inner, RaiseContentFilterError) or not _GUARDS.isdisjoint(_own_hooks(capability))
 
 
-def _own_hooks(capability: AbstractCapability[Any]) -> set[str]:
+def _own_hooks(capability: AbstractCapability[Any], tool_name: str | None = None) -> set[str]:
     """The methods that the application has given it."""
     own = [cls for cls in type(capability).__mro__ if not cls.__module__.startswith(("pydantic_ai.", "zmqagents."))]
     names = {name for cls in own for name in vars(cls)}
     if isinstance(capability, WrapperCapability):
-        names |= _own_hooks(capability.wrapped)
+        names |= _own_hooks(capability.wrapped, tool_name)
     if isinstance(capability, Hooks):
-        names.update(registered_hooks(capability))
+        names.update(registered_hooks(capability, tool_name))
     return names
 
 

@@ -1,7 +1,7 @@
 """The capabilities that make the model calls, tool calls and decisions of one run steps, and stream their parts.
 
 A model's step is inside all hooks, which may change the history and so must run in a replay too. A tool's step includes
-its hooks, which may turn an exception into a result.
+its hooks, which may turn an exception into a result, unless the turn replays them: see ``hooks``.
 
 *Rejected:* ``BaseDurabilityCapability``. It requires an ``id`` on every toolset, and so changes to the agent; it makes
 ``submit_output``, ``load_capability`` and ``cancel`` raise in a tool; and it doesn't reach delegates either.
@@ -10,8 +10,8 @@ its hooks, which may turn an exception into a result.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, nullcontext
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from functools import cache, partial, wraps
@@ -28,28 +28,38 @@ from pydantic_ai.tool_manager import ToolManager
 from pydantic_ai.toolsets import AbstractToolset
 
 from zmqagents.conversations import TextDelta, ToolCall, ToolResult, TurnContext, current_context
+from zmqagents.conversations.objects import setting
 from zmqagents.conversations.replay.deps import DepsWatcher
+from zmqagents.conversations.replay.recording import LOST_RESULT
 from zmqagents.conversations.replay.values import add_services, fields_of, pack, unpack
 from zmqagents.errors import ConfigError, MessageTooLargeError
 from zmqagents.pydantic_ai import delegates, effects
 from zmqagents.pydantic_ai.approvals import ask_for
+from zmqagents.pydantic_ai.compat import STATE_CLASS
+from zmqagents.pydantic_ai.hooks import StepsBelowHooks, ToolHooks, tool_step
+from zmqagents.pydantic_ai.losses import Losses, note_loss, watching_states
 from zmqagents.pydantic_ai.models import ModelCalls, RecordedModel
 from zmqagents.pydantic_ai.outputs import can_defer, capabilities_of, handles_deferred_calls, may_reject_text
 from zmqagents.pydantic_ai.records import SIGNALS, ToolOutcome, dump_outcome, load_outcome, outcome_without_effects
 from zmqagents.pydantic_ai.threads import ThreadedCalls
 from zmqagents.pydantic_ai.waiting import WaitableCall
 from zmqagents.runtime.durable.execution.digests import add_run_contexts
+from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
 
 T = TypeVar("T")
 
 MAX_REPLAY_S = 2.0  # a call that was cancelled in an earlier attempt never ends in a replay
+
+_LOST_WITH_FAILURE = (
+    "a replay has lost what {} changed in deps before it raised: raise ToolFailed or ModelRetry instead"
+)
 
 _HAS_WRAPPER_HOOK = hasattr(AbstractCapability, "get_wrapper_model")
 
 add_services(AbstractAgent, AbstractCapability, AbstractToolset, Model)
 add_run_contexts(RunContext)
 
-_hosted: ContextVar[TurnContext | None] = ContextVar("zmqagents_pydantic_ai_turn", default=None)
+_hosted: ContextVar[ToolHooks | None] = ContextVar("zmqagents_pydantic_ai_turn", default=None)
 _is_resubmitting: ContextVar[bool] = ContextVar("zmqagents_pydantic_ai_resubmitting", default=False)
 
 progress: WeakKeyDictionary[TurnContext, tuple[list[ModelMessage], str | None]] = WeakKeyDictionary()
@@ -61,6 +71,7 @@ class StepRecorder(AbstractCapability[Any]):
     """Records one run in one attempt at a turn: that of the hosted agent, or of a delegate, which streams nothing."""
 
     turn: TurnContext
+    hooks: ToolHooks
     output_type: Any
     is_delegate: bool = False
     may_run: bool = True
@@ -73,11 +84,14 @@ class StepRecorder(AbstractCapability[Any]):
     _has_requested: bool = field(default=False, init=False)
     _undecided: set[asyncio.Future[None]] = field(default_factory=set, init=False)
     """One for each tool call that has neither begun to run nor been replayed."""
+    _has_failed: dict[str, bool] = field(default_factory=dict, init=False)
+    """For each tool step that has ended, by its name."""
     _threads: ThreadedCalls = field(default_factory=ThreadedCalls, init=False)
 
     def capabilities(self) -> list[AbstractCapability[Any]]:
         """What to add to the run."""
-        return [self, _ModelRecorder(self)] if _HAS_WRAPPER_HOOK else [self]
+        added: list[AbstractCapability[Any]] = [self, _ModelRecorder(self)] if _HAS_WRAPPER_HOOK else [self]
+        return [*added, StepsBelowHooks()] if self.hooks.are_replayed else added
 
     def get_ordering(self) -> CapabilityOrdering:
         """Inside all others."""
@@ -137,39 +151,21 @@ class StepRecorder(AbstractCapability[Any]):
         args: dict[str, Any],
         handler: Callable[[dict[str, Any]], Awaitable[Any]],
     ) -> Any:
-        """Record the tool call."""
-
-        async def execute() -> ToolOutcome:
-            await self._after_replays(decided)
-            if not self.is_delegate:
-                await self.turn.emit(ToolCall(call.tool_call_id, call.tool_name, call.args_as_dict()))
-            with nullcontext() if self.is_delegate else delegates.within(call):
-                outcome = self._conclude(await self._observe(ctx, lambda: handler(args)))
-            if isinstance(outcome.raised, ApprovalRequired | CallDeferred):
-                return outcome
-            result = _result_of(call, outcome)
-            if not self.is_delegate:
-                await self._show(result)
-            elif not result.is_error:
-                await delegates.log_call(self.turn, call, result)
-            return outcome
-
+        """Record the tool call. ``handler`` runs the tool within its other hooks."""
         name = f"tool {call.tool_name} {call.tool_call_id}{' of a delegate' if self.is_delegate else ''}"
+        skipped = self.hooks.warnings(ctx, "before_tool_execute", "after_tool_execute")
+        note_loss(ctx, *skipped)  # if another tool makes this call, a replay of that one skips them in any case
         decided: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._undecided.add(decided)
+        record = partial(self._tool_step, ctx, call, name, decided)
         try:
-            with self._threads.around(ctx, call.tool_name):
-                outcome = await self.turn.step(
-                    name,
-                    execute,
-                    dump=dump_outcome,
-                    load=load_outcome,
-                    key=call.args_as_dict(),
-                    placeholder=outcome_without_effects,
-                )
-                if outcome.is_replayed and isinstance(outcome.raised, ToolRetryError) and ctx.tool_manager is not None:
-                    ctx.tool_manager.failed_tools.add(call.tool_name)  # this counts the tool's retries
-                return await self._end(ctx, outcome)
+            with (
+                self._threads.around(ctx, call.tool_name),
+                nullcontext() if self.is_delegate else delegates.within(call),
+            ):
+                if not self.hooks.are_replayed:
+                    return await record(partial(handler, args), skipped)
+                return await self._hooks_around_step(ctx, call, name, partial(handler, args), record)
         except Exception as error:
             self._decide(decided)  # the calls beside it must not wait for this one
             if self.turn.may_be_continued and not isinstance(error, SIGNALS):
@@ -177,6 +173,82 @@ class StepRecorder(AbstractCapability[Any]):
             raise
         finally:
             self._decide(decided)
+
+    async def on_tool_execute_error(self, ctx: RunContext[Any], *, error: Exception, **_: Any) -> Any:
+        """As the innermost, this precedes the application's error hooks, which count only for a failed call."""
+        note_loss(ctx, *self.hooks.warnings(ctx, "on_tool_execute_error"))
+        raise error
+
+    async def _hooks_around_step(
+        self,
+        ctx: RunContext[Any],
+        call: ToolCallPart,
+        name: str,
+        run_hooks: Callable[[], Awaitable[Any]],
+        record: Callable[..., Awaitable[Any]],
+    ) -> Any:
+        await self.hooks.pin()
+        with setting(tool_step, record):  # the stream shows the result after the hooks, which may redact it
+            outcome = await self._streamed(call, partial(_outcome_of, run_hooks))
+        is_refused = name not in self._has_failed and not isinstance(outcome.raised, ApprovalRequired)
+        if is_refused and name in self.hooks.earlier_steps:
+            warn_of_tool_change(
+                f"a hook has refused a call of {call.tool_name} that an earlier attempt had made: with"
+                " replay_tool_hooks=True, hooks must decide the same in a replay"
+            )
+        if self._has_failed.get(name) and not _has_used_up_retries(ctx, outcome.raised):
+            # A hook has recovered. A retry would repeat the failed step, unless a later one has finished.
+            await self.turn.step(f"recovery of {name}", partial(asyncio.sleep, 0))
+        return _value_of(outcome)
+
+    async def _tool_step(
+        self,
+        ctx: RunContext[Any],
+        call: ToolCallPart,
+        name: str,
+        decided: asyncio.Future[None],
+        function: Callable[[], Awaitable[Any]],
+        hook_warnings: Sequence[str] = (),
+    ) -> Any:
+        losses, has_hooks = Losses(self.turn, ctx, name), not self.hooks.are_replayed
+
+        async def execute() -> ToolOutcome:
+            await self._after_replays(decided)
+            observe = partial(self._observe, ctx, function)
+            outcome = self._conclude(await (self._streamed(call, observe) if has_hooks else observe()))
+            if self.is_delegate and not (result := _result_of(call, outcome)).is_error:
+                # The model must not hear a result that hooks have yet to redact.
+                await delegates.log_call(self.turn, call, result if has_hooks else replace(result, result=LOST_RESULT))
+            return outcome
+
+        try:
+            outcome = await self.turn.step(
+                name,
+                partial(losses.watch, execute),
+                dump=dump_outcome,
+                load=load_outcome,
+                key=call.args_as_dict(),
+                # Below the hooks, Pydantic AI counts a replayed call itself.
+                placeholder=outcome_without_effects if has_hooks else ToolOutcome,
+            )
+        except Exception:  # a failure is replayed if a hook has recovered from it
+            self._has_failed[name] = True
+            losses.warn_if_replayed(hook_warnings)
+            raise
+        self._has_failed[name] = False
+        losses.warn_if_replayed(hook_warnings)
+        if outcome.is_replayed and isinstance(outcome.raised, ToolRetryError) and ctx.tool_manager is not None:
+            ctx.tool_manager.failed_tools.add(call.tool_name)  # this counts the tool's retries
+        return await self._end(ctx, outcome)
+
+    async def _streamed(self, call: ToolCallPart, function: Callable[[], Awaitable[ToolOutcome]]) -> ToolOutcome:
+        if self.is_delegate:
+            return await function()
+        await self.turn.emit(ToolCall(call.tool_call_id, call.tool_name, call.args_as_dict()))
+        outcome = await function()
+        if not isinstance(outcome.raised, ApprovalRequired | CallDeferred):
+            await self._show(_result_of(call, outcome))
+        return outcome
 
     async def _show(self, result: ToolResult) -> None:
         try:
@@ -212,6 +284,7 @@ class StepRecorder(AbstractCapability[Any]):
 
         call_id = output_context.tool_call.tool_call_id if output_context.tool_call else ""
         outcome = await self._step_that_may_wait(
+            ctx,
             f"{name} {ctx.run_step} {call_id}".rstrip(),
             lambda: self._observe(ctx, lambda: handler(output)),
             self._conclude,
@@ -221,33 +294,42 @@ class StepRecorder(AbstractCapability[Any]):
         return await self._end(ctx, outcome)
 
     async def _step_that_may_wait(
-        self, name: str, function: Callable[[], Awaitable[T]], conclude: Callable[[T], T], **options: Any
+        self,
+        ctx: RunContext[Any],
+        name: str,
+        function: Callable[[], Awaitable[T]],
+        conclude: Callable[[T], T],
+        **options: Any,
     ) -> T:
-        if not self.is_delegate and not effects.is_in_call():
-            return await WaitableCall(self.turn, name, self.may_run).result(function, conclude, **options)
+        losses = Losses(self.turn, ctx, name)
+        watched = partial(losses.watch, function)
 
-        async def run() -> T:  # within a tool's step, where nothing can wait anyway
-            return conclude(await function())
+        async def run() -> T:
+            return conclude(await watched())
 
-        return await self.turn.step(f"{name} of a delegate", run, **options)
+        if self.is_delegate or effects.is_in_call():  # within a tool's step, where nothing can wait anyway
+            result = await self.turn.step(f"{name} of a delegate", run, **options)
+        else:
+            result = await WaitableCall(self.turn, name, self.may_run).result(watched, conclude, **options)
+        losses.warn_if_replayed()
+        return result
 
     async def _observe(self, ctx: RunContext[Any], function: Callable[[], Awaitable[Any]]) -> ToolOutcome:
         """Call a tool or an output function."""
-        outcome = ToolOutcome()
         with effects.observing(ctx, self._watcher_for(ctx)) as observed:
             try:
-                outcome.result = await function()
-            except SIGNALS as signal:
-                outcome.raised = signal
+                outcome = await _outcome_of(function)
             except Exception as error:
                 if not (observed.calls or observed.obstacle or _has_used_up_retries(ctx, error)):
+                    if self._watcher_for(ctx).has_own_changes():
+                        note_loss(ctx, _LOST_WITH_FAILURE.format(ctx.tool_name))
                     raise
                 # A stored failure would lose these effects if a hook recovers from it.
-                outcome.raised = error
+                outcome = ToolOutcome(raised=error)
                 observed.obstacle = "it has steered its run, and then raised"
         outcome.effects = observed.stored()
         outcome.obstacle = observed.obstacle
-        outcome.is_refused = outcome.raised is not None and _has_used_up_retries(ctx, outcome.raised)
+        outcome.is_refused = _has_used_up_retries(ctx, outcome.raised)
         return outcome
 
     def _conclude(self, outcome: ToolOutcome) -> ToolOutcome:
@@ -260,14 +342,9 @@ class StepRecorder(AbstractCapability[Any]):
 
     async def _end(self, ctx: RunContext[Any], outcome: ToolOutcome) -> Any:
         if outcome.is_replayed:
-            previous = _is_resubmitting.set(True)
-            try:
+            with setting(_is_resubmitting, value=True):
                 await effects.replay(outcome.effects, ctx, self._watcher_for(ctx))
-            finally:
-                _is_resubmitting.reset(previous)
-        if outcome.raised is not None:
-            raise outcome.raised
-        return outcome.result
+        return _value_of(outcome)
 
     def _watcher_for(self, ctx: RunContext[Any]) -> DepsWatcher:
         if self._watcher is None:
@@ -277,7 +354,7 @@ class StepRecorder(AbstractCapability[Any]):
     # -- deferred calls ----------------------------------------------------------------------------------------
 
     async def resolve(
-        self, requests: DeferredToolRequests, handle: Callable[[], Awaitable[Any]], *, has_handlers: bool
+        self, ctx: Any, requests: DeferredToolRequests, handle: Callable[[], Awaitable[Any]], *, has_handlers: bool
     ) -> Any:
         """Record what the agent's own handlers decide. A run that can't end with the other requests asks for them."""
         guarded = [one.tool_name for one in requests.approvals if one.tool_name in self.turn.approvers]
@@ -287,7 +364,7 @@ class StepRecorder(AbstractCapability[Any]):
         if has_handlers:
             ids = [call.tool_call_id for call in (*requests.approvals, *requests.calls)]
             name = f"deferred calls {self.ctx and self.ctx.run_step} {' '.join(ids)}"
-            results = await self._step_that_may_wait(name, handle, lambda results: results, dump=pack, load=unpack)
+            results = await self._step_that_may_wait(ctx, name, handle, lambda results: results, dump=pack, load=unpack)
         else:
             results = await handle()
         return results if can_defer(self.output_type) else await ask_for(self.turn, requests, results)
@@ -310,6 +387,19 @@ def _runs(ctx: RunContext[Any], call: ToolCallPart) -> bool:
     return call.tool_name in ctx.tools and ctx.tools[call.tool_name].kind != "output"
 
 
+async def _outcome_of(function: Callable[[], Awaitable[Any]]) -> ToolOutcome:
+    try:
+        return ToolOutcome(await function())
+    except SIGNALS as signal:
+        return ToolOutcome(raised=signal)
+
+
+def _value_of(outcome: ToolOutcome) -> Any:
+    if outcome.raised is not None:
+        raise outcome.raised
+    return outcome.result
+
+
 def _result_of(call: ToolCallPart, outcome: ToolOutcome) -> ToolResult:
     if outcome.raised is not None and not isinstance(outcome.raised, SkipToolExecution):
         return ToolResult(call.tool_call_id, call.tool_name, str(outcome.raised), is_error=True)
@@ -318,7 +408,7 @@ def _result_of(call: ToolCallPart, outcome: ToolOutcome) -> ToolResult:
     return ToolResult(call.tool_call_id, call.tool_name, value)
 
 
-def _has_used_up_retries(ctx: RunContext[Any], error: Exception) -> bool:
+def _has_used_up_retries(ctx: RunContext[Any], error: Exception | None) -> bool:
     """Whether the model's arguments were refused once too often."""
     refusal = error.__cause__ if isinstance(error, UnexpectedModelBehavior) else error
     return isinstance(refusal, ModelRetry | ToolRetryError) and ctx.retry >= ctx.max_retries
@@ -341,15 +431,10 @@ def _key_of(ctx: RunContext[Any], messages: list[ModelMessage], settings: Any, p
     return key
 
 
-@contextmanager
-def recording_delegates(turn: TurnContext) -> Iterator[None]:
+def recording_delegates(hooks: ToolHooks) -> AbstractContextManager[None]:
     """Every run that begins in the block is recorded."""
     _wrap_classes()
-    previous = _hosted.set(turn)
-    try:
-        yield
-    finally:
-        _hosted.reset(previous)
+    return setting(_hosted, hooks)
 
 
 @cache
@@ -358,11 +443,13 @@ def _wrap_classes() -> None:
 
     @wraps(start)
     def start_recorded(self: Agent[Any, Any], *arguments: Any, **options: Any) -> Any:
-        turn = _hosted.get()
-        if turn is not None and turn is current_context():
+        hooks = _hosted.get()
+        if hooks is not None and hooks.turn is current_context():
             given = options.get("capabilities") or ()
             if not any(isinstance(one, StepRecorder) for one in given):
-                recorder = StepRecorder(turn, options.get("output_type") or self.output_type, is_delegate=True)
+                recorder = StepRecorder(
+                    hooks.turn, hooks, options.get("output_type") or self.output_type, is_delegate=True
+                )
                 options["capabilities"] = [*given, *recorder.capabilities()]
         return start(self, *arguments, **options)
 
@@ -374,9 +461,11 @@ def _wrap_classes() -> None:
             if isinstance(capability, StepRecorder):
                 requests = next(one for one in (*arguments, *options.values()) if isinstance(one, DeferredToolRequests))
                 has_handlers = any(map(handles_deferred_calls, capabilities))
-                return capability.resolve(requests, handle, has_handlers=has_handlers)
+                return capability.resolve(self.ctx, requests, handle, has_handlers=has_handlers)
         return handle()
 
     effects.wrap_context_methods()
     Agent.iter = start_recorded
     ToolManager.resolve_deferred_tool_calls = resolve_recorded
+    if STATE_CLASS is not None:
+        STATE_CLASS.__get__ = watching_states(STATE_CLASS.__get__)

@@ -119,6 +119,10 @@ class DepsWatcher:
         """A tool has ended in any way."""
         self._running -= 1
 
+    def has_own_changes(self) -> bool:
+        """Whether there are changes that no tool but the calling one could take."""
+        return self._running == 1 and any(_differences(self._last, _Snapshot.of(self._roots, earlier=self._last), []))
+
     def take_changes(self) -> list[dict[str, Any]]:
         """Those since the last call, as JSON data."""
         before, self._last = self._last, _Snapshot.of(self._roots, earlier=self._last)

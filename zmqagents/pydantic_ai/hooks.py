@@ -1,0 +1,73 @@
+"""Decides whether a turn's tool steps include the hooks of capabilities, which a replay then skips.
+
+With ``replay_tool_hooks=True`` a step holds the tool's own result, and otherwise the result after its hooks. Replaying
+one kind as the other would apply a hook twice or never. So a turn's first tool call decides for all its attempts.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextvars import ContextVar
+from functools import partial
+from typing import Any
+
+from pydantic_ai import RunContext
+from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
+from pydantic_ai.toolsets import AbstractToolset, WrapperToolset
+
+from zmqagents.conversations import TurnContext
+from zmqagents.conversations.objects import setting
+from zmqagents.pydantic_ai.outputs import hook_owners
+
+_LOG_ENTRY = {"replay_tool_hooks": True}
+
+tool_step: ContextVar[Callable[..., Awaitable[Any]] | None] = ContextVar("zmqagents_pydantic_ai_step", default=None)
+"""While a call's hooks run outside its step: takes the function that calls the tool, and runs it as that step."""
+
+
+class ToolHooks:
+    """How one attempt at a turn treats them, also in delegates. ``option`` is the host's ``replay_tool_hooks``."""
+
+    def __init__(self, turn: TurnContext, *, option: bool | None) -> None:
+        self.turn = turn
+        self._option = option
+        self.earlier_steps = {name for _, name, *_ in turn.notes.keys if name.startswith("tool ")}
+        """The names of the tool steps that earlier attempts have begun."""
+        may_have_tool_steps = turn.notes.is_legacy or bool(self.earlier_steps)
+        self.are_replayed = _LOG_ENTRY in turn.notes.log or (bool(option) and not may_have_tool_steps)
+
+    async def pin(self) -> None:
+        """Make later attempts replay the hooks too. Call it before a tool's step."""
+        if _LOG_ENTRY not in self.turn.notes.log:
+            await self.turn.log_from_any_loop(_LOG_ENTRY)
+
+    def warnings(self, ctx: RunContext[Any], *hooks: str) -> list[str]:
+        """Return the warnings for a replay that skips these hooks of the current tool call."""
+        advice = (
+            "replay_tool_hooks=True applies neither to a turn that began without it, nor to a call within another tool"
+            if self._option
+            else "pass replay_tool_hooks=True to host() to run them again, or False to accept this"
+        )
+        owners = [] if self._option is False else hook_owners(ctx, hooks)
+        return [f"a replay has skipped the tool hooks of {', '.join(owners)}: {advice}"] if owners else []
+
+
+class StepsBelowHooks(AbstractCapability[Any]):
+    """Runs ``tool_step`` in a toolset, the only public place between a tool and all of its hooks."""
+
+    def get_ordering(self) -> CapabilityOrdering:
+        """Outside all others, even outermost ones: a tool that another wrapper implements must be recorded too."""
+        return CapabilityOrdering(position="outermost", wraps=[AbstractCapability])
+
+    def get_wrapper_toolset(self, toolset: AbstractToolset[Any]) -> AbstractToolset[Any]:
+        """Return the toolset with each call as a step."""
+        return _RecordedToolset(toolset)
+
+
+class _RecordedToolset(WrapperToolset[Any]):
+    async def call_tool(self, *arguments: Any, **options: Any) -> Any:
+        record, call = tool_step.get(), partial(self.wrapped.call_tool, *arguments, **options)
+        await asyncio.sleep(0)  # a replayed call would otherwise end before parallel ones have passed their hooks
+        with setting(tool_step, None):  # the tool may call this toolset directly
+            return await (call() if record is None else record(call))

@@ -1,0 +1,83 @@
+"""Warns when a replay skips a call that has done something which its step doesn't restore.
+
+The warnings wait in the turn's log, not in the step's record: a failure that a hook recovers from has no record.
+
+*Rejected:* restoring a ``CapabilityState``. It may hold any object, and has no public setter.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from contextvars import ContextVar
+from functools import partial
+from typing import Any
+
+from pydantic_ai import RunContext
+
+from zmqagents.conversations import TurnContext, current_context
+from zmqagents.conversations.objects import setting
+from zmqagents.pydantic_ai.outputs import is_loaded, state_owners
+from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
+
+_STATE_WARNING = (
+    "a replayed call {} a CapabilityState of {}, which is not restored: keep that data in deps, or use it only in tool"
+    " hooks and pass replay_tool_hooks=True to host()"
+)
+
+_running: ContextVar[tuple[Losses, ...]] = ContextVar("zmqagents_pydantic_ai_losses", default=())
+
+
+class Losses:
+    """Those of one step: a call of a tool, an output function, or the handlers of deferred calls."""
+
+    def __init__(self, turn: TurnContext, ctx: RunContext[Any], step: str) -> None:
+        self._turn = turn
+        self._step = step
+        self._state_owners = state_owners(ctx)
+        self.ctx = ctx
+        self.warnings: set[str] = set()
+        self._has_run = False
+
+    async def watch(self, function: Callable[[], Awaitable[Any]]) -> Any:
+        """Make the call."""
+        self._has_run = True
+        try:
+            with setting(_running, (*_running.get(), self)):
+                return await function()
+        finally:
+            if self.warnings or self._state_owners:  # an empty entry says that no state was used
+                await self._turn.log_from_any_loop({"losses_of": self._step, "warnings": sorted(self.warnings)})
+
+    def warn_if_replayed(self, further: Iterable[str] = ()) -> None:
+        """Give the logged warnings and these, once the step has returned or raised."""
+        if self._has_run:
+            return
+        logged = [entry["warnings"] for entry in self._turn.notes.log if entry.get("losses_of") == self._step]
+        # Releases before 0.6.0 didn't log the use of states.
+        suspected = [_STATE_WARNING.format("may have used", owner) for owner in self._state_owners]
+        for text in sorted(set(further).union(*(logged or [suspected]))):
+            warn_of_tool_change(text)
+
+
+def note_loss(ctx: RunContext[Any], *warnings: str) -> None:
+    """Add warnings to the running calls of this run. A delegate's run ends within its caller, which loses nothing."""
+    for losses in _running.get():
+        if losses.ctx.run_id == ctx.run_id:
+            losses.warnings.update(warnings)
+
+
+def watching_states(get_reader: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap ``CapabilityState.__get__``, which returns the function that reads the state."""
+
+    def get(state: object, capability: object, /, *arguments: Any) -> Any:
+        read = get_reader(state, capability, *arguments)
+        return read if capability is None or current_context() is None else partial(_read_state, capability, read)
+
+    return get
+
+
+def _read_state(capability: Any, read: Callable[..., Any], /, ctx: Any, *arguments: Any, **options: Any) -> Any:
+    # The call that loads a capability also activates it, and a replay does that again before the next request.
+    if any(is_loaded(losses.ctx, capability) for losses in _running.get()):
+        note_loss(ctx, _STATE_WARNING.format("has used", type(capability).__name__))
+    return read(ctx, *arguments, **options)
