@@ -34,7 +34,7 @@ def cached(name, build):
 
 
 def uv(*arguments, **options):
-    subprocess.run([sys.executable, "-m", "uv", "--quiet", *arguments], check=True, **options)
+    return subprocess.run([sys.executable, "-m", "uv", "--quiet", *arguments], check=True, **options)
 
 
 def upper_bounds(*, except_for=()):

@@ -9,6 +9,7 @@ import sys
 from dataclasses import dataclass
 from datetime import date
 from subprocess import PIPE
+from urllib.error import HTTPError
 from urllib.request import HTTPCookieProcessor, ProxyHandler, Request, build_opener
 
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, message_handler, type_subscription
@@ -105,6 +106,13 @@ async def check_http(_):
     assert '"count":0' in await asyncio.to_thread(
         fetch, Request(f"{url}/agents/cart/b/calls/Add", b'{"count":0}', headers)
     )
+    try:
+        await asyncio.to_thread(fetch, Request(f"{url}/agents/cart/b/calls/Add", b'{"count":0,"day":1}', headers))
+    except HTTPError as refusal:
+        problem = refusal.read().decode()
+    else:
+        problem = "accepted"
+    assert "day: the value is not of type" in problem, problem
     assert "event: done" in await asyncio.to_thread(fetch, f"{url}/agents/cart/b/jobs/j/events")
     process.terminate()
     await process.communicate()

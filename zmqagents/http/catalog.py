@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 from functools import cached_property
-from typing import Any
+from typing import Any, NoReturn
 
 from jsonschema_rs import Draft202012Validator, ValidationError
 
@@ -30,7 +30,7 @@ class ServedMessage:
     @cached_property
     def _validator(self) -> Draft202012Validator:
         try:
-            return Draft202012Validator(self.schemas.message, mask="the value", offline=True)
+            return Draft202012Validator(self.schemas.message, mask="the value", retriever=_refuse_retrieval)
         except ValidationError:  # a hand-written schema; the host validates in any case
             return Draft202012Validator({})
 
@@ -43,6 +43,11 @@ class ServedMessage:
             named = [*getattr(cause.kind, "unexpected", ())[:1], *filter(None, [getattr(cause.kind, "property", "")])]
             path = "".join(f"[{one}]" if isinstance(one, int) else f".{one}" for one in (*cause.instance_path, *named))
             raise invalid_field(path.removeprefix("."), cause.message) from None
+
+
+def _refuse_retrieval(uri: str) -> NoReturn:
+    """By default, the validator would read the file or URL that a ``$ref`` names."""
+    raise LookupError(f"{uri} is outside the schema")
 
 
 def _closed(schema: Schema) -> Schema:

@@ -1,0 +1,64 @@
+"""Interpreters with chosen versions of packages, and programs that run in them."""
+
+import contextlib
+import os
+import signal
+import subprocess
+from pathlib import Path
+
+from tests.cache import cached, cached_packages, uv
+from tests.integration.clusters import new_name
+from tests.integration.forwarders import clean_environment
+from tests.requirements import require_tool
+from tests.timeouts import DEADLINE_S
+from zmqagents.keys import make_key
+
+
+def base_python(version):
+    """An interpreter to create virtual environments from."""
+
+    def install(folder):
+        create = [require_tool("micromamba"), "create", "--yes", "--override-channels", "--channel=conda-forge"]
+        subprocess.run([*create, "--prefix", folder, f"python={version}"], check=True)
+
+    return cached(f"python-{version}", install) / "bin/python"
+
+
+def environment_with(version, resolution, requirements):
+    """An interpreter with these packages."""
+
+    def install_packages(folder, constraints):
+        uv("venv", "--allow-existing", "--python", base_python(version), folder)
+        options = ["--only-binary=:all:", "--resolution", resolution, "--constraint", constraints]
+        uv("pip", "install", "--python", folder, *options, *requirements)
+
+    return cached_packages(f"packages-{version}-{resolution}", requirements, install_packages) / "bin/python"
+
+
+def run_installed(python, wheel, tmp_path, arguments, state):
+    """As ``run_program``, with the wheel installed outside the interpreter's environment, which tests share."""
+    site = tmp_path / "site"
+    uv("pip", "install", "--python", python, "--no-deps", "--no-cache", "--target", site, wheel)
+    run_program(python, site, tmp_path, arguments, state)
+
+
+def run_program(python, site, tmp_path, arguments, state):
+    """Run a program of this folder. It must end by printing where in ``site`` it has imported zmqagents from."""
+    environment = clean_environment() | {
+        "PATH": os.pathsep.join([str(site / "bin"), str(python.parent)]),
+        "PYTHONPATH": str(site),
+        "ZMQAGENTS_CLUSTER": new_name(),
+        "ZMQAGENTS_CLUSTER_KEY": make_key(),
+        "ZMQAGENTS_LISTEN": "loopback",
+        "ZMQAGENTS_STATE": state,
+    }
+    command = [python, Path(__file__).with_name(arguments[0]), *arguments[1:]]
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
+    with subprocess.Popen(command, cwd=tmp_path, env=environment, start_new_session=True, **pipes) as smoke:
+        try:
+            output, log = smoke.communicate(timeout=3 * DEADLINE_S)
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(smoke.pid, signal.SIGKILL)
+    assert "Traceback" not in log, log
+    assert (smoke.returncode, output) == (0, str(site / "zmqagents/__init__.py")), log
