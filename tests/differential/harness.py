@@ -27,6 +27,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+import pytest
+
 from tests.differential.probe import Probe
 from tests.integration.clusters import new_cluster, within
 from tests.twins.records import MemoryRecordStore, RecordData
@@ -78,6 +80,8 @@ class Pattern:
     """What each logged model call reports. The responses of a hosted run must add up to that, with any failure."""
     is_killed: bool = False
     """Whether it belongs to the sample that also runs through SIGKILL."""
+    is_supported: bool = True
+    """Whether the installed version of the framework has the feature."""
 
     def __str__(self):
         return self.build.__name__
@@ -127,6 +131,8 @@ class Run:
 
 async def compare(pattern):
     """With ``send``, ``stream`` and ``submit``; then with ``submit`` and an attempt that is lost after each call."""
+    if not pattern.is_supported:
+        pytest.skip("needs a later version of the framework")
     expected = await run_unhosted(pattern)
     repeated = set()
     async with new_cluster() as cluster:

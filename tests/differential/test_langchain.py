@@ -2,6 +2,7 @@
 
 import sys
 from dataclasses import dataclass
+from importlib.metadata import version
 from typing import Annotated
 
 import pytest
@@ -23,6 +24,7 @@ from langchain.tools import ToolRuntime, tool
 from langchain_core.messages import ToolMessage
 from langchain_core.tools import InjectedToolCallId
 from langgraph.types import Command
+from packaging.version import Version
 from pydantic import BaseModel
 
 from tests.differential.graphs import USAGE, call, logged_tool, model, unhosted
@@ -154,7 +156,11 @@ def address_is_not_streamed(parts_by_turn):
     assert "@" not in repr(parts_by_turn)
 
 
-@patterns.add("I am ann@example.com", check_parts=address_is_not_streamed)
+@patterns.add(
+    "I am ann@example.com",
+    check_parts=address_is_not_streamed,
+    is_supported=Version(version("langchain")) >= Version("1.7"),
+)
 def redaction(probe):
     @tool
     async def contact():

@@ -9,6 +9,7 @@ from datetime import datetime, timedelta
 from pathlib import Path
 from zoneinfo import ZoneInfo
 
+import pydantic_ai
 import pytest
 from mcp.server.fastmcp import FastMCP
 from pydantic import BaseModel, Field
@@ -35,12 +36,10 @@ from pydantic_ai.capabilities import (
     Capability,
     HandleDeferredToolCalls,
     Hooks,
-    ModelFallback,
     ProcessEventStream,
     ProcessHistory,
-    RetryOnModelErrors,
 )
-from pydantic_ai.exceptions import ModelConnectionError, ModelHTTPError
+from pydantic_ai.exceptions import ModelHTTPError
 from pydantic_ai.mcp import MCPToolset
 from pydantic_ai.messages import ModelMessagesTypeAdapter, ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.fallback import FallbackModel
@@ -54,6 +53,11 @@ from zmqagents.conversations import File, InputRequest, TextDelta, TurnResponse
 from zmqagents.pydantic_ai import PydanticAIAdapter
 
 pytestmark = pytest.mark.integration
+
+# The lowest supported version lacks these.
+ModelConnectionError = getattr(pydantic_ai.exceptions, "ModelConnectionError", None)
+ModelFallback = getattr(pydantic_ai.capabilities, "ModelFallback", None)
+RetryOnModelErrors = getattr(pydantic_ai.capabilities, "RetryOnModelErrors", None)
 
 PNG = b"\x89PNG\xff"
 
@@ -365,7 +369,7 @@ def tool_puts_an_opaque_object_into_deps(probe):
     return Agent(model, tools=[log_in, tool(probe, "pay")], instructions=lambda ctx: ctx.deps.user)
 
 
-@patterns.add("Transfer")
+@patterns.add("Transfer", is_supported=hasattr(RunContext, "dequeue"))
 def tool_enqueues_messages(probe):
     async def check(ctx: RunContext) -> str:
         await probe.tool("check")
@@ -389,7 +393,7 @@ def model_loads_a_capability(probe):
     return Agent(model, capabilities=[refunds(probe)])
 
 
-@patterns.add("Refund")
+@patterns.add("Refund", is_supported=hasattr(RunContext, "load_capability"))
 def tool_loads_a_capability(probe):
     async def check(ctx: RunContext) -> str:
         await probe.tool("check")
@@ -416,7 +420,7 @@ class Verdict(BaseModel):
     approved: bool
 
 
-@patterns.add("Judge")
+@patterns.add("Judge", is_supported=hasattr(RunContext, "submit_output"))
 def tool_submits_the_output(probe):
     async def judge(ctx: RunContext) -> str:
         await probe.tool("judge")
@@ -648,7 +652,7 @@ def fallback_model_after_a_server_error(probe):
     return Agent(FallbackModel(first, backup_of(probe)), tools=[tool(probe, "pay")])
 
 
-@patterns.add("Pay")
+@patterns.add("Pay", is_supported=ModelConnectionError is not None)
 def fallback_model_after_a_broken_stream(probe):
     first = scripted(probe, Broken(ModelConnectionError("model", "reset")), "Paid.")
     return Agent(FallbackModel(first, backup_of(probe)), tools=[tool(probe, "pay")])
@@ -663,13 +667,13 @@ def fallback_model_rejects_a_response(probe):
     return Agent(model, tools=[tool(probe, "pay")])
 
 
-@patterns.add("Pay")
+@patterns.add("Pay", is_supported=ModelFallback is not None)
 def fallback_capability(probe):
     first = scripted(probe, ModelHTTPError(429, "model"), "Paid.")
     return Agent(first, tools=[tool(probe, "pay")], capabilities=[ModelFallback(backup_of(probe))])
 
 
-@patterns.add("Pay", check_parts=streams("Paid."))
+@patterns.add("Pay", check_parts=streams("Paid."), is_supported=ModelFallback is not None)
 def fallback_capability_in_a_run_that_streams(probe):
     async def watch(ctx, events):
         async for _ in events:
@@ -680,7 +684,7 @@ def fallback_capability_in_a_run_that_streams(probe):
     return Agent(first, tools=[tool(probe, "pay")], capabilities=capabilities, model_settings={"request_timeout": 600})
 
 
-@patterns.add("Pay", is_stream_stable=False)
+@patterns.add("Pay", is_stream_stable=False, is_supported=RetryOnModelErrors is not None)
 def retry_after_a_broken_stream(probe):
     def breaks_once(prompt, repeats):
         return call("pay") if repeats else Broken(ModelConnectionError("model", "reset"))
@@ -689,7 +693,7 @@ def retry_after_a_broken_stream(probe):
     return Agent(scripted(probe, breaks_once, "Done."), tools=[tool(probe, "pay")], capabilities=[retrying])
 
 
-@patterns.add("Pay")
+@patterns.add("Pay", is_supported="request_timeout" in pydantic_ai.ModelSettings.__annotations__)
 def fallback_after_a_request_timeout(probe):
     async def hang(messages, info):
         await asyncio.Event().wait()

@@ -99,7 +99,10 @@ class Gateway(BaseChatModel):
     """As ``ChatOpenAI`` with a ``base_url``, it reports the tokens of a stream only on request."""
 
     stream_usage: bool = False
-    _llm_type = "gateway"
+
+    @property
+    def _llm_type(self):
+        return "gateway"
 
     def _generate(self, *args, **options):
         return ChatResult(generations=[ChatGeneration(message=AIMessage("ok", usage_metadata=TOKENS))])
