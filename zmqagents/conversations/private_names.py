@@ -77,13 +77,13 @@ def require_names(distribution: str, names_by_owner: Mapping[Any, str]) -> None:
     its methods refer to.
     """
     missing = [
-        f"{owner.__name__}.{name}"
+        f"{getattr(owner, '__qualname__', owner.__name__)}.{name}"
         for owner, names in names_by_owner.items()
         for name in sorted(set(names.split()) - _names_of(owner))
     ]
     if missing:
         raise ImportError(
-            f"zmqagents doesn't work with {Versions(distribution).installed}, which has no"
+            f"zmqagents can't use {Versions(distribution).installed}, which has no"
             f" {', '.join(missing)}; {version_advice(distribution)}"
         )
 
