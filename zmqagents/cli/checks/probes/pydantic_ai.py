@@ -18,7 +18,7 @@ def _agent(shop: Shop) -> Agent:
 
 
 def _delegating(shop: Shop) -> Agent:
-    async def delegate() -> str:
+    async def delegate() -> object:
         return (await _agent(shop).run("Pay.")).output
 
     return Agent(TestModel(), tools=[delegate])
