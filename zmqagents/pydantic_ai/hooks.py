@@ -16,8 +16,8 @@ from pydantic_ai import RunContext
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
 from pydantic_ai.toolsets import AbstractToolset, WrapperToolset
 
+from zmqagents._variables import setting
 from zmqagents.conversations import TurnContext
-from zmqagents.conversations.objects import setting
 from zmqagents.pydantic_ai.outputs import hook_owners
 
 _LOG_ENTRY = {"replay_tool_hooks": True}

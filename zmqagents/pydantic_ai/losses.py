@@ -14,8 +14,8 @@ from typing import Any
 
 from pydantic_ai import RunContext
 
+from zmqagents._variables import setting
 from zmqagents.conversations import TurnContext, current_context
-from zmqagents.conversations.objects import setting
 from zmqagents.pydantic_ai.outputs import is_loaded, state_owners
 from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
 
