@@ -403,7 +403,7 @@ def tool_loads_a_capability(probe):
     return Agent(scripted(probe, call("check"), call("pay"), "Done."), tools=[check], capabilities=[refunds(probe)])
 
 
-@patterns.add("Refund")
+@patterns.add("Refund", is_supported=hasattr(RunContext, "unload_capability"))
 def tool_unloads_a_capability_for_good(probe):
     async def read_mail(ctx: RunContext) -> str:
         await probe.tool("read_mail")
