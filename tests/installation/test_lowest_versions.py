@@ -1,4 +1,4 @@
-"""The adapters' own tests, with every dependency at the lowest version that setup.cfg and the other packages admit."""
+"""The tests of the adapters and stores, with the lowest versions that setup.cfg and the other packages admit."""
 
 import os
 import subprocess
@@ -19,6 +19,7 @@ INDIRECT = [
 SUITES = {
     "differential": ["tests/differential"],
     "conversations": ["tests/integration/conversations"],
+    "stores": ["tests/contract/test_store.py", "tests/contract/test_store_records.py"],
     "others": [
         "tests/integration/frameworks/test_agent_framework.py",
         "tests/integration/frameworks/test_agentchat.py",
@@ -31,11 +32,12 @@ SUITES = {
 
 
 @pytest.mark.parametrize("suite", SUITES)
-def test_adapters_pass_their_tests(suite, tmp_path):
+def test_suite_passes(suite, tmp_path):
     requirements = [*declared_requirements(["test", "langgraph"], python_version=PYTHON), *INDIRECT]
     python = environment_with(PYTHON, "lowest-direct", requirements)
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     command = [python, "-m", "pytest", "-q", "--tb=short", "-p", "no:cacheprovider", "--basetemp", tmp_path]
+    command += ["-W", "ignore:unclosed <socket:ResourceWarning"]  # redis 5.0 leaks one when it fails to connect
     done = subprocess.run(
         [*command, *SUITES[suite]], cwd=ROOT, env=environment | {"PYTHONPATH": str(ROOT)}, check=False
     )
