@@ -134,7 +134,7 @@ STEPS = 10
 JOB_QUEUES = ("zmqagents-postgresql", "zmqagents-redis")
 STATEFUL_JOBS = {"postgresql": "jobs-postgresql", "sqlite": "zmqagents-job", "redis": "jobs-redis"}
 TURN_HOSTS = ("turns-pydantic-ai", "turns-langgraph")
-TOKEN_STREAMS = ("tokens-1", "tokens-50", "tokens-1000", "tokens-8000", "tokens-pydantic-ai")
+TOKEN_STREAMS = ("tokens-1", "tokens-50", "tokens-1000", "open-turns", "tokens-pydantic-ai")
 DISTANCE_S = 0.02  # a round trip to a database in another region
 
 _ON_UVLOOP = "zmqagents on PostgreSQL, uvloop"  # as the worker and the caller of Restate are
@@ -300,7 +300,7 @@ _ALL = (
     _token_streams("tokens-1", "a lone stream", 1),
     _token_streams("tokens-50", "50 streams", 50),
     _token_streams("tokens-1000", "1,000 streams", 1_000),
-    _token_streams("tokens-8000", "8,000 streams", 8_000),
+    _token_streams("open-turns", "turns without readers", 0),
     _token_streams("tokens-pydantic-ai", "Pydantic AI, hosted", 50, "pydantic_ai"),
     Contender(
         "pydantic-ai",

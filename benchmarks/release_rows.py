@@ -99,10 +99,10 @@ RELEASE_ROWS = (
     ),
     Row(
         "gc-pause",
-        f"a worker's longest garbage collection with 8,000 open turns, beside release {LATEST}",
+        f"a worker's longest garbage collection with {token_measures.OPEN_TURNS:,} open turns, beside release {LATEST}",
         "ms",
         LESS,
-        ("tokens-8000", f"tokens-8000-{LATEST}"),
+        ("open-turns", f"open-turns-{LATEST}"),
         token_measures.longest_pause,
         most_rounds=3,
     ),

@@ -12,6 +12,8 @@ from .wire import BenchError
 
 TOKENS_PER_S = 1_000  # of all streams together
 MIN_PAUSE_S = 0.05  # the mean between two tokens of one stream
+OPEN_TURNS = 8_000
+START_TURNS_S = 600.0  # to start them all, which can take minutes on a busy machine
 QUICK_STREAMS = 20  # opening a thousand takes seconds, which a quick run doesn't spend
 
 
@@ -37,13 +39,21 @@ async def cpu_per_token(stage: Stage, seconds: float) -> Sample:
 
 
 async def longest_pause(stage: Stage, seconds: float) -> Sample:
-    """Milliseconds of the worker's longest garbage collection, while all turns start, stream and end."""
-    sides = [*stage.servers, *stage.gateways]
-    for side in sides:
-        await side.ask("time_pauses")
-    await cpu_per_token(stage, seconds)
-    worker, server = [await side.ask("pauses") for side in sides]
-    return Sample(worker.pop("longest ms"), worker | {f"server's {name}": value for name, value in server.items()})
+    """Milliseconds of the worker's longest garbage collection, while turns start, produce tokens and end.
+
+    Nobody reads them: on a busy machine, so many readers would keep further turns from starting.
+    """
+    [worker] = stage.servers
+    count = OPEN_TURNS if seconds >= 1 else QUICK_STREAMS
+    await worker.ask("time_pauses")
+    await stage.caller.ask("start_turns", START_TURNS_S, count=count)
+    await worker.ask("await_open", count=count)
+    await worker.ask("flow", every_s=seconds)
+    await asyncio.sleep(seconds)
+    await worker.ask("finish")
+    await worker.ask("await_open", count=0)
+    pauses = await worker.ask("pauses")
+    return Sample(pauses.pop("longest ms"), pauses)
 
 
 async def delay_of_tokens(stage: Stage, seconds: float) -> Sample:

@@ -44,10 +44,16 @@ class Model:
         self._flowing = asyncio.Event()
         self._finished = asyncio.Event()
         self._every_s = 0.0
+        self._open = 0
 
     def commands(self) -> dict[str, Command]:
         """For the side that runs it."""
-        return {"flow": self.flow, "finish": self.finish}
+        return {"flow": self.flow, "finish": self.finish, "await_open": self.await_open}
+
+    async def await_open(self, count: int) -> None:
+        """Return once exactly so many responses are open."""
+        while self._open != count:  # noqa: ASYNC110 - an event would add to the cost of each response
+            await asyncio.sleep(0.05)
 
     async def flow(self, every_s: float) -> None:
         """Let each open response produce tokens, with this mean pause."""
@@ -63,6 +69,7 @@ class Model:
     async def tokens(self) -> AsyncIterator[str]:
         """One response."""
         flowing, finished = self._flowing, self._finished
+        self._open += 1
         yield f"@{_now_us()} "
         await flowing.wait()
         pause_s = random.random() * self._every_s  # the responses are out of step
@@ -70,6 +77,7 @@ class Model:
             await asyncio.sleep(pause_s)
             yield f"@{_now_us()} "
             pause_s = random.uniform(0.5, 1.5) * self._every_s
+        self._open -= 1
 
     def pydantic_agent(self) -> Any:
         """An agent of Pydantic AI on this model."""
@@ -109,7 +117,7 @@ class TokenReader(Caller):
     def commands(self) -> dict[str, Command]:
         """See Side."""
         own: dict[str, Command] = {"open_streams": self.open_streams, "delays": self.delays, "ends": self.ends}
-        return super().commands() | own
+        return super().commands() | own | {"start_turns": self.start_turns}
 
     async def start(self, address: Address) -> Address:
         """See Side."""
@@ -117,6 +125,17 @@ class TokenReader(Caller):
         self._delays_us: list[int] = []
         self._readers: list[asyncio.Task[bool]] = []
         return address
+
+    async def start_turns(self, count: int) -> None:
+        """Start turns that nobody reads."""
+
+        async def start_some(numbers: range) -> None:
+            reader, writer = await asyncio.open_connection(LOCALHOST, self._port)
+            for _ in numbers:
+                await _submit_turn(reader, writer)
+            writer.close()
+
+        await asyncio.gather(*(start_some(range(first, count, REQUESTS_AT_ONCE)) for first in range(REQUESTS_AT_ONCE)))
 
     async def open_streams(self, count: int) -> None:
         """Start turns, and return once each has delivered its first token."""
@@ -148,18 +167,13 @@ class TokenReader(Caller):
         return complete
 
     async def _request_turn(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        name = uuid.uuid4().hex
         if self.options.get("unhosted"):
+            name = uuid.uuid4().hex
             message = {"id": name, "role": "user", "parts": [{"type": "text", "text": "Hello"}]}
             body = {"trigger": "submit-message", "id": name, "messages": [message]}
             writer.write(_request("POST", OWN_PATH, "close", body))
             return
-        turn = f"/conversations/{NAME}/{name}/turns/1"
-        writer.write(_request("PUT", turn, "keep-alive", {"text": "Hello"}))
-        head = await reader.readuntil(b"\r\n\r\n")
-        content = await reader.readexactly(int(re.findall(rb"content-length: (\d+)", head)[0]))
-        if int(head.split()[1]) != 202:
-            raise BenchError(content.decode())
+        turn = await _submit_turn(reader, writer)
         writer.write(_request("GET", f"{turn}/events", "close"))
 
     async def _read(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
@@ -176,6 +190,17 @@ class TokenReader(Caller):
         now_us, tokens = _now_us(), _TOKEN.findall(chunk)
         self._delays_us += [now_us - int(emitted_us) for emitted_us in tokens]
         return len(tokens)
+
+
+async def _submit_turn(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> str:
+    """Start a conversation, and return the path of its turn."""
+    turn = f"/conversations/{NAME}/{uuid.uuid4().hex}/turns/1"
+    writer.write(_request("PUT", turn, "keep-alive", {"text": "Hello"}))
+    head = await reader.readuntil(b"\r\n\r\n")
+    content = await reader.readexactly(int(re.findall(rb"content-length: (\d+)", head)[0]))
+    if int(head.split()[1]) != 202:
+        raise BenchError(content.decode())
+    return turn
 
 
 def _request(method: str, path: str, connection: str, body: Any = None) -> bytes:

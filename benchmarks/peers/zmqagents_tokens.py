@@ -66,10 +66,6 @@ class TokenHost(Server):
 class TokenGateway(WebServer):
     """The web server, which has no store."""
 
-    def commands(self) -> dict[str, Command]:
-        """See Side."""
-        return super().commands() | PauseTimer().commands()
-
     async def create_app(self, address: Address) -> ASGIApp:
         """See WebServer."""
         runtime = await self._stack.enter_async_context(make_runtime({}, address))
