@@ -120,7 +120,8 @@ class Client:
     def _send(self, statement: Statement) -> None:
         types, values = zip(*statement.parameters, strict=True) if statement.parameters else ((), ())
         formats = [Format.BINARY] * len(values)
-        self._libpq.send_query_params(statement.text.encode(), values, types, formats, Format.BINARY)
+        # psycopg 3.1 takes the values only as a list.
+        self._libpq.send_query_params(statement.text.encode(), list(values), types, formats, Format.BINARY)
 
     def _rows(self, result: PGresult) -> list[Any]:
         if not result.ntuples:
