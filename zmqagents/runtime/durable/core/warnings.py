@@ -98,6 +98,8 @@ class Doubt(Enum):
     def about(self, name: str, place: str) -> JobWarning:
         """``name`` is that of a step or a key, and ``place`` a line of the application, if that is known."""
         name = abridged(name, 2 * MAX_NAME_CHARS if self is Doubt.LOST_TOOL_CHANGE else MAX_NAME_CHARS)
+        if self is Doubt.LOST_TOOL_CHANGE:  # its place is in the framework, and the same for different losses
+            place = ""
         # The items of a loop, whose names differ, would crowd out all else.
         subject = f"{self.name} {place or name}"
         return JobWarning(subject, self.value.format(name) + (f" ({place})" if place else ""))

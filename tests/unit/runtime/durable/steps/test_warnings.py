@@ -35,6 +35,7 @@ from zmqagents import (
 )
 from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.execution import digests, identities, replay
+from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
 from zmqagents.testing import AgentCluster, ReplayWarning
 
 
@@ -284,6 +285,14 @@ async def test_timer_of_a_slow_store_gets_no_warning(host, data):
 
 
 # -- the mechanism
+
+
+async def test_different_losses_of_tools_do_not_hide_each_other(host):
+    async def replaying(_):
+        for text in ("a hook was skipped", "a state was lost", "a hook was skipped"):
+            warn_of_tool_change(text)
+
+    assert await warnings_of(await host.submit(script(replaying), ACTOR)) == ("a hook was skipped", "a state was lost")
 
 
 async def test_warnings_are_bounded(host):
