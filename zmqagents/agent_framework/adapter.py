@@ -23,6 +23,7 @@ from agent_framework import (
 )
 from pydantic import BaseModel
 
+from zmqagents._variables import setting
 from zmqagents.agent_framework import checkpoints, steps
 from zmqagents.agent_framework.answers import as_type, check_speaks_as_user, expected_type
 from zmqagents.agent_framework.compat import MCPTool
@@ -34,7 +35,7 @@ from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.adapter import Adapter, Resource, TurnResult
 from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.messages import File, InputRequest, TurnInput, TurnResponse
-from zmqagents.conversations.objects import copied, setting
+from zmqagents.conversations.objects import copied
 
 logger = logging.getLogger("zmqagents")
 

@@ -26,12 +26,12 @@ from agent_framework import (
     WorkflowEvent,
 )
 
+from zmqagents._variables import setting
 from zmqagents.agent_framework import checkpoints
 from zmqagents.agent_framework.compat import intercept
 from zmqagents.agent_framework.effects import UNSTORABLE, Holder, StepEffects, dump_record, load_record
 from zmqagents.agent_framework.unfinished import warning_of_repeats
 from zmqagents.conversations.context import TurnContext
-from zmqagents.conversations.objects import setting
 
 path = ContextVar("zmqagents_executor", default="")
 """The ids of the running executors, from the outermost. It tells apart the steps of concurrent agents."""

@@ -21,6 +21,7 @@ from agent_framework import (
 )
 from agent_framework.exceptions import UserInputRequiredException
 
+from zmqagents._variables import iterate_with, setting
 from zmqagents.agent_framework import checkpoints, executors, guardrails
 from zmqagents.agent_framework.compat import REJECTION, _tools, intercept, named_arguments
 from zmqagents.agent_framework.contents import agents_in_tool, workflows_with_history
@@ -30,7 +31,6 @@ from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.messages import ToolCall, ToolResult, Usage, shows_dialogue, unstreamed_message
 from zmqagents.conversations.model_streams import may_require_stream, warn_of_missing_usage
-from zmqagents.conversations.objects import iterate_with, setting
 from zmqagents.conversations.turn import digest_of
 
 _is_in_call = ContextVar("zmqagents_in_chat_call", default=False)

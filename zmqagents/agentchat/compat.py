@@ -26,6 +26,7 @@ from autogen_core.code_executor import CodeExecutor
 from autogen_core.tools import BaseTool, FunctionTool, StaticWorkbench, Workbench
 
 from zmqagents._tasks import create_task
+from zmqagents._variables import setting
 from zmqagents.agentchat.internals import (
     BaseGroupChatManager,
     ChatAgentContainer,
@@ -36,7 +37,7 @@ from zmqagents.agentchat.internals import (
 )
 from zmqagents.conversations.adapter import Resource
 from zmqagents.conversations.context import current_context
-from zmqagents.conversations.objects import is_in_factory, referenced_by, setting
+from zmqagents.conversations.objects import is_in_factory, referenced_by
 from zmqagents.conversations.turn import TurnToken
 from zmqagents.runtime.autogen_compat import argument_of, patch
 from zmqagents.runtime.events.storage import current_step

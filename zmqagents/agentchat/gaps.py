@@ -23,10 +23,11 @@ from autogen_agentchat.teams import BaseGroupChat, Swarm
 from autogen_core import AgentId
 from autogen_core.model_context import ChatCompletionContext, ChatCompletionContextState
 
+from zmqagents._variables import setting
 from zmqagents.agentchat.compat import Participant, is_shipped
 from zmqagents.agentchat.images import undecoded
 from zmqagents.agentchat.internals import GraphFlowManager, SelectorGroupChatManager
-from zmqagents.conversations.objects import copied, setting
+from zmqagents.conversations.objects import copied
 from zmqagents.runtime.autogen_compat import patch
 
 OCCUPANCY = "_zmqagents_occupancy"

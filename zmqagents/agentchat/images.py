@@ -18,8 +18,8 @@ from typing import Any
 import PIL.Image
 from autogen_core import Image
 
+from zmqagents._variables import setting
 from zmqagents.conversations.messages import File
-from zmqagents.conversations.objects import setting
 
 _PORTABLE_FORMATS = ("GIF", "JPEG", "MPO", "PNG", "WEBP")  # all providers take these; MPO is the JPEG of many phones
 

@@ -17,11 +17,11 @@ from typing import Any
 from autogen_agentchat.agents import AssistantAgent
 from autogen_core.models import ChatCompletionClient, CreateResult
 
+from zmqagents._variables import iterate_with, setting
 from zmqagents.agentchat.compat import is_shipped, lease, speaker, team_of
 from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.messages import Usage
 from zmqagents.conversations.model_streams import warn_of_missing_usage
-from zmqagents.conversations.objects import iterate_with, setting
 from zmqagents.conversations.turn import digest_of
 from zmqagents.runtime.autogen_compat import patch
 

@@ -22,7 +22,7 @@ from typing import Any, Literal, TypeVar
 from autogen_core import CancellationToken
 
 from zmqagents._awaiting import must_be_awaited
-from zmqagents._tasks import create_task
+from zmqagents._tasks import create_task, try_set_result
 from zmqagents.conversations.messages import (
     CustomEvent,
     Decision,
@@ -303,8 +303,7 @@ class TurnContext:
                     self.decline(step.why_declined)
 
         def end(_: object) -> None:
-            if not is_replayed.done():
-                is_replayed.set_result(True)
+            try_set_result(is_replayed, True)
 
         task = create_task(self.step(name, wait_for_block, dump=dump, load=load, usage=usage, key=key, is_tool=False))
         task.add_done_callback(end)

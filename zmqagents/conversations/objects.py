@@ -11,7 +11,7 @@ from functools import partial
 from types import NoneType
 from typing import Any
 
-from zmqagents._variables import iterate_with, setting  # noqa: F401
+from zmqagents._variables import setting
 from zmqagents.runtime.context import acting_as
 from zmqagents.runtime.serialization.state import JsonList
 

@@ -19,7 +19,7 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from zmqagents._logging import get_logger
-from zmqagents._tasks import create_task
+from zmqagents._tasks import create_task, try_set_exception, try_set_result
 from zmqagents.errors import RuntimeNotStartedError
 from zmqagents.http.problems import ProblemError
 from zmqagents.runtime.durable.jobs.client import until
@@ -116,12 +116,10 @@ class _Transmission:
             self._fail(error)
 
     def _end(self, last: bytes | None) -> None:
-        if not self._outcome.done():
-            self._outcome.set_result(last)
+        try_set_result(self._outcome, last)
 
     def _fail(self, error: BaseException) -> None:
-        if not self._outcome.done():
-            self._outcome.set_exception(error)
+        try_set_exception(self._outcome, error)
 
     async def _send_events(self, events: AsyncGenerator[bytes, None]) -> None:
         async with aclosing(events):

@@ -22,9 +22,9 @@ from langgraph.errors import GraphBubbleUp, ParentCommand
 from langgraph.graph.message import add_messages
 from langgraph.types import Command
 
+from zmqagents._variables import setting
 from zmqagents.conversations import TurnContext
 from zmqagents.conversations.messages import TurnPart
-from zmqagents.conversations.objects import setting
 from zmqagents.langgraph.blobs import Blob
 from zmqagents.langgraph.internals import CHECKPOINTER, SEND, TASK_NODE, TASK_PATH, TASK_SUPERSTEP
 from zmqagents.langgraph.saver import TurnSaver

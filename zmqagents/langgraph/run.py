@@ -24,9 +24,9 @@ from langgraph.pregel import Pregel
 from langgraph.pregel.protocol import StreamProtocol
 from langgraph.runtime import Runtime
 
+from zmqagents._variables import setting
 from zmqagents.conversations import ToolCall, ToolResult, TurnContext
 from zmqagents.conversations.messages import shows_dialogue
-from zmqagents.conversations.objects import setting
 from zmqagents.langgraph import internals, legacy
 from zmqagents.langgraph.context import ContextLog
 from zmqagents.langgraph.entries import Entry, in_force, invalid_answers

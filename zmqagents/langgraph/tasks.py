@@ -18,8 +18,8 @@ from uuid import UUID
 from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.pregel import Pregel
 
+from zmqagents._variables import setting
 from zmqagents.conversations.messages import TextDelta, TurnPart
-from zmqagents.conversations.objects import setting
 from zmqagents.conversations.turn import digest_of
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.branches import RunTree, is_spawned_by_application

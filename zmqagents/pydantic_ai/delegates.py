@@ -15,6 +15,7 @@ from typing import Any
 
 from pydantic_ai.messages import ModelMessage, ModelRequest, ModelResponse, ToolCallPart, ToolReturnPart
 
+from zmqagents._variables import setting
 from zmqagents.conversations import ToolResult, TurnContext
 
 MAX_RESULT_CHARS = 20_000  # the call's step has all of it
@@ -25,11 +26,8 @@ _enclosing_id: ContextVar[str] = ContextVar("zmqagents_pydantic_ai_enclosing_cal
 @contextmanager
 def within(call: ToolCallPart) -> Iterator[None]:
     """Surrounds a tool of the hosted agent itself."""
-    previous = _enclosing_id.set(call.tool_call_id)
-    try:
+    with setting(_enclosing_id, call.tool_call_id):
         yield
-    finally:
-        _enclosing_id.reset(previous)
 
 
 async def log_call(turn: TurnContext, call: ToolCallPart, result: ToolResult) -> None:

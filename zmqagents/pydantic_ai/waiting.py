@@ -11,6 +11,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
+from zmqagents._variables import setting
 from zmqagents.conversations import TurnContext
 from zmqagents.runtime.events.storage import step_prefix
 
@@ -59,8 +60,5 @@ async def _watched(function: Callable[[], Awaitable[T]]) -> tuple[T, bool]:
         has_steps = True
         return prefix()
 
-    previous = step_prefix.set(read_prefix)
-    try:
+    with setting(step_prefix, read_prefix):
         return await function(), has_steps
-    finally:
-        step_prefix.reset(previous)

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextvars import ContextVar
 from typing import Any
 
+from zmqagents._variables import setting
 from zmqagents.conversations.replay.recorded import Path
 from zmqagents.conversations.turn import digest_of
 from zmqagents.runtime.durable.jobs import steps
@@ -88,11 +89,8 @@ class FunctionJournal(TurnJournal):
     async def step(self, path: Path, function: Callable[[], Awaitable[Any]], **options: bool) -> Any:
         async def run() -> Any:
             discards: list[bool] = []
-            previous = _discards.set(discards)
-            try:
+            with setting(_discards, discards):
                 record = await function()
-            finally:
-                _discards.reset(previous)
             if discards:
                 raise _DiscardedError
             return record
