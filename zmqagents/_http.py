@@ -13,6 +13,7 @@ import json
 from collections.abc import Callable, Mapping
 from http import HTTPStatus
 
+from zmqagents._tasks import cancel_and_wait
 from zmqagents.errors import ConfigError
 
 _REQUEST_BYTES = 8_192  # what web servers commonly take
@@ -57,9 +58,7 @@ class HttpServer:
         """Stop listening, and cancel running requests."""
         if self._server is not None:
             self._server.close()
-            for task in self._serving:
-                task.cancel()
-            await asyncio.gather(*self._serving, return_exceptions=True)
+            await cancel_and_wait(*self._serving)
             await self._server.wait_closed()
 
     async def _connected(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

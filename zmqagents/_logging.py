@@ -32,11 +32,13 @@ def protect_loggers(*names: str) -> None:
         logging.getLogger(name).addFilter(_make_foreign_harmless)
 
 
-def log_to_stderr(line_format: str) -> None:
+def log_to_stderr(line_format: str, *, verbose: bool = False) -> None:
     """For a process of our own. As ``logging.basicConfig``, but the records of all loggers stay one line."""
     handler = logging.StreamHandler()
     handler.addFilter(lambda record: _make_foreign_harmless(record) and _make_harmless(record))
     logging.basicConfig(format=line_format, handlers=[handler])
+    if verbose:
+        logging.getLogger("zmqagents").setLevel(logging.INFO)
 
 
 def _make_foreign_harmless(record: logging.LogRecord) -> bool:

@@ -53,6 +53,13 @@ def create_task(
     return task
 
 
+async def cancel_and_wait(*tasks: asyncio.Task[Any]) -> list[Any]:
+    """Cancel the tasks, and return their results and exceptions once all have ended."""
+    for task in tasks:
+        task.cancel()
+    return await asyncio.gather(*tasks, return_exceptions=True)
+
+
 def try_set_result(future: asyncio.Future[T] | None, result: T) -> None:
     """Complete the future, unless its waiter was cancelled or another outcome came first."""
     if future is not None and not future.done():

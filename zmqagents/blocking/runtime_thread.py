@@ -11,7 +11,7 @@ from contextlib import closing
 from multiprocessing.util import Finalize
 from typing import Any, TypeVar
 
-from zmqagents._tasks import Exit, catch_exit, result_or_exit
+from zmqagents._tasks import Exit, cancel_and_wait, catch_exit, result_or_exit
 from zmqagents.errors import ForkedProcessError, RuntimeNotStartedError
 from zmqagents.runtime.cluster.process import require_native_threads, this_process
 from zmqagents.runtime.runtime import ZmqAgentRuntime
@@ -125,9 +125,7 @@ def _wait_for(future: Future[Any]) -> None:
 
 async def _cancel_other_tasks() -> None:
     tasks = asyncio.all_tasks() - {asyncio.current_task()}
-    for task in tasks:
-        task.cancel()
-    await asyncio.gather(*tasks, return_exceptions=True)
+    await cancel_and_wait(*tasks)
 
 
 def _close_all() -> None:

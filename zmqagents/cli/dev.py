@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import logging
 import shlex
 import signal
 import socket
@@ -31,9 +30,7 @@ from zmqagents.state.urls import url_of
 
 def develop(setup: str, bind: str, app_dir: Path, env_file: Path | None, user: str | None, *, verbose: bool) -> None:
     """Run until SIGINT or SIGTERM. Raises typer.Exit if it can't."""
-    log_to_stderr("%(asctime)s %(levelname)s %(message)s")
-    if verbose:
-        logging.getLogger("zmqagents").setLevel(logging.INFO)
+    log_to_stderr("%(asctime)s %(levelname)s %(message)s", verbose=verbose)
     try:
         parse_reference(setup)
         host, port = split_bind(bind, DEFAULT_BIND)

@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 import socket
 import sys
@@ -89,9 +88,7 @@ class ServeOptions:
 
 def serve_agents(options: ServeOptions, target: Target, *, verbose: bool) -> None:
     """Run until SIGINT or SIGTERM. Raises typer.Exit if it can't."""
-    log_to_stderr("%(asctime)s %(levelname)s %(message)s")
-    if verbose:
-        logging.getLogger("zmqagents").setLevel(logging.INFO)
+    log_to_stderr("%(asctime)s %(levelname)s %(message)s", verbose=verbose)
     try:
         with importing_extra("http"):
             from zmqagents.http.server import run

@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from zmqagents._logging import get_logger
 from zmqagents._platform.threads import resolve_tcp
-from zmqagents._tasks import create_task
+from zmqagents._tasks import cancel_and_wait, create_task
 from zmqagents.discovery.base import Advertisement, DiscoveredPeer, Found
 from zmqagents.endpoints import Endpoint, ip_or_none, parse_endpoint
 from zmqagents.errors import ConfigError
@@ -114,9 +114,7 @@ class StaticDiscovery:
         """Stop the lookups."""
         self._stopped = True
         self._looked_up.set()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
     def close_now(self) -> None:
         """Does nothing: there are only tasks."""

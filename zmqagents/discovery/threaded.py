@@ -23,6 +23,7 @@ from typing import Any
 
 from zmqagents._logging import get_logger
 from zmqagents._platform.forking import close_in_children
+from zmqagents._tasks import cancel_and_wait
 from zmqagents.discovery.base import Advertisement, DiscoveredPeer, Finder, Found
 
 _log = get_logger(__name__)
@@ -178,9 +179,7 @@ class _Thread(threading.Thread):
         finally:
             await self._finder.stop()
             rest = asyncio.all_tasks() - {self._main}
-            for task in rest:
-                task.cancel()
-            await asyncio.gather(*rest, return_exceptions=True)
+            await cancel_and_wait(*rest)
 
     def _notify(self, event: Callable[..., None], *arguments: object) -> None:
         owner = self._owner()

@@ -16,7 +16,7 @@ from autogen_ext.runtimes.grpc.protos.agent_worker_pb2 import Message, RpcReques
 from google.protobuf.message import DecodeError
 
 from zmqagents._logging import get_logger
-from zmqagents._tasks import create_task, raise_if_interrupted, try_set_exception
+from zmqagents._tasks import cancel_and_wait, create_task, raise_if_interrupted, try_set_exception
 from zmqagents.errors import (
     BackpressureError,
     CallTimeoutError,
@@ -258,9 +258,7 @@ class GrpcWorker:
         try:
             await asyncio.wait({*tasks, end}, return_when=asyncio.FIRST_COMPLETED)
         finally:
-            for task in tasks:
-                task.cancel()
-            outcomes = await asyncio.gather(*tasks, return_exceptions=True)
+            outcomes = await cancel_and_wait(*tasks)
         if isinstance(outcomes[0], DecodeError):
             raise outcomes[0]
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import gc
 import inspect
-import logging
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
@@ -50,7 +49,10 @@ async def serve(
             await stack.enter_async_context(result)
         else:
             raise ConfigError(f"{launch.application.setup} must be a coroutine function: async def setup(runtime)")
-        _configure_logging(verbose=launch.application.verbose)
+        # After the set-up, so that the application's own configuration wins.
+        log_to_stderr(
+            "%(asctime)s %(levelname)s [%(process)d] %(name)s: %(message)s", verbose=launch.application.verbose
+        )
         if recorder is not None:
             recorder.finish(_inventory_of(runtime))
             if not launch.application.verbose:
@@ -68,13 +70,6 @@ def _inventory_of(runtime: ZmqAgentRuntime) -> Inventory:
     names = {cls.hosting.name for cls in classes if cls is not None and issubclass(cls, ConversationAgent)} - {""}
     their_types = {type_of(name) for name in names for type_of in (agent_type, conversation_type)}
     return Inventory(tuple(sorted(runtime._lifecycle.hosted_types - their_types)), tuple(sorted(names)))  # noqa: SLF001
-
-
-def _configure_logging(*, verbose: bool) -> None:
-    """Called after the set-up, so that the application's own configuration wins."""
-    log_to_stderr("%(asctime)s %(levelname)s [%(process)d] %(name)s: %(message)s")
-    if verbose:
-        logger.setLevel(logging.INFO)
 
 
 class _Worker:

@@ -10,6 +10,8 @@ from functools import partial
 from queue import SimpleQueue
 from typing import Any, TypeAlias, TypeVar
 
+from zmqagents._tasks import try_set_exception, try_set_result
+
 T = TypeVar("T")
 _Call: TypeAlias = tuple[Callable[[], Any], "asyncio.Future[Any]"]
 
@@ -50,14 +52,9 @@ class SqliteThread:
             return True
         resolve: Callable[[], None]
         try:
-            resolve = partial(future.set_result, function())
+            resolve = partial(try_set_result, future, function())
         except BaseException as error:  # noqa: BLE001 - raised in the caller
-            resolve = partial(future.set_exception, error)
+            resolve = partial(try_set_exception, future, error)
         with suppress(RuntimeError):  # the event loop has closed
-            future.get_loop().call_soon_threadsafe(_resolve_unless_done, future, resolve)
+            future.get_loop().call_soon_threadsafe(resolve)
         return True
-
-
-def _resolve_unless_done(future: asyncio.Future[Any], resolve: Callable[[], None]) -> None:
-    if not future.done():
-        resolve()

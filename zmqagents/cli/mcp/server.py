@@ -6,7 +6,6 @@ differently, and agree on the protocol's JSON. Types are checked against SDK 1.
 
 from __future__ import annotations
 
-import asyncio
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
@@ -20,7 +19,7 @@ from mcp.server import NotificationOptions, Server
 from mcp.server.stdio import stdio_server
 
 from zmqagents._platform.threads import in_daemon_thread
-from zmqagents._tasks import create_task
+from zmqagents._tasks import cancel_and_wait, create_task
 from zmqagents._version import __version__
 from zmqagents.cli.mcp.catalog import ToolCatalog, UnknownToolError
 from zmqagents.cli.session import CommandError
@@ -51,8 +50,7 @@ class ToolServer:
             try:
                 await server.run(incoming, outgoing, options)
             finally:
-                watching.cancel()
-                await asyncio.gather(watching, return_exceptions=True)
+                await cancel_and_wait(watching)
         if self._line_too_long:
             raise CommandError(f"a request is over the limit of {DEFAULT_MESSAGE_BYTES:,} bytes (max_message_bytes)")
 

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple, TypeAlias
 
 from msgspec import Struct, field
 
-from zmqagents._tasks import create_task, raise_if_interrupted
+from zmqagents._tasks import cancel_and_wait, create_task, raise_if_interrupted
 from zmqagents.driver import Driver
 from zmqagents.errors import MessageTooLargeError, RuntimeNotStartedError
 from zmqagents.protocol.wire.frames import MessagePayload
@@ -272,8 +272,7 @@ class StartupQueue:
         task = self._task
         self._task = None
         if task is not None:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
+            await cancel_and_wait(task)
         while self._waiting:
             self._waiting.popleft().refuse(reason)
         self._has_capacity.set()

@@ -67,10 +67,7 @@ class ContextShutdown:
         self._context.term()
         self._admission.join()
         with contextlib.suppress(RuntimeError):  # the event loop was closed meanwhile: nobody waits
-            self._loop.call_soon_threadsafe(self._finish)
-
-    def _finish(self) -> None:
-        try_set_result(self._done, None)
+            self._loop.call_soon_threadsafe(try_set_result, self._done, None)
 
 
 def flush(context: zmq.Context[zmq.Socket[bytes]], connections: Sequence[GetConnection], timeout_s: float) -> bool:

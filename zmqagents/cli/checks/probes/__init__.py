@@ -88,9 +88,8 @@ async def _run_turns(package: str) -> ProbeReport:
     try:
         import_module(f"zmqagents.{package}")
     except Exception as error:  # noqa: BLE001 - an unknown version may raise anything
-        return ProbeReport(
-            [_summary(error.__cause__ or error)], is_refused=True
-        )  # without the hint to install the extra
+        # Its cause lacks the hint to install the extra, which wouldn't help.
+        return ProbeReport([_summary(error.__cause__ or error)], is_refused=True)
     turns = import_module(f"{__name__}.{package}").TURNS
     failed_turns: dict[str, list[str]] = {}  # by problem, since one fault often breaks several turns
     async with ZmqAgentRuntime(cluster=uuid.uuid4().hex, discovery="none", state="sqlite:state.db") as runtime:

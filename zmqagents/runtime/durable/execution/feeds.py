@@ -208,14 +208,11 @@ class Subscription:
             unread.ended = batch.ended
         else:
             self._batches.append(batch)
-        self._wake()
+        try_set_result(self._arrival, None)
 
     def end(self) -> None:
         """No more will arrive."""
         self._has_ended = True
-        self._wake()
-
-    def _wake(self) -> None:
         try_set_result(self._arrival, None)
 
 
