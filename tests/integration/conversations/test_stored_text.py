@@ -71,7 +71,10 @@ def call_chunk(arguments, **first):
 
 class ChatModel(BaseChatModel):
     size: int
-    _llm_type = "fake"
+
+    @property
+    def _llm_type(self):
+        return "fake"
 
     def bind_tools(self, *_, **__):
         return self
