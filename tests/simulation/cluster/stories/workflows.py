@@ -99,7 +99,10 @@ async def _expect_success(user, job, order):
 
 
 def _check_released(user, job):
-    error = user.oracle.job(job.agent, job.id).error
+    if (stored := user.oracle.job(job.agent, job.id)) is None:
+        user.oracle.check(False, "cancelled job is lost", job.id)
+        return
+    error = stored.error
     has_reserved = "reserve" in user.world.returned[job.id]
     has_released = bool(user.world.finished[f"{job.id} release"])
     is_reported = "before it had reached" in (error or "")
