@@ -78,7 +78,7 @@ _MEANINGS: tuple[tuple[Any, str, str], ...] = (
         errors.QuestionChangedError,
         "invalid-answer",
         (
-            "the question keeps changing, so the answer was not applied; answer again to see the current one. To fix"
+            "the question keeps changing, so the answer was not applied; repeat it to see the current one. To fix"
             " the graph, compute what varies in an earlier node or in a @task, or pass bind_answers=False to host()"
         ),
     ),

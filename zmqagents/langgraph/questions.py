@@ -80,11 +80,11 @@ class Questions:
             f"{self._changed_scope or missed[0]['scope']!r} has passed another value to interrupt() than was answered,"
             f" {count} times in a row: {REMEDY}"
             + (
-                ", or pass bind_answers=False to host()"
+                ", or pass bind_answers=False to host(), which applies an answer whatever the value is"
                 if self._changed_scope
-                else " (bind_answers=False doesn't apply to concurrent branches)"
+                else " (bind_answers=False doesn't apply in a node's own tasks and threads)"
             )
-            + ". Answer again to see the current value"
+            + ". Repeat the answer to see the current value"
         )
 
     def configurable_for(

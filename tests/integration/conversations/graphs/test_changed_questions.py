@@ -183,7 +183,7 @@ async def test_unchanged_concurrent_questions_that_overtake_each_other_fail_noth
 async def test_changing_questions_of_concurrent_branches_get_no_answer_and_fail(hosted, bind_answers):
     desk = Desk()
     chat = await hosted(desk.graph("gather"), bind_answers=bind_answers)
-    with pytest.raises(QuestionChangedError, match=r"@task.*concurrent branches"):
+    with pytest.raises(QuestionChangedError, match=r"@task.*own tasks and threads"):
         await finished(chat, await chat.send("Go."), item_of)
     assert not desk.answers
 
