@@ -131,7 +131,7 @@ def _is_alive(process):
 def run(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(os, "environ", dict(os.environ))
-    monkeypatch.setattr("zmqagents.cli.dev.log_to_stderr", lambda _: None)
+    monkeypatch.setattr("zmqagents.cli.dev.log_to_stderr", lambda _, verbose: None)
     return lambda *arguments: CliRunner().invoke(app, ["dev", *arguments])
 
 
