@@ -1,11 +1,12 @@
-"""Creates the library's tasks, completes its futures, and keeps exceptions of user code from ending its tasks."""
+"""Helpers for asyncio tasks: their creation, futures and context variables, and user code's exceptions in them."""
 
 from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Awaitable, Coroutine
-from contextvars import Context, ContextVar, copy_context
+from collections.abc import AsyncGenerator, Awaitable, Coroutine, Iterator
+from contextlib import aclosing, contextmanager, nullcontext
+from contextvars import Context, ContextVar, Token, copy_context
 from itertools import count
 from typing import Any, NamedTuple, TypeVar
 
@@ -70,6 +71,38 @@ def try_set_exception(future: asyncio.Future[Any], error: BaseException) -> None
     """Fail the future, unless its waiter was cancelled or another outcome came first."""
     if not future.done():
         future.set_exception(error)
+
+
+@contextmanager
+def setting(variable: ContextVar[Any], value: Any) -> Iterator[None]:
+    """Set a context variable for the duration of a block."""
+    previous = variable.set(value)
+    try:
+        yield
+    finally:
+        _reset(variable, previous)
+
+
+async def iterate_with(variable: ContextVar[Any], value: Any, items: Any) -> AsyncGenerator[Any, None]:
+    """The variable has this value only while ``items`` produces one, since its reader has the same context."""
+    iterator = aiter(items)
+    async with aclosing(items) if hasattr(items, "aclose") else nullcontext():
+        while True:
+            previous = variable.set(value)  # as ``setting`` does, whose generator would cost each token as much again
+            try:
+                item = await anext(iterator)
+            except StopAsyncIteration:
+                return
+            finally:
+                _reset(variable, previous)
+            yield item
+
+
+def _reset(variable: ContextVar[Any], previous: Token[Any]) -> None:
+    try:  # noqa: SIM105 - it runs for each token
+        variable.reset(previous)
+    except ValueError:  # the garbage collector is closing the coroutine, in another context
+        pass
 
 
 def raise_if_interrupted(error: BaseException) -> None:

@@ -23,7 +23,7 @@ from agent_framework import (
 )
 from pydantic import BaseModel
 
-from zmqagents._variables import setting
+from zmqagents._tasks import setting
 from zmqagents.agent_framework import checkpoints, steps
 from zmqagents.agent_framework.answers import as_type, check_speaks_as_user, expected_type
 from zmqagents.agent_framework.compat import MCPTool

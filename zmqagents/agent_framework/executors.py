@@ -26,7 +26,7 @@ from agent_framework import (
     WorkflowEvent,
 )
 
-from zmqagents._variables import setting
+from zmqagents._tasks import setting
 from zmqagents.agent_framework import checkpoints
 from zmqagents.agent_framework.compat import intercept
 from zmqagents.agent_framework.effects import UNSTORABLE, Holder, StepEffects, dump_record, load_record

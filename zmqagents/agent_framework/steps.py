@@ -21,7 +21,7 @@ from agent_framework import (
 )
 from agent_framework.exceptions import UserInputRequiredException
 
-from zmqagents._variables import iterate_with, setting
+from zmqagents._tasks import iterate_with, setting
 from zmqagents.agent_framework import checkpoints, executors, guardrails
 from zmqagents.agent_framework.compat import REJECTION, _tools, intercept, named_arguments
 from zmqagents.agent_framework.contents import agents_in_tool, workflows_with_history

@@ -24,7 +24,7 @@ from autogen_core import CancellationToken, Image
 from pydantic import BaseModel
 from pydantic_core import PydanticSerializationError
 
-from zmqagents._variables import setting
+from zmqagents._tasks import setting
 from zmqagents.agentchat import gaps, steps
 from zmqagents.agentchat.compat import Participant, is_shipped, resources_of, speaker
 from zmqagents.agentchat.images import file_of, image_of

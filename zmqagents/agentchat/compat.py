@@ -25,8 +25,7 @@ from autogen_core import CancellationToken, MessageContext
 from autogen_core.code_executor import CodeExecutor
 from autogen_core.tools import BaseTool, FunctionTool, StaticWorkbench, Workbench
 
-from zmqagents._tasks import create_task
-from zmqagents._variables import setting
+from zmqagents._tasks import create_task, setting
 from zmqagents.agentchat.internals import (
     BaseGroupChatManager,
     ChatAgentContainer,

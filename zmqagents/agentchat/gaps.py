@@ -23,7 +23,7 @@ from autogen_agentchat.teams import BaseGroupChat, Swarm
 from autogen_core import AgentId
 from autogen_core.model_context import ChatCompletionContext, ChatCompletionContextState
 
-from zmqagents._variables import setting
+from zmqagents._tasks import setting
 from zmqagents.agentchat.compat import Participant, is_shipped
 from zmqagents.agentchat.images import undecoded
 from zmqagents.agentchat.internals import GraphFlowManager, SelectorGroupChatManager

@@ -18,7 +18,7 @@ from typing import Any
 import PIL.Image
 from autogen_core import Image
 
-from zmqagents._variables import setting
+from zmqagents._tasks import setting
 from zmqagents.conversations.messages import File
 
 _PORTABLE_FORMATS = ("GIF", "JPEG", "MPO", "PNG", "WEBP")  # all providers take these; MPO is the JPEG of many phones

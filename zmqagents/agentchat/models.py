@@ -17,7 +17,7 @@ from typing import Any
 from autogen_agentchat.agents import AssistantAgent
 from autogen_core.models import ChatCompletionClient, CreateResult
 
-from zmqagents._variables import iterate_with, setting
+from zmqagents._tasks import iterate_with, setting
 from zmqagents.agentchat.compat import is_shipped, lease, speaker, team_of
 from zmqagents.conversations.context import TurnContext, current_context
 from zmqagents.conversations.messages import Usage

@@ -11,7 +11,7 @@ from functools import partial
 from types import NoneType
 from typing import Any
 
-from zmqagents._variables import setting
+from zmqagents._tasks import setting
 from zmqagents.runtime.context import acting_as
 from zmqagents.runtime.serialization.state import JsonList
 

@@ -22,7 +22,7 @@ from langchain_core.runnables.config import var_child_runnable_config
 from langgraph.prebuilt import ToolNode
 from langgraph.types import Command, interrupt
 
-from zmqagents._variables import setting
+from zmqagents._tasks import setting
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.questions import Questions
 from zmqagents.langgraph.refusals import Refusals

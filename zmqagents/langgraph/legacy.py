@@ -22,7 +22,7 @@ from langgraph.errors import GraphBubbleUp, ParentCommand
 from langgraph.graph.message import add_messages
 from langgraph.types import Command
 
-from zmqagents._variables import setting
+from zmqagents._tasks import setting
 from zmqagents.conversations import TurnContext
 from zmqagents.conversations.messages import TurnPart
 from zmqagents.langgraph.blobs import Blob

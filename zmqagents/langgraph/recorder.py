@@ -21,8 +21,7 @@ from uuid import UUID
 
 from langchain_core.callbacks import AsyncCallbackHandler
 
-from zmqagents._tasks import create_task
-from zmqagents._variables import setting
+from zmqagents._tasks import create_task, setting
 from zmqagents.conversations import ToolCall, ToolResult, TurnContext
 from zmqagents.conversations.messages import ConversationPart, TurnPart
 from zmqagents.conversations.replay.notes import warn_of_unread_refusal

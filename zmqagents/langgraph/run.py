@@ -24,7 +24,7 @@ from langgraph.pregel import Pregel
 from langgraph.pregel.protocol import StreamProtocol
 from langgraph.runtime import Runtime
 
-from zmqagents._variables import setting
+from zmqagents._tasks import setting
 from zmqagents.conversations import ToolCall, ToolResult, TurnContext
 from zmqagents.conversations.messages import shows_dialogue
 from zmqagents.langgraph import internals, legacy

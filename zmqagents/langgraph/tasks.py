@@ -18,7 +18,7 @@ from uuid import UUID
 from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.pregel import Pregel
 
-from zmqagents._variables import setting
+from zmqagents._tasks import setting
 from zmqagents.conversations.messages import TextDelta, TurnPart
 from zmqagents.conversations.turn import digest_of
 from zmqagents.langgraph import internals

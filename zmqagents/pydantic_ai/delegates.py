@@ -15,7 +15,7 @@ from typing import Any
 
 from pydantic_ai.messages import ModelMessage, ModelRequest, ModelResponse, ToolCallPart, ToolReturnPart
 
-from zmqagents._variables import setting
+from zmqagents._tasks import setting
 from zmqagents.conversations import ToolResult, TurnContext
 
 MAX_RESULT_CHARS = 20_000  # the call's step has all of it

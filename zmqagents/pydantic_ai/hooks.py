@@ -16,7 +16,7 @@ from pydantic_ai import RunContext
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
 from pydantic_ai.toolsets import AbstractToolset, WrapperToolset
 
-from zmqagents._variables import setting
+from zmqagents._tasks import setting
 from zmqagents.conversations import TurnContext
 from zmqagents.pydantic_ai.outputs import hook_owners
 

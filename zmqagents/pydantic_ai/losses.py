@@ -14,7 +14,7 @@ from typing import Any
 
 from pydantic_ai import RunContext
 
-from zmqagents._variables import setting
+from zmqagents._tasks import setting
 from zmqagents.conversations import TurnContext, current_context
 from zmqagents.pydantic_ai.outputs import is_loaded, state_owners
 from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change

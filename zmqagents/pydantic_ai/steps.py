@@ -27,7 +27,7 @@ from pydantic_ai.models import Model, ModelRequestContext
 from pydantic_ai.tool_manager import ToolManager
 from pydantic_ai.toolsets import AbstractToolset
 
-from zmqagents._variables import setting
+from zmqagents._tasks import setting
 from zmqagents.conversations import TextDelta, ToolCall, ToolResult, TurnContext, current_context
 from zmqagents.conversations.replay.deps import DepsWatcher
 from zmqagents.conversations.replay.recording import LOST_RESULT

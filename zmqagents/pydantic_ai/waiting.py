@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, TypeVar
 
-from zmqagents._variables import setting
+from zmqagents._tasks import setting
 from zmqagents.conversations import TurnContext
 from zmqagents.runtime.events.storage import step_prefix
 

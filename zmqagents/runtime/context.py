@@ -26,7 +26,7 @@ from typing import Any, Protocol, TypeAlias, cast
 from autogen_core import MessageContext
 from msgspec import Struct
 
-from zmqagents._variables import setting
+from zmqagents._tasks import setting
 from zmqagents.errors import CallTimeoutError
 from zmqagents.protocol.agents.call_chains import Chains
 from zmqagents.protocol.causality.ancestry import Ancestry

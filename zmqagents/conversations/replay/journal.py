@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextvars import ContextVar
 from typing import Any
 
-from zmqagents._variables import setting
+from zmqagents._tasks import setting
 from zmqagents.conversations.replay.recorded import Path
 from zmqagents.conversations.turn import digest_of
 from zmqagents.runtime.durable.jobs import steps

@@ -24,7 +24,7 @@ from google.protobuf.message import Message
 from pydantic import BaseModel, JsonValue, PydanticUserError, RootModel, SecretBytes, SecretStr
 from typing_extensions import is_typeddict
 
-from zmqagents._variables import setting
+from zmqagents._tasks import setting
 from zmqagents.protocol.wire.frames import Part
 from zmqagents.runtime.serialization import content_types, json_text, pydantic_models
 from zmqagents.runtime.serialization.annotations import (

@@ -24,7 +24,7 @@ from autogen_core import AgentId, TopicId
 from pydantic import BaseModel, RootModel
 
 from zmqagents._logging import get_logger
-from zmqagents._variables import setting
+from zmqagents._tasks import setting
 from zmqagents.runtime.serialization.annotations import initvars, mentions
 from zmqagents.runtime.serialization.names import describe
 from zmqagents.runtime.serialization.pydantic_models import (
