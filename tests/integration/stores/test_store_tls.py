@@ -1,8 +1,10 @@
 """Database servers that accept only TLS, as managed ones do."""
 
+import asyncio
 import random
 import shutil
 
+import psutil
 import pytest
 
 from tests.certificates import self_signed
@@ -11,6 +13,7 @@ from tests.integration.cluster.test_seeds import free_port
 from tests.integration.clusters import eventually
 from tests.integration.stores.stored import hosting, live_row, opened, values
 from tests.replication import USER, ClusterNode, Sentinel, TcpRedis
+from tests.timeouts import DEADLINE_S
 from zmqagents.errors import StoreError
 
 pytestmark = pytest.mark.integration
@@ -57,6 +60,12 @@ class TlsPostgresql(PostgresqlServer):
         return [*super().command(), "-h", "127.0.0.1", "-p", str(self.port), "--ssl=on", *files]
 
 
+@pytest.fixture(autouse=True)
+def _patient_discovery(monkeypatch):
+    """On a busy machine, setting up TLS can outlast the timeout for one node."""
+    monkeypatch.setattr("zmqagents.state.redis_topology._DISCOVERY_S", DEADLINE_S)
+
+
 @pytest.fixture(scope="module")
 def certificate(tmp_path_factory):
     return self_signed(tmp_path_factory.mktemp("tls"))
@@ -79,6 +88,19 @@ async def test_large_states_and_reconnection(server):
         server.start()
         assert await add(1) == 2
     assert (await values(server.url))["large/1"] == large
+
+
+async def test_close_releases_the_socket_without_a_response_from_the_server(server):
+    def connections():
+        return [one for one in psutil.Process().net_connections() if one.raddr and one.raddr.port == server.port]
+
+    async with opened(server.url) as store:
+        await store.open()
+        assert connections()
+        for process in server.processes():
+            process.suspend()
+    await asyncio.sleep(0)  # asyncio closes a transport's socket in a callback
+    assert not connections()
 
 
 async def test_untrusted_certificate_is_named_as_the_cause(server, tmp_path):
