@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, TypeVar
@@ -80,15 +81,8 @@ def instance_of(runtime: ZmqAgentRuntime, key: str) -> Any:
 @contextlib.asynccontextmanager
 async def other_program() -> AsyncIterator[str]:
     """The endpoint of a service that waits for a line to end, as web servers do."""
-
-    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        with contextlib.suppress(OSError):
-            await reader.read()
-        writer.close()
-
-    server = await asyncio.start_server(serve, "127.0.0.1")
-    async with server:
-        yield f"tcp://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    with socket.create_server(("127.0.0.1", 0)) as listener:  # the kernel accepts its connections
+        yield f"tcp://127.0.0.1:{listener.getsockname()[1]}"
 
 
 class Cluster:

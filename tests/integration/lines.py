@@ -7,6 +7,8 @@ import contextlib
 import socket
 from collections.abc import AsyncIterator
 
+from tests.integration.clusters import eventually
+
 CHUNK_BYTES = 16_384
 
 
@@ -18,6 +20,7 @@ class Line:
         self.port = 0
         self._bytes_per_s = bytes_per_s
         self._writers: set[asyncio.StreamWriter] = set()
+        self._connecting = 0
         self._server: asyncio.Server | None = None
 
     async def open(self) -> None:
@@ -26,6 +29,11 @@ class Line:
 
     async def close(self) -> None:
         if self._server is not None:
+            # asyncio leaks a connection that it has accepted, but not yet passed to _join, when the server closes.
+            asyncio.get_running_loop().remove_reader(self._server.sockets[0])
+            for _ in range(4):
+                await asyncio.sleep(0)
+            await eventually(lambda: not self._connecting)
             self._server.close()
             self.cut()
             await self._server.wait_closed()
@@ -39,11 +47,14 @@ class Line:
 
     async def _join(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)
+        self._connecting += 1
         try:
             there, back = await asyncio.open_connection("127.0.0.1", self.target)
         except OSError:  # nobody is there now
             writer.transport.abort()
             return
+        finally:
+            self._connecting -= 1
         both = {writer, back}
         self._writers |= both
         await asyncio.gather(self._pass(reader, back), self._pass(there, writer))
