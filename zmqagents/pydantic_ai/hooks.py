@@ -47,8 +47,8 @@ class ToolHooks:
         advice = (
             "replay_tool_hooks=True applies neither to a turn that began without it, nor to a call within another tool"
             if self._option
-            else "if they keep state for the run, pass replay_tool_hooks=True to host(), which repeats them with their"
-            " effects; otherwise pass False"
+            else "if they keep state for the run outside deps, pass replay_tool_hooks=True to host(), which repeats"
+            " them with their effects; otherwise pass False"
         )
         owners = [] if self._option is False else hook_owners(ctx, hooks)
         return [f"a replay has skipped the tool hooks of {', '.join(owners)}: {advice}"] if owners else []

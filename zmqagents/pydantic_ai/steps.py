@@ -194,7 +194,7 @@ class StepRecorder(AbstractCapability[Any]):
         if is_refused and name in self.hooks.earlier_steps:
             warn_of_tool_change(
                 f"a hook has refused a call of {call.tool_name} that an earlier attempt had made: with"
-                " replay_tool_hooks=True, hooks must decide the same in a replay"
+                " replay_tool_hooks=True, hooks must decide the same in a replay, so read what varies in a step"
             )
         if self._has_failed.get(name) and not _has_used_up_retries(ctx, outcome.raised):
             # A hook has recovered. A retry would repeat the failed step, unless a later one has finished.

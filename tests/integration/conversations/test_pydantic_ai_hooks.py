@@ -124,7 +124,7 @@ async def test_hooks_of_parallel_calls_are_replayed_after_a_question_and_precede
 @pytest.mark.parametrize("capability", [TwoRefunds(), lambda ctx: TwoRefunds()], ids=["static", "dynamic"])
 async def test_skipped_hooks_give_a_warning_by_default(retried, capability):
     _, warnings = await retried(Shop().agent(capability))
-    advice = "if they keep state for the run, pass replay_tool_hooks=True"
+    advice = "if they keep state for the run outside deps, pass replay_tool_hooks=True"
     assert f"skipped the tool hooks of TwoRefunds: {advice}" in warnings
 
 
