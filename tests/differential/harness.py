@@ -34,7 +34,7 @@ from tests.integration.clusters import new_cluster, within
 from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents.conversations import Conversation, TextDelta, TurnResponse, Usage, host
 from zmqagents.conversations.messages import to_json
-from zmqagents.runtime.durable.execution.handler import current_attempt
+from zmqagents.runtime.durable.attempt.handler import current_attempt
 
 
 @dataclass(frozen=True)

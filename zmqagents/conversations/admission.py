@@ -43,7 +43,7 @@ from zmqagents.errors import (
     UnsupportedError,
 )
 from zmqagents.runtime.context import User, current_user
-from zmqagents.runtime.durable.execution.outcomes import StoredJournal
+from zmqagents.runtime.durable.replay.outcomes import StoredJournal
 from zmqagents.runtime.durable.store.approvals import Approval, check_approval
 
 

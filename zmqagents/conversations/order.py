@@ -19,9 +19,9 @@ from autogen_core import AgentId
 
 from zmqagents._platform import environment
 from zmqagents.errors import JobError
-from zmqagents.runtime.durable.execution.operations import new_id
 from zmqagents.runtime.durable.jobs.handle import Job, JobStatus
 from zmqagents.runtime.durable.jobs.steps import stand_back
+from zmqagents.runtime.durable.replay.operations import new_id
 from zmqagents.runtime.durable.store.journal_records import GO_AHEAD
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 

@@ -9,9 +9,9 @@ from autogen_core import (
 )
 
 from zmqagents.errors import StateError, StateStoreError, StoreError
-from zmqagents.runtime.durable.execution.outcomes import StoredJournal
 from zmqagents.runtime.durable.jobs.client import JobClient
 from zmqagents.runtime.durable.jobs.handle import Job
+from zmqagents.runtime.durable.replay.outcomes import StoredJournal
 from zmqagents.runtime.durable.service import DurableService
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.identities import agent_key

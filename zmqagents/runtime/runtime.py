@@ -44,8 +44,8 @@ from zmqagents.runtime.calls.client import WARN_AFTER_S
 from zmqagents.runtime.calls.streaming import Stream
 from zmqagents.runtime.cluster.membership import PeerInfo
 from zmqagents.runtime.context import User, as_user, check_timeout, running_handler
-from zmqagents.runtime.durable.execution.effects import refuse_while_suspending, warn_if_repeated
 from zmqagents.runtime.durable.jobs.client import JobOptions, Retry
+from zmqagents.runtime.durable.jobs.effects import refuse_while_suspending, warn_if_repeated
 from zmqagents.runtime.durable.jobs.handle import Job, list_jobs
 from zmqagents.runtime.durable.reminders import Reminder, Timing
 from zmqagents.runtime.events.dead_letters import DeadLetter

@@ -23,7 +23,7 @@ from zmqagents.runtime.calls.client import Call
 from zmqagents.runtime.calls.streaming import PartQueue
 from zmqagents.runtime.context import User, as_user, current_actor, current_chain, current_deadline_s, running_handler
 from zmqagents.runtime.dispatch.interventions import DROPPED
-from zmqagents.runtime.durable.execution.effects import as_call_of_job, refuse_while_suspending
+from zmqagents.runtime.durable.jobs.effects import as_call_of_job, refuse_while_suspending
 from zmqagents.runtime.identities import MessageIds, agent_key, check_topic
 from zmqagents.runtime.lifecycle import Lifecycle
 from zmqagents.runtime.limits.limiter import await_call

@@ -35,7 +35,7 @@ from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.dispatch.inbox import Inbox, Receipts
 from zmqagents.runtime.dispatch.interventions import Interventions
 from zmqagents.runtime.dispatch.ordering import Causality, Quarantine
-from zmqagents.runtime.durable.execution.warning_log import WarningLog
+from zmqagents.runtime.durable.attempt.warning_log import WarningLog
 from zmqagents.runtime.durable.service import DurableService
 from zmqagents.runtime.durable.wiring import Core, wire_durable
 from zmqagents.runtime.events.dead_letters import DeadLetter, DeadLetters

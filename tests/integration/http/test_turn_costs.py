@@ -23,7 +23,7 @@ from zmqagents.conversations.history import blocks
 from zmqagents.http.access import user_key
 from zmqagents.runtime.activations import state_manager
 from zmqagents.runtime.calls.client import RpcClient
-from zmqagents.runtime.durable.execution import parts
+from zmqagents.runtime.durable import parts
 from zmqagents.runtime.durable.jobs.tally import MIN_FINISHED
 from zmqagents.runtime.durable.scheduler import scheduler, watchers
 from zmqagents.runtime.durable.store import storage

@@ -16,15 +16,16 @@ from tests.simulation.cluster.plan import SAVED, WORKFLOWS, Fault, Plan, Story, 
 from zmqagents.runtime.activations.rollback import Rollbacks
 from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.dispatch.inbox import Receipts
+from zmqagents.runtime.durable.attempt import attempt
+from zmqagents.runtime.durable.attempt.executor import Executor
 from zmqagents.runtime.durable.core.transitions import CancelRequested, Resumed
 from zmqagents.runtime.durable.events.holders import HolderAudit
-from zmqagents.runtime.durable.execution import attempt, operations
-from zmqagents.runtime.durable.execution.agent_state import AgentState
-from zmqagents.runtime.durable.execution.executor import Executor
-from zmqagents.runtime.durable.execution.journal import Journal
-from zmqagents.runtime.durable.execution.scopes import Scope
 from zmqagents.runtime.durable.hosts.failovers import SessionChecks
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
+from zmqagents.runtime.durable.replay import operations
+from zmqagents.runtime.durable.replay.agent_state import AgentState
+from zmqagents.runtime.durable.replay.journal import Journal
+from zmqagents.runtime.durable.replay.scopes import Scope
 from zmqagents.runtime.durable.store import storage
 from zmqagents.state import recovery
 from zmqagents.state.records import Transaction

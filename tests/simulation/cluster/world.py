@@ -19,7 +19,7 @@ from tests.simulation.cluster.plan import Report
 from tests.simulation.cluster.store import Database
 from tests.simulation.cluster.stories import PLAYS
 from tests.simulation.cluster.stories.user import Visitor
-from zmqagents.runtime.durable.execution import dormancy
+from zmqagents.runtime.durable.attempt import dormancy
 from zmqagents.runtime.durable.scheduler import scheduler
 from zmqagents.runtime.durable.scheduler.reader import SchedulerLimits
 

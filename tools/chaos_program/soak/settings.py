@@ -26,7 +26,7 @@ _CONSTANTS = {
     "runtime.events.recipients.MAX_CACHED": 20,
     "runtime.identities.MAX_CACHED": 20,
     "runtime.activations.eviction.MAX_EVICTABLE": 8,
-    "runtime.durable.execution.parts.READER_GRACE_S": 1.0,
+    "runtime.durable.parts.READER_GRACE_S": 1.0,
     "runtime.durable.hosts.heartbeats.RETENTION_MS": 1_000,
     "runtime.durable.housekeeping.UPKEEP_S": 1.0,
 }

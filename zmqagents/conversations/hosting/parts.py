@@ -12,8 +12,8 @@ from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.runtime.calls.streaming import send_part
 from zmqagents.runtime.context import running_handler
 from zmqagents.runtime.durable.core.message import Payload
-from zmqagents.runtime.durable.execution.step_parts import TextPiece
-from zmqagents.runtime.durable.execution.steps import StepRunner
+from zmqagents.runtime.durable.replay.step_parts import TextPiece
+from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.runtime.serialization.content_types import JSON
 

@@ -199,7 +199,7 @@ class Catalog:
         self.vacated: set[AgentKey] = set()
         """The agents whose activations have ended here, until the ``Evictor`` has removed them from the node."""
         self.dormant: dict[AgentKey, Callable[[], asyncio.Event]] = {}
-        """By agent: evicts its dormant handler (``durable/execution/dormancy.py``), and returns an event to await."""
+        """By agent: evicts its dormant handler (``durable/attempt/dormancy.py``), and returns an event to await."""
         self._in_memory: dict[AgentKey, Agent] = {}
         """The instances that are not persisted."""
         self._pending: dict[AgentKey, _PendingActivation] = {}

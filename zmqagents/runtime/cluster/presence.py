@@ -139,7 +139,7 @@ def advertisement_of(driver: Driver) -> Advertisement:
 
 
 class StoreAccess(NamedTuple):
-    """This process's access to the store, as ``durable/execution/withdrawal.py`` has judged it."""
+    """This process's access to the store, as ``durable/withdrawal.py`` has judged it."""
 
     is_reachable: bool = True
     is_withdrawn: bool = False

@@ -33,10 +33,10 @@ from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.persistence import usage_record
 from zmqagents.runtime.cluster.view import ClusterView
+from zmqagents.runtime.durable.attempt.executor import Executor
 from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.durable.events.records import EventRecords
 from zmqagents.runtime.durable.events.relay import EventRelay
-from zmqagents.runtime.durable.execution.executor import Executor
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers, hosted_types
 from zmqagents.runtime.durable.retention import delete_unused_agent, gather_all, purge
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue

@@ -14,21 +14,21 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import STORES_EVENTS
 from zmqagents.runtime.cluster.view import ClusterView
+from zmqagents.runtime.durable.attempt.executor import Executor
+from zmqagents.runtime.durable.attempt.handler import current_attempt
 from zmqagents.runtime.durable.core.message import DurableMessage
 from zmqagents.runtime.durable.events.publisher import DurableEvents
-from zmqagents.runtime.durable.execution.executor import Executor
-from zmqagents.runtime.durable.execution.handler import current_attempt
-from zmqagents.runtime.durable.execution.parts import PartBuffers
-from zmqagents.runtime.durable.execution.withdrawal import Withdrawal
 from zmqagents.runtime.durable.hosts.failovers import SessionChecks
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.housekeeping import AgentExpiry, EventUpkeep, Housekeeper, Sweeper
 from zmqagents.runtime.durable.jobs.client import JobClient
 from zmqagents.runtime.durable.jobs.server import JobServer
+from zmqagents.runtime.durable.parts import PartBuffers
 from zmqagents.runtime.durable.reminders import LegacyReminders, ReminderClient
 from zmqagents.runtime.durable.retention import UserDeletion, delete_agent, owns_anything
 from zmqagents.runtime.durable.scheduler.routing import SchedulerServices
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
+from zmqagents.runtime.durable.withdrawal import Withdrawal
 from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
 from zmqagents.runtime.serialization.exceptions import AgentNotFound
 from zmqagents.runtime.tasks import Tasks

@@ -13,11 +13,11 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 from zmqagents.protocol.wire.ids import agent_type_of
+from zmqagents.runtime.durable.attempt.executor import CHECK_SIGNALS
 from zmqagents.runtime.durable.core.message import DurableMessage
 from zmqagents.runtime.durable.core.transitions import (
     Retained,
 )
-from zmqagents.runtime.durable.execution.executor import CHECK_SIGNALS
 from zmqagents.runtime.durable.service import DurableService
 from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import MessageStore

@@ -23,24 +23,22 @@ from zmqagents.runtime.dispatch.delivery import Delivery, Outcome
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.dispatch.interventions import Interventions
 from zmqagents.runtime.dispatch.ordering import Quarantine
+from zmqagents.runtime.durable.attempt.executor import Executor
+from zmqagents.runtime.durable.attempt.handler import new_timers
+from zmqagents.runtime.durable.attempt.record import AttemptServices
+from zmqagents.runtime.durable.attempt.warning_log import WarningLog
 from zmqagents.runtime.durable.core.message import DurableMessage
 from zmqagents.runtime.durable.events.holders import HolderAudit, Holdings
 from zmqagents.runtime.durable.events.outbox import Outbox
 from zmqagents.runtime.durable.events.publisher import DurableEvents
 from zmqagents.runtime.durable.events.records import EventRecords, EventServer
 from zmqagents.runtime.durable.events.relay import EventRelay
-from zmqagents.runtime.durable.execution.executor import Executor
-from zmqagents.runtime.durable.execution.feeds import Feeds, FeedServer
-from zmqagents.runtime.durable.execution.handler import new_timers
-from zmqagents.runtime.durable.execution.parts import PartBuffers
-from zmqagents.runtime.durable.execution.record import AttemptServices
-from zmqagents.runtime.durable.execution.warning_log import WarningLog
-from zmqagents.runtime.durable.execution.withdrawal import Withdrawal
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers
 from zmqagents.runtime.durable.hosts.failovers import SessionChecks
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.housekeeping import AgentExpiry, EventUpkeep, Housekeeper, Sweeper
 from zmqagents.runtime.durable.jobs.client import JobClient
+from zmqagents.runtime.durable.jobs.feeds import Feeds, FeedServer
 from zmqagents.runtime.durable.jobs.server import (
     CANCEL_JOB,
     RESUME_JOB,
@@ -51,11 +49,13 @@ from zmqagents.runtime.durable.jobs.server import (
     SignalRequest,
     refuse_jobs,
 )
+from zmqagents.runtime.durable.parts import PartBuffers
 from zmqagents.runtime.durable.reminders import LegacyReminders, ReminderClient, ReminderServer, refuse_reminders
 from zmqagents.runtime.durable.scheduler.routing import SchedulerServices
 from zmqagents.runtime.durable.scheduler.scheduler import DelayLog, Scheduler, notify_home
 from zmqagents.runtime.durable.service import DurableService, RecordWork, StoreWork
 from zmqagents.runtime.durable.store.storage import Codec, MessageStore, clock_of
+from zmqagents.runtime.durable.withdrawal import Withdrawal
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.limits.limiter import Limiter
 from zmqagents.runtime.operations.long_polls import LongPolls

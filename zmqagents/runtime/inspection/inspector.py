@@ -20,7 +20,7 @@ from zmqagents._text import abridged, printable
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.activations.catalog import Catalog
-from zmqagents.runtime.durable.execution.steps import StepRunner
+from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.inspection import stored
 from zmqagents.runtime.inspection.reports import (
     HandlerReport,

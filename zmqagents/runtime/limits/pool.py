@@ -15,7 +15,7 @@ children from blocking each other:
 
 A handler that has lent its slot, or given it up, gets the next free one. Other cycles are left to ``contenders.py``.
 
-A job's *dormant* handler (``durable/execution/dormancy.py``) keeps its lock and its slot, so the limits also bound what
+A job's *dormant* handler (``durable/attempt/dormancy.py``) keeps its lock and its slot, so the limits also bound what
 such handlers hold. Each message that would have to wait for either evicts one.
 """
 

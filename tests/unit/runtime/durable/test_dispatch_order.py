@@ -5,15 +5,15 @@ import asyncio
 import pytest
 
 from tests.integration.clusters import eventually
+from zmqagents.runtime.durable.attempt import dispatch_order
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
-from zmqagents.runtime.durable.execution import order as ordering
 
 OWN, OLD, NEW = b"own", b"old", b"new"
 
 
 @pytest.fixture
 def order():
-    return ordering.DispatchOrder(OWN, lambda agent: agent.startswith("keyless"))
+    return dispatch_order.DispatchOrder(OWN, lambda agent: agent.startswith("keyless"))
 
 
 def job(number, agent="a/1"):
@@ -47,7 +47,7 @@ async def test_returned_messages_leave_in_their_original_order(order):
 
 
 async def test_message_that_a_previous_host_retains_blocks_only_for_a_while(order, monkeypatch):
-    monkeypatch.setattr(ordering, "RETURN_S", 0.0)
+    monkeypatch.setattr(dispatch_order, "RETURN_S", 0.0)
     assert order.admit(held(order, 1), OLD)
     assert [order.admit(held(order, 2), NEW) for _ in range(2)] == [False, True]
 
@@ -58,7 +58,7 @@ async def test_keyless_agents_are_spread_over_hosts(order):
 
 
 async def test_host_refuses_later_messages_until_the_returned_ones_have_come_again():
-    returned = ordering.ReturnedMessages()
+    returned = dispatch_order.ReturnedMessages()
     returned.add(job(1))
     assert returned.admit(job(2, "a/2"))
     arrivals = [(2, False), (1, True), (3, False), (2, True), (3, True), (4, True)]
@@ -66,7 +66,7 @@ async def test_host_refuses_later_messages_until_the_returned_ones_have_come_aga
 
 
 async def test_returned_message_that_never_comes_again_is_forgotten(monkeypatch):
-    monkeypatch.setattr(ordering, "RESEND_S", 0.01)
-    returned = ordering.ReturnedMessages()
+    monkeypatch.setattr(dispatch_order, "RESEND_S", 0.01)
+    returned = dispatch_order.ReturnedMessages()
     returned.add(job(1))
     await eventually(lambda: returned.admit(job(2)))

@@ -14,7 +14,8 @@ from zmqagents import Retry, send_part
 from zmqagents.errors import RuntimeNotStartedError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime.calls.client import RpcClient
-from zmqagents.runtime.durable.execution import feeds, parts
+from zmqagents.runtime.durable import parts
+from zmqagents.runtime.durable.jobs import feeds
 
 
 @pytest.fixture(autouse=True)

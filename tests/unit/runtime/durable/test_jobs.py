@@ -26,7 +26,7 @@ from zmqagents import (
     StateError,
     call_timeout,
 )
-from zmqagents.runtime.durable.execution import parts
+from zmqagents.runtime.durable import parts
 
 QUICKLY = Retry(attempts=3, on=OSError, backoff_s=0.001)
 

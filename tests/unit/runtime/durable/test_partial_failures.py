@@ -18,9 +18,9 @@ from tests.unit.runtime.durable.workers import SERIAL, WORKER, Serial, Work, Wor
 from zmqagents import StateError, concurrency
 from zmqagents.errors import StoreError
 from zmqagents.runtime.dispatch import failures, inbox
-from zmqagents.runtime.durable.execution import withdrawal
-from zmqagents.runtime.durable.execution.withdrawal import FAILED_TICKS, RECOVERY_TICKS, StoreHealth
+from zmqagents.runtime.durable import withdrawal
 from zmqagents.runtime.durable.hosts import heartbeats
+from zmqagents.runtime.durable.withdrawal import FAILED_TICKS, RECOVERY_TICKS, StoreHealth
 
 AGENTS = [AgentId("serial", str(number)) for number in range(24)]
 

@@ -9,8 +9,8 @@ from autogen_core import AgentId
 
 from tests.integration.clusters import eventually
 from tests.unit.runtime.durable.workers import Work
-from zmqagents.runtime.durable.execution import parts
-from zmqagents.runtime.durable.execution.parts import PartBuffer, PartBuffers, PartsRequest
+from zmqagents.runtime.durable import parts
+from zmqagents.runtime.durable.parts import PartBuffer, PartBuffers, PartsRequest
 
 WORKER = AgentId("worker", "a")
 

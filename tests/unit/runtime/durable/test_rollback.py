@@ -14,7 +14,7 @@ from tests.twins.records import MemoryRecordStore
 from tests.unit.runtime.durable.workers import SERIAL, Serial, Work, done_by, gates, started
 from zmqagents import step
 from zmqagents.errors import StoreError
-from zmqagents.runtime.durable.execution import executor
+from zmqagents.runtime.durable.attempt import executor
 
 
 class Connection(MemoryRecordStore):

@@ -15,9 +15,9 @@ from tests.twins.store import MemoryStore
 from tests.unit.runtime.durable.workers import SERIAL, WORKER, Work, Worker, done_by, gates, started
 from zmqagents import JobCancelledError, JobFailedError, Placement
 from zmqagents.runtime.dispatch import failures
+from zmqagents.runtime.durable.attempt.dispatch_order import RESEND_S
 from zmqagents.runtime.durable.core import message
 from zmqagents.runtime.durable.core import transitions as t
-from zmqagents.runtime.durable.execution.order import RESEND_S
 from zmqagents.runtime.durable.store import storage
 from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.telemetry.metrics import metrics_of

@@ -39,7 +39,7 @@ class CallRound(Struct, frozen=True, array_like=True, gc=False):
 class Entry(Struct, omit_defaults=True, gc=False):
     """A step, a wait, a child job, a look at another job's result, the job's cancellation, or a note.
 
-    A note is an adapter's, or stands for an operation; see ``execution/operations.py``.
+    A note is an adapter's, or stands for an operation; see ``replay/operations.py``.
     """
 
     kind: EntryKind
@@ -76,7 +76,7 @@ class Entry(Struct, omit_defaults=True, gc=False):
     """For a failure: names an inner step that has acted on it."""
     calls: dict[str, CallRound] | None = None
     has_stale_calls: bool = False
-    """Whether its next try would get stored responses that may no longer hold; see ``execution/scopes.py``."""
+    """Whether its next try would get stored responses that may no longer hold; see ``replay/scopes.py``."""
     changed: str = ""
     """Lists the keys of the agent's state that it has changed without committing them."""
     site: tuple[str, int] | None = None
@@ -93,11 +93,11 @@ class Entry(Struct, omit_defaults=True, gc=False):
     arguments: bytes = b""
     closure: bytes = b""
     digest: bytes = b""
-    """These three are explained in ``execution/digests.py``. The last is that of release 0.4.0."""
+    """These three are explained in ``replay/digests.py``. The last is that of release 0.4.0."""
     is_shared: bool = False
     """Whether another task had used its name."""
     is_ordered: bool = True
-    """The remaining fields are explained in ``execution/replay.py``."""
+    """The remaining fields are explained in ``replay/order.py``."""
     is_sequential: bool = False
     batch: int | None = None
     elapsed_ms: int = 0

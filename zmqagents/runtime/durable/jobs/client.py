@@ -31,12 +31,10 @@ from zmqagents.runtime import validation
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.context import User, add_user, current_deadline_s, running_handler
 from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions
+from zmqagents.runtime.durable.attempt.handler import current_steps
 from zmqagents.runtime.durable.core.message import Body, DurableMessage, JobReference, RetryPolicy
-from zmqagents.runtime.durable.execution.digests import digest_of_message, digest_of_value
-from zmqagents.runtime.durable.execution.feeds import Feeds
-from zmqagents.runtime.durable.execution.handler import current_steps
-from zmqagents.runtime.durable.execution.operations import JobOperations, new_id
 from zmqagents.runtime.durable.jobs.continuity import Continuity
+from zmqagents.runtime.durable.jobs.feeds import Feeds
 from zmqagents.runtime.durable.jobs.quick_results import MIN_PAYLOAD_BYTES, MIN_TIMEOUT_S, LatestSubmission
 from zmqagents.runtime.durable.jobs.server import (
     JOB_STATUS,
@@ -48,6 +46,8 @@ from zmqagents.runtime.durable.jobs.server import (
     SignalRequest,
     Submission,
 )
+from zmqagents.runtime.durable.replay.digests import digest_of_message, digest_of_value
+from zmqagents.runtime.durable.replay.operations import JobOperations, new_id
 from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.runtime.limits.limiter import Limiter

@@ -25,6 +25,7 @@ from zmqagents.errors import (
 )
 from zmqagents.runtime import validation
 from zmqagents.runtime.context import User, as_user, current_deadline_s, running_handler
+from zmqagents.runtime.durable.attempt.handler import current_attempt, current_steps
 from zmqagents.runtime.durable.core.message import (
     NEVER_MS,
     DurableMessage,
@@ -35,14 +36,9 @@ from zmqagents.runtime.durable.core.message import (
     Wait,
     WaitKind,
 )
-from zmqagents.runtime.durable.execution.effects import refuse_while_suspending
-from zmqagents.runtime.durable.execution.handler import current_attempt, current_steps
-from zmqagents.runtime.durable.execution.operations import JobOperations, new_id
-from zmqagents.runtime.durable.execution.parts import JOB_PARTS, NUMBERS_PER_ATTEMPT, PartsBatch, PartsRequest
-from zmqagents.runtime.durable.execution.waiting import WaitRunner
-from zmqagents.runtime.durable.execution.waits import WaitEnd
 from zmqagents.runtime.durable.hosts.absent_types import as_final
 from zmqagents.runtime.durable.jobs.client import JobClient, until
+from zmqagents.runtime.durable.jobs.effects import refuse_while_suspending
 from zmqagents.runtime.durable.jobs.listing import JobsRequest, rank_of
 from zmqagents.runtime.durable.jobs.server import (
     CANCEL_JOB,
@@ -62,6 +58,10 @@ from zmqagents.runtime.durable.jobs.server import (
     report_of,
 )
 from zmqagents.runtime.durable.jobs.steps import check_name, deadline_after
+from zmqagents.runtime.durable.parts import JOB_PARTS, NUMBERS_PER_ATTEMPT, PartsBatch, PartsRequest
+from zmqagents.runtime.durable.replay.open_waits import WaitEnd
+from zmqagents.runtime.durable.replay.operations import JobOperations, new_id
+from zmqagents.runtime.durable.replay.waits import WaitRunner
 from zmqagents.runtime.durable.store.journal_records import Signal
 from zmqagents.runtime.durable.store.schema import key_of, split_key
 from zmqagents.runtime.identities import agent_id, agent_key

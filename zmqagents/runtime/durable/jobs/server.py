@@ -16,6 +16,7 @@ from zmqagents.errors import JobConflictError, SerializationError, StateError, S
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.context import User
+from zmqagents.runtime.durable.attempt.executor import CANCEL_S, CHECK_SIGNALS, INTERRUPT_JOB, IS_SUBMITTING
 from zmqagents.runtime.durable.core.life_cycle import allows
 from zmqagents.runtime.durable.core.message import (
     Body,
@@ -33,12 +34,11 @@ from zmqagents.runtime.durable.core.transitions import (
     Resumed,
     Retried,
 )
-from zmqagents.runtime.durable.execution.executor import CANCEL_S, CHECK_SIGNALS, INTERRUPT_JOB, IS_SUBMITTING
-from zmqagents.runtime.durable.execution.outcomes import OutcomeCodec, StoredJournal
 from zmqagents.runtime.durable.hosts.absent_types import Announcements
 from zmqagents.runtime.durable.hosts.heartbeats import RunnerStatus
 from zmqagents.runtime.durable.jobs.listing import JobFinder, JobsRequest
 from zmqagents.runtime.durable.jobs.quick_results import MIN_PAYLOAD_BYTES, HeldResponses
+from zmqagents.runtime.durable.replay.outcomes import OutcomeCodec, StoredJournal
 from zmqagents.runtime.durable.scheduler.insertion import Insertion
 from zmqagents.runtime.durable.scheduler.scheduler import DUE_MESSAGES, MESSAGE_STORED, Scheduler
 from zmqagents.runtime.durable.store.approvals import Answer, OpenRequest, decide, read_inbox, send_signal

@@ -16,14 +16,14 @@ from zmqagents._awaiting import must_be_awaited
 from zmqagents.errors import UnsupportedError
 from zmqagents.runtime import validation
 from zmqagents.runtime.context import current_user, running_handler
+from zmqagents.runtime.durable.attempt.handler import current_attempt, current_steps, warn_if_step_is_repeated
 from zmqagents.runtime.durable.core.message import NEVER_MS
 from zmqagents.runtime.durable.core.warnings import Doubt
-from zmqagents.runtime.durable.execution.control import HandlerPhase
-from zmqagents.runtime.durable.execution.handler import current_attempt, current_steps, warn_if_step_is_repeated
-from zmqagents.runtime.durable.execution.outcomes import NO_POLICY, StepPolicy, StoredJournal
-from zmqagents.runtime.durable.execution.steps import StepRunner
-from zmqagents.runtime.durable.execution.waiting import WaitRunner
 from zmqagents.runtime.durable.jobs.client import Retry, policy_of
+from zmqagents.runtime.durable.replay.control import HandlerPhase
+from zmqagents.runtime.durable.replay.outcomes import NO_POLICY, StepPolicy, StoredJournal
+from zmqagents.runtime.durable.replay.steps import StepRunner
+from zmqagents.runtime.durable.replay.waits import WaitRunner
 from zmqagents.runtime.durable.store.approvals import ApprovalAsked, Content, JobRun, check_group, to_json
 from zmqagents.runtime.serialization.failures import is_failure
 

@@ -13,17 +13,17 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId
 from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.calls.client import Failure, RpcClient
 from zmqagents.runtime.cluster.view import ClusterView
-from zmqagents.runtime.durable.core.message import DurableMessage, Kind
-from zmqagents.runtime.durable.core.transitions import (
-    GivenUp,
-)
-from zmqagents.runtime.durable.execution.attempt import Dispatch
-from zmqagents.runtime.durable.execution.executor import (
+from zmqagents.runtime.durable.attempt.attempt import Dispatch
+from zmqagents.runtime.durable.attempt.dispatch_order import DispatchOrder
+from zmqagents.runtime.durable.attempt.executor import (
     RUN_MESSAGE,
     Executor,
     RunRequest,
 )
-from zmqagents.runtime.durable.execution.order import DispatchOrder
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind
+from zmqagents.runtime.durable.core.transitions import (
+    GivenUp,
+)
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.operations.requests import UNREACHABLE, Operations

@@ -25,12 +25,12 @@ from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import CHILD_NOTICES
 from zmqagents.runtime.cluster.view import ClusterView
-from zmqagents.runtime.durable.core.message import DurableMessage, JobPhase, Kind
-from zmqagents.runtime.durable.execution.executor import (
+from zmqagents.runtime.durable.attempt.executor import (
     CHECK_SIGNALS,
     CHILD_FINISHED,
     INTERRUPT_JOB,
 )
+from zmqagents.runtime.durable.core.message import DurableMessage, JobPhase, Kind
 from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
 from zmqagents.runtime.durable.scheduler.insertion import Insertion

@@ -5,7 +5,7 @@ import pytest
 from tests.internals import registry_of
 from tests.twins.records import RecordData
 from tests.unit.runtime.durable.steps.scripts import Actor, Soloist, calls
-from zmqagents.runtime.durable.execution import control
+from zmqagents.runtime.durable.replay import control
 
 
 @pytest.fixture(autouse=True)

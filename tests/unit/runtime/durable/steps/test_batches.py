@@ -15,7 +15,7 @@ from tests.integration.clusters import eventually
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, calls, flaky, paid, script, scripts, warnings_of
 from zmqagents import JobFailedError, RemoteCallError, Retry, durable_sleep, step, wait_for_job, wait_for_signal
 from zmqagents.runtime.dispatch import failures
-from zmqagents.runtime.durable.execution import rounds
+from zmqagents.runtime.durable.replay import rounds
 
 if sys.version_info < (3, 11):
     from exceptiongroup import ExceptionGroup

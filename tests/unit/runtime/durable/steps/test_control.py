@@ -25,8 +25,8 @@ from zmqagents import (
     wait_for_signal,
 )
 from zmqagents.runtime.dispatch import ordering
+from zmqagents.runtime.durable.attempt import handler
 from zmqagents.runtime.durable.core import transitions as t
-from zmqagents.runtime.durable.execution import handler
 
 HELPER = AgentId("actor", "helper")
 

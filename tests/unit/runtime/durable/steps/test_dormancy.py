@@ -21,7 +21,8 @@ from zmqagents import (
     wait_for_job,
     wait_for_signal,
 )
-from zmqagents.runtime.durable.execution import dormancy, waits
+from zmqagents.runtime.durable.attempt import dormancy
+from zmqagents.runtime.durable.replay import open_waits
 from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 
 AT_ONCE_S = 0.2
@@ -361,7 +362,7 @@ async def test_changes_of_state_end_as_they_do_with_replays(host, monkeypatch, a
 
 # -- wide fan-outs
 
-WIDTH = 3 * waits.MAX_NARROW
+WIDTH = 3 * open_waits.MAX_NARROW
 
 
 async def gated_child(agent):

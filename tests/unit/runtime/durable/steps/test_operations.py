@@ -34,7 +34,7 @@ from zmqagents import (
     wait_for_signal,
 )
 from zmqagents.runtime.calls.client import RpcClient
-from zmqagents.runtime.durable.execution import audit, operations
+from zmqagents.runtime.durable.replay import audit, operations
 from zmqagents.runtime.durable.retention import purge
 from zmqagents.runtime.durable.store.schema import OWNED
 

@@ -28,8 +28,9 @@ from tests.unit.runtime.durable.steps.programs import CALLEE, CHILD, COLLECTOR, 
 from tests.unit.runtime.wired import wired_cluster
 from zmqagents import JobFailedError, RemoteCallError, Retry
 from zmqagents.runtime.dispatch import ordering
-from zmqagents.runtime.durable.execution import control, stacks
-from zmqagents.runtime.durable.execution.handler import AttemptHandler
+from zmqagents.runtime.durable import introspection
+from zmqagents.runtime.durable.attempt.handler import AttemptHandler
+from zmqagents.runtime.durable.replay import control
 from zmqagents.runtime.serialization.state import decode_state
 
 CLERK = AgentId("clerk", "1")
@@ -296,7 +297,7 @@ def _no_pauses(monkeypatch):
     monkeypatch.setattr(ordering, "PAUSE_S", 0)
     monkeypatch.setattr(ordering, "STAGGER_S", 0)
     monkeypatch.setattr(control, "MAX_PAUSE_S", programs.TIMER_S / 2)  # else a job would await its timeout in memory
-    monkeypatch.setattr(stacks, "SCAN_S", control.SUSPEND_AFTER_S / 2)
+    monkeypatch.setattr(introspection, "SCAN_S", control.SUSPEND_AFTER_S / 2)
 
 
 searching = settings(

@@ -23,7 +23,7 @@ from tests.twins.clock import wall_s
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, after_a_wait, calls, flaky, paid, reach, script
 from tests.unit.runtime.durable.workers import gates
 from zmqagents import JobError, Retry, durable_sleep, sleep_until, step, wait_for_signal
-from zmqagents.runtime.durable.execution import identities, replay, steps
+from zmqagents.runtime.durable.replay import identities, order, steps
 from zmqagents.runtime.serialization.tagged import compiler
 
 AGAIN = Retry(attempts=3, backoff_s=0.001)
@@ -31,7 +31,7 @@ AGAIN = Retry(attempts=3, backoff_s=0.001)
 
 @pytest.fixture(autouse=True)
 def _pause_briefly(monkeypatch):
-    monkeypatch.setattr(replay, "PAUSE_S", 0.2)
+    monkeypatch.setattr(order, "PAUSE_S", 0.2)
     monkeypatch.setattr(identities, "CLAIM_S", 0.05)
 
 
@@ -191,7 +191,7 @@ async def test_step_that_a_task_group_cancelled_runs_in_the_retry(host, monkeypa
             await step("log", paid, "log")
         return [one.result() for one in results]
 
-    monkeypatch.setattr(replay, "PAUSE_S", 3_600)
+    monkeypatch.setattr(order, "PAUSE_S", 3_600)
     job = await host.submit(script(group), ACTOR, retry=AGAIN)
     assert await job.result(timeout_s=30) == repr(["done", "bad 2"])
 

@@ -34,7 +34,7 @@ from zmqagents import (
     wait_for_signal,
 )
 from zmqagents.runtime.dispatch import failures
-from zmqagents.runtime.durable.execution import replay
+from zmqagents.runtime.durable.replay import order
 
 if sys.version_info < (3, 11):
     from exceptiongroup import ExceptionGroup
@@ -250,8 +250,8 @@ async def test_new_outcome_of_a_released_step_waits_for_nothing_that_followed_th
             await step("alert", paid, "alert")
             raise
 
-    monkeypatch.setattr(replay, "PAUSE_S", 3_600)
-    monkeypatch.setattr(replay, "MAX_PAUSE_S", 3_600)
+    monkeypatch.setattr(order, "PAUSE_S", 3_600)
+    monkeypatch.setattr(order, "MAX_PAUSE_S", 3_600)
     job = await host.submit(script(cashier), ACTOR, retry=Retry(backoff_s=0))
     assert await within(job.result()) == "'paid 1'"
 

@@ -26,8 +26,8 @@ from zmqagents import (
     wait_for_signal,
 )
 from zmqagents.runtime.durable import retention
-from zmqagents.runtime.durable.execution import steps
 from zmqagents.runtime.durable.jobs import handle
+from zmqagents.runtime.durable.replay import steps
 
 QUICKLY = Retry(attempts=3, on=OSError, backoff_s=0.001)
 

@@ -18,8 +18,8 @@ from zmqagents import (
     wait_for_job,
     wait_for_signal,
 )
+from zmqagents.runtime.durable.attempt.handler import AttemptHandler
 from zmqagents.runtime.durable.core.message import DAY_MS, RetryPolicy
-from zmqagents.runtime.durable.execution.handler import AttemptHandler
 from zmqagents.runtime.durable.jobs.server import DECIDE, LIST_APPROVALS, InboxRequest
 from zmqagents.runtime.durable.retention import purge
 from zmqagents.runtime.durable.store.approvals import Answer

@@ -25,8 +25,8 @@ from zmqagents import (
     step,
     wait_for_signal,
 )
-from zmqagents.runtime.durable.execution import waits
-from zmqagents.runtime.durable.execution.attempt import Attempt
+from zmqagents.runtime.durable.attempt.attempt import Attempt
+from zmqagents.runtime.durable.replay import open_waits
 from zmqagents.runtime.durable.store import journal_records
 
 
@@ -54,7 +54,7 @@ async def test_waiting_job_holds_no_turn_and_costs_no_attempt(host, caller):
 
 
 async def test_waiting_jobs_hold_no_memory(host, monkeypatch):
-    monkeypatch.setattr(waits, "POLL_S", 0.03)  # a cancelled timer stays in the loop until its time
+    monkeypatch.setattr(open_waits, "POLL_S", 0.03)  # a cancelled timer stays in the loop until its time
     for job in [await host.submit(script(approval), AgentId("actor", f"idle {n}")) for n in range(50)]:
         await reach(job, "waiting")
 

@@ -34,14 +34,14 @@ from zmqagents import (
     wait_for_signal,
 )
 from zmqagents.runtime.durable.core.entries import Entry
-from zmqagents.runtime.durable.execution import digests, identities, replay
 from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
+from zmqagents.runtime.durable.replay import digests, identities, order
 from zmqagents.testing import AgentCluster, ReplayWarning
 
 
 @pytest.fixture(autouse=True)
 def _pause_briefly(monkeypatch):
-    monkeypatch.setattr(replay, "PAUSE_S", 0.2)
+    monkeypatch.setattr(order, "PAUSE_S", 0.2)
     monkeypatch.setattr(identities, "CLAIM_S", 0.05)
 
 

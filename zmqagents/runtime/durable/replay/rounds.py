@@ -26,8 +26,8 @@ from msgspec import Struct, field
 from zmqagents.runtime.durable.core.entries import Entry, EntryKind, Round, label_of
 from zmqagents.runtime.durable.core.matching import NameUse
 from zmqagents.runtime.durable.core.warnings import Doubt
-from zmqagents.runtime.durable.execution.journal import Journal
-from zmqagents.runtime.durable.execution.stacks import acting_task, own_frames, suspended_frames
+from zmqagents.runtime.durable.introspection import acting_task, own_frames, suspended_frames
+from zmqagents.runtime.durable.replay.journal import Journal
 
 _Position: TypeAlias = tuple[EntryKind, tuple[tuple[CodeType, int], ...]]  # one line may submit a job and await it
 

@@ -20,18 +20,18 @@ from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.cluster.presence import has_withdrawn
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.ordering import Lanes
+from zmqagents.runtime.durable.attempt.attempt import Attempt, Dispatch
+from zmqagents.runtime.durable.attempt.dispatch_order import ReturnedMessages
+from zmqagents.runtime.durable.attempt.dormancy import Dormancy, DormantJobs
+from zmqagents.runtime.durable.attempt.record import AttemptServices
 from zmqagents.runtime.durable.core.endings import Interruption
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import (
     Interrupted,
 )
-from zmqagents.runtime.durable.execution.attempt import Attempt, Dispatch
-from zmqagents.runtime.durable.execution.control import HandlerPhase
-from zmqagents.runtime.durable.execution.dormancy import Dormancy, DormantJobs
-from zmqagents.runtime.durable.execution.order import ReturnedMessages
-from zmqagents.runtime.durable.execution.parts import JOB_PARTS
-from zmqagents.runtime.durable.execution.record import AttemptServices
 from zmqagents.runtime.durable.hosts.heartbeats import POLL_S, Liveness, RunnerStatus
+from zmqagents.runtime.durable.parts import JOB_PARTS
+from zmqagents.runtime.durable.replay.control import HandlerPhase
 from zmqagents.runtime.durable.retention import gather_all
 from zmqagents.runtime.durable.store.schema import key_of, split_key
 from zmqagents.runtime.durable.store.storage import MessageStore, Swap

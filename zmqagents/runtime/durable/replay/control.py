@@ -24,12 +24,12 @@ from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.core.entries import Entry, Path, label_of
 from zmqagents.runtime.durable.core.message import MAX_LISTED_WAITS, DurableMessage, Wait
 from zmqagents.runtime.durable.core.warnings import Doubt
-from zmqagents.runtime.durable.execution.agent_state import AgentState
-from zmqagents.runtime.durable.execution.identities import Identities
-from zmqagents.runtime.durable.execution.journal import Journal
-from zmqagents.runtime.durable.execution.replay import MAX_PAUSE_S, PAUSE_S, SETTLE_TICKS, Order
-from zmqagents.runtime.durable.execution.stacks import Site, TimedWait, Timer, suspended_frames
-from zmqagents.runtime.durable.execution.waits import Waits
+from zmqagents.runtime.durable.introspection import Site, TimedWait, Timer, suspended_frames
+from zmqagents.runtime.durable.replay.agent_state import AgentState
+from zmqagents.runtime.durable.replay.identities import Identities
+from zmqagents.runtime.durable.replay.journal import Journal
+from zmqagents.runtime.durable.replay.open_waits import OpenWaits
+from zmqagents.runtime.durable.replay.order import MAX_PAUSE_S, PAUSE_S, SETTLE_TICKS, Order
 from zmqagents.runtime.durable.store.journal_records import MAX_CLOSING_S
 
 SUSPEND_AFTER_S = 0.1  # bridges the gap between two steps of a task that runs beside a wait
@@ -124,7 +124,7 @@ class Control:
         self.order = Order(journal, (), handler_task, self.on_lost)
         self.identities = Identities(journal, (), handler_task, attempt.warn)
         """These two are for the code outside all steps."""
-        self.waits = Waits(journal, self.order, attempt.view, self._on_change, self.on_lost)
+        self.waits = OpenWaits(journal, self.order, attempt.view, self._on_change, self.on_lost)
         self.phase = HandlerPhase.RUNNING
         self.is_closed = self.has_handler_ended = False
         self.running_steps = self.submitting = 0

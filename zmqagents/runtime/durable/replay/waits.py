@@ -16,11 +16,11 @@ from zmqagents.runtime.durable.core.entries import (
     Entry,
 )
 from zmqagents.runtime.durable.core.message import Payload, Wait, WaitKind
-from zmqagents.runtime.durable.execution.control import HandlerPhase
-from zmqagents.runtime.durable.execution.journal import MAX_JOURNAL_BYTES, Journal
-from zmqagents.runtime.durable.execution.scopes import Scope
-from zmqagents.runtime.durable.execution.steps import StepRunner
-from zmqagents.runtime.durable.execution.waits import WaitEnd
+from zmqagents.runtime.durable.replay.control import HandlerPhase
+from zmqagents.runtime.durable.replay.journal import MAX_JOURNAL_BYTES, Journal
+from zmqagents.runtime.durable.replay.open_waits import WaitEnd
+from zmqagents.runtime.durable.replay.scopes import Scope
+from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.store.approvals import Approval, ApprovalAsked, Content
 from zmqagents.runtime.durable.store.journal_records import GuardedWait
 from zmqagents.runtime.events.storage import step_prefix

@@ -25,18 +25,18 @@ from zmqagents.runtime.activations.state_manager import Activation
 from zmqagents.runtime.context import RunningHandler, user_in
 from zmqagents.runtime.dispatch.delivery import Delivery, Invocation, Outcome, Status, cause_of
 from zmqagents.runtime.dispatch.failures import Cause
+from zmqagents.runtime.durable.attempt.handler import AttemptHandler, current_attempt
+from zmqagents.runtime.durable.attempt.record import AttemptRecord, AttemptServices
 from zmqagents.runtime.durable.core import transitions as t
 from zmqagents.runtime.durable.core.endings import AttemptEnd, HandlerEnd, Interruption, end_of
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import Body, DurableMessage, JobPhase, Kind, decode_body, encode
 from zmqagents.runtime.durable.core.warnings import Doubt
-from zmqagents.runtime.durable.execution.control import HandlerPhase
-from zmqagents.runtime.durable.execution.handler import AttemptHandler, current_attempt
-from zmqagents.runtime.durable.execution.parts import lifetime_s
-from zmqagents.runtime.durable.execution.record import AttemptRecord, AttemptServices
-from zmqagents.runtime.durable.execution.steps import StepRunner
-from zmqagents.runtime.durable.execution.waiting import final_timeouts
 from zmqagents.runtime.durable.hosts.absent_types import outage_in, unavailable_in
+from zmqagents.runtime.durable.parts import lifetime_s
+from zmqagents.runtime.durable.replay.control import HandlerPhase
+from zmqagents.runtime.durable.replay.steps import StepRunner
+from zmqagents.runtime.durable.replay.waits import final_timeouts
 from zmqagents.runtime.durable.store.journal_records import recheck
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.identities import agent_id

@@ -18,14 +18,14 @@ from zmqagents.runtime.cluster.presence import has_withdrawn
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.dispatch.ordering import Quarantine
+from zmqagents.runtime.durable.attempt.warning_log import WarningLog
 from zmqagents.runtime.durable.core.life_cycle import allows, apply
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind, decode_body
 from zmqagents.runtime.durable.core.transitions import AttemptStarted, CleanupMissed, GivenUp, Transition
-from zmqagents.runtime.durable.execution.journal import Journal
-from zmqagents.runtime.durable.execution.parts import PartBuffers
-from zmqagents.runtime.durable.execution.stacks import Timers
-from zmqagents.runtime.durable.execution.warning_log import WarningLog
 from zmqagents.runtime.durable.hosts.absent_types import Announcements
+from zmqagents.runtime.durable.introspection import Timers
+from zmqagents.runtime.durable.parts import PartBuffers
+from zmqagents.runtime.durable.replay.journal import Journal
 from zmqagents.runtime.durable.store.occurrences import dead_letter_of, end_detached, give_up
 from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.storage import Codec, MessageStore, Swap, replacement

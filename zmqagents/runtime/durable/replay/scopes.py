@@ -25,15 +25,15 @@ from uuid import UUID
 from msgspec import Struct, field
 
 from zmqagents.runtime.durable.core.entries import CallRound, Entry, Path, label_of
-from zmqagents.runtime.durable.execution.control import Control
-from zmqagents.runtime.durable.execution.digests import digest_of_value
-from zmqagents.runtime.durable.execution.identities import Identities
-from zmqagents.runtime.durable.execution.journal import Journal
-from zmqagents.runtime.durable.execution.outcomes import raised_from
-from zmqagents.runtime.durable.execution.replay import Order
-from zmqagents.runtime.durable.execution.stacks import existing_tasks, outermost_frame
-from zmqagents.runtime.durable.execution.step_parts import StepParts
 from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
+from zmqagents.runtime.durable.introspection import existing_tasks, outermost_frame
+from zmqagents.runtime.durable.replay.control import Control
+from zmqagents.runtime.durable.replay.digests import digest_of_value
+from zmqagents.runtime.durable.replay.identities import Identities
+from zmqagents.runtime.durable.replay.journal import Journal
+from zmqagents.runtime.durable.replay.order import Order
+from zmqagents.runtime.durable.replay.outcomes import raised_from
+from zmqagents.runtime.durable.replay.step_parts import StepParts
 from zmqagents.runtime.serialization.failures import is_failure, members_of
 
 

@@ -9,9 +9,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from zmqagents.runtime.durable.core.entries import Entry, unused_failures
-from zmqagents.runtime.durable.execution.control import Control
-from zmqagents.runtime.durable.execution.journal import MAX_JOURNAL_BYTES, Journal
-from zmqagents.runtime.durable.execution.outcomes import OutcomeCodec
+from zmqagents.runtime.durable.replay.control import Control
+from zmqagents.runtime.durable.replay.journal import MAX_JOURNAL_BYTES, Journal
+from zmqagents.runtime.durable.replay.outcomes import OutcomeCodec
 
 
 class AdapterNotes:

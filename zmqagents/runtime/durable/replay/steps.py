@@ -1,7 +1,7 @@
-"""Runs and replays the steps of one attempt, and stores the outcomes of its waits (``waiting.py``).
+"""Runs and replays the steps of one attempt, and stores the outcomes of its waits (``waits.py``).
 
 The journal holds everything by which the runtime can influence a handler: results, exceptions, cancellations and their
-order (``replay.py``). A failure stands until an attempt fails and *releases* it, so that its step runs again.
+order (``order.py``). A failure stands until an attempt fails and *releases* it, so that its step runs again.
 """
 
 from __future__ import annotations
@@ -29,19 +29,19 @@ from zmqagents.runtime.durable.core.entries import (
 from zmqagents.runtime.durable.core.message import Payload, Wait
 from zmqagents.runtime.durable.core.transitions import Releasing
 from zmqagents.runtime.durable.core.warnings import Doubt
-from zmqagents.runtime.durable.execution.agent_state import MAX_KEYS, AgentState
-from zmqagents.runtime.durable.execution.audit import ReplayAudit
-from zmqagents.runtime.durable.execution.control import Control, HandlerPhase, Suspendable
-from zmqagents.runtime.durable.execution.digests import Arguments, is_self_contained
-from zmqagents.runtime.durable.execution.identities import Identities
-from zmqagents.runtime.durable.execution.journal import MAX_JOURNAL_BYTES, Journal
-from zmqagents.runtime.durable.execution.notes import AdapterNotes
-from zmqagents.runtime.durable.execution.outcomes import NO_POLICY, OutcomeCodec, StepPolicy
-from zmqagents.runtime.durable.execution.parts import PartBuffer
-from zmqagents.runtime.durable.execution.replay import Order
-from zmqagents.runtime.durable.execution.scopes import Scope
-from zmqagents.runtime.durable.execution.step_parts import StepParts, TextPiece
 from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
+from zmqagents.runtime.durable.parts import PartBuffer
+from zmqagents.runtime.durable.replay.agent_state import MAX_KEYS, AgentState
+from zmqagents.runtime.durable.replay.audit import ReplayAudit
+from zmqagents.runtime.durable.replay.control import Control, HandlerPhase, Suspendable
+from zmqagents.runtime.durable.replay.digests import Arguments, is_self_contained
+from zmqagents.runtime.durable.replay.identities import Identities
+from zmqagents.runtime.durable.replay.journal import MAX_JOURNAL_BYTES, Journal
+from zmqagents.runtime.durable.replay.notes import AdapterNotes
+from zmqagents.runtime.durable.replay.order import Order
+from zmqagents.runtime.durable.replay.outcomes import NO_POLICY, OutcomeCodec, StepPolicy
+from zmqagents.runtime.durable.replay.scopes import Scope
+from zmqagents.runtime.durable.replay.step_parts import StepParts, TextPiece
 from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.runtime.events.storage import current_step, step_prefix
 from zmqagents.runtime.serialization.failures import is_failure

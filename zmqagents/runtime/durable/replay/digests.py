@@ -33,7 +33,7 @@ from pydantic import BaseModel
 
 from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.core.message import Payload
-from zmqagents.runtime.durable.execution.stacks import own_frames, suspended_frames
+from zmqagents.runtime.durable.introspection import own_frames, suspended_frames
 
 _NOTHING = b"\0"  # the digest of no arguments; an empty one is unknown
 _PLAIN = frozenset([str, bytes, int, float, bool, NoneType])

@@ -10,9 +10,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from zmqagents.runtime.calls.client import Call
+from zmqagents.runtime.durable.attempt.handler import current_attempt
 from zmqagents.runtime.durable.core.warnings import Doubt
-from zmqagents.runtime.durable.execution.handler import current_attempt
-from zmqagents.runtime.durable.execution.scopes import CallInStep
+from zmqagents.runtime.durable.replay.scopes import CallInStep
 
 
 def refuse_while_suspending() -> None:

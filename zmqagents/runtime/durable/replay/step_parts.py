@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from zmqagents.runtime.durable.core.entries import Path
 from zmqagents.runtime.durable.core.message import Payload
-from zmqagents.runtime.durable.execution.parts import MAX_JOB_BYTES, size_of
+from zmqagents.runtime.durable.parts import MAX_JOB_BYTES, size_of
 from zmqagents.runtime.durable.store.storage import Codec
 
 MAX_JOINED_BYTES = 32 << 10  # each token copies the text so far

@@ -21,9 +21,9 @@ from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.durable.core.entries import MAX_STEPS, Entry
 from zmqagents.runtime.durable.core.message import JobPhase, Kind
 from zmqagents.runtime.durable.core.warnings import Doubt
-from zmqagents.runtime.durable.execution.control import HandlerPhase
-from zmqagents.runtime.durable.execution.scopes import Scope
-from zmqagents.runtime.durable.execution.steps import StepRunner
+from zmqagents.runtime.durable.replay.control import HandlerPhase
+from zmqagents.runtime.durable.replay.scopes import Scope
+from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.serialization.failures import is_failure
 

@@ -36,8 +36,8 @@ from msgspec import Struct
 
 from zmqagents._tasks import try_set_result
 from zmqagents.runtime.durable.core.entries import Entry, Path
-from zmqagents.runtime.durable.execution.journal import Journal
-from zmqagents.runtime.durable.execution.stacks import TimedWait
+from zmqagents.runtime.durable.introspection import TimedWait
+from zmqagents.runtime.durable.replay.journal import Journal
 
 SETTLE_TICKS = 16  # each level of gather, wait or wait_for passes an outcome on in two or three
 PAUSE_S = 1.0  # the least that a replay waits for the handler to ask for the next entry, or to cancel it

@@ -23,7 +23,7 @@ from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.protocol.wire.records import REACHES_STORE, WITHDRAWN, Phase
 from zmqagents.runtime.cluster.presence import MemberRecord, StoreAccess
 from zmqagents.runtime.cluster.view import ClusterView
-from zmqagents.runtime.durable.execution.executor import Executor
+from zmqagents.runtime.durable.attempt.executor import Executor
 from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
 from zmqagents.state.group_commit import GroupCommit

@@ -10,13 +10,13 @@ from msgspec.structs import replace
 from zmqagents.runtime.activations.interleaving import Stepwise
 from zmqagents.runtime.durable.core.entries import CallRound, Entry, Path, label_of, rerun_name_of
 from zmqagents.runtime.durable.core.warnings import Doubt
-from zmqagents.runtime.durable.execution.control import Control, Suspendable
-from zmqagents.runtime.durable.execution.identities import Identities
-from zmqagents.runtime.durable.execution.journal import Journal
-from zmqagents.runtime.durable.execution.replay import Order
-from zmqagents.runtime.durable.execution.scopes import CallInStep, Scope
-from zmqagents.runtime.durable.execution.stacks import Site
 from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
+from zmqagents.runtime.durable.introspection import Site
+from zmqagents.runtime.durable.replay.control import Control, Suspendable
+from zmqagents.runtime.durable.replay.identities import Identities
+from zmqagents.runtime.durable.replay.journal import Journal
+from zmqagents.runtime.durable.replay.order import Order
+from zmqagents.runtime.durable.replay.scopes import CallInStep, Scope
 from zmqagents.state.store import OUTCOMES_KEPT_S
 
 T = TypeVar("T")

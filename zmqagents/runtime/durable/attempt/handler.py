@@ -18,19 +18,19 @@ from zmqagents.runtime.activations.state_manager import Activation
 from zmqagents.runtime.context import RunningHandler, running_handler
 from zmqagents.runtime.dispatch.delivery import Delivery, Invocation, LazyToken, Outcome
 from zmqagents.runtime.dispatch.inbox import is_stored
+from zmqagents.runtime.durable.attempt.record import AttemptRecord, AttemptServices
 from zmqagents.runtime.durable.core.endings import Interruption
 from zmqagents.runtime.durable.core.entries import label_of
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import CancellationSeen
 from zmqagents.runtime.durable.core.warnings import FATAL, Doubt, with_warning
-from zmqagents.runtime.durable.execution.agent_state import AgentState
-from zmqagents.runtime.durable.execution.control import HandlerPhase, Staying
-from zmqagents.runtime.durable.execution.journal import Journal
-from zmqagents.runtime.durable.execution.parts import PartBuffer
-from zmqagents.runtime.durable.execution.record import AttemptRecord, AttemptServices
-from zmqagents.runtime.durable.execution.stacks import Site, Timer, Timers, own_frames, suspended_frames
-from zmqagents.runtime.durable.execution.steps import StepRunner
+from zmqagents.runtime.durable.introspection import Site, Timer, Timers, own_frames, suspended_frames
+from zmqagents.runtime.durable.parts import PartBuffer
+from zmqagents.runtime.durable.replay.agent_state import AgentState
+from zmqagents.runtime.durable.replay.control import HandlerPhase, Staying
+from zmqagents.runtime.durable.replay.journal import Journal
+from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.store.approvals import JobRun
 from zmqagents.runtime.events.storage import current_step
 from zmqagents.runtime.telemetry.tracing import SUSPENDED

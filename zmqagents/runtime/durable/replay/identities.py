@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from zmqagents.runtime.durable.core.entries import Entry, EntryKind, Path, Round, label_of
 from zmqagents.runtime.durable.core.matching import Match, MatchKind, NameUse, match_step
 from zmqagents.runtime.durable.core.warnings import Doubt
-from zmqagents.runtime.durable.execution.digests import Arguments, are_identical
-from zmqagents.runtime.durable.execution.journal import Journal
-from zmqagents.runtime.durable.execution.rounds import Rounds
-from zmqagents.runtime.durable.execution.stacks import acting_task
+from zmqagents.runtime.durable.introspection import acting_task
+from zmqagents.runtime.durable.replay.digests import Arguments, are_identical
+from zmqagents.runtime.durable.replay.journal import Journal
+from zmqagents.runtime.durable.replay.rounds import Rounds
 
 CLAIM_S = 0.5  # for the other tasks to find their own steps, before one with unknown arguments takes the next
 _NO_STEPS = ("note", "job", "cancel")

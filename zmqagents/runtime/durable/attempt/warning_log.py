@@ -9,7 +9,7 @@ from collections.abc import Callable
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.durable.core.message import DurableMessage
 from zmqagents.runtime.durable.core.warnings import Doubt
-from zmqagents.runtime.durable.execution.stacks import Site
+from zmqagents.runtime.durable.introspection import Site
 from zmqagents.runtime.identities import without_uuids
 
 logger = logging.getLogger("zmqagents")

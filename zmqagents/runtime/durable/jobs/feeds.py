@@ -34,7 +34,7 @@ from zmqagents.protocol.wire.records import FEEDS, Record
 from zmqagents.runtime.calls.streaming import PartQueue
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.context import PartSender
-from zmqagents.runtime.durable.execution.parts import (
+from zmqagents.runtime.durable.parts import (
     LINGER_BYTES,
     MAX_BATCH_BYTES,
     PartBuffer,

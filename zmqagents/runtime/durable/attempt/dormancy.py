@@ -28,12 +28,12 @@ from typing import cast
 from zmqagents.errors import StateError, StoreError
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.activations.catalog import Catalog
+from zmqagents.runtime.durable.attempt.attempt import Attempt
+from zmqagents.runtime.durable.attempt.record import AttemptServices
 from zmqagents.runtime.durable.core.message import DurableMessage
 from zmqagents.runtime.durable.core.transitions import Interrupted, Rechecked
-from zmqagents.runtime.durable.execution.attempt import Attempt
-from zmqagents.runtime.durable.execution.parts import lifetime_s
-from zmqagents.runtime.durable.execution.record import AttemptServices
-from zmqagents.runtime.durable.execution.steps import StepRunner
+from zmqagents.runtime.durable.parts import lifetime_s
+from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.store.storage import Swap
 from zmqagents.runtime.identities import without_uuids
 from zmqagents.runtime.limits.pool import Contender

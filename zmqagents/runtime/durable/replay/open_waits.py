@@ -24,8 +24,8 @@ from zmqagents.protocol.wire.records import CHILD_NOTICES
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.core.message import DurableMessage, Wait
-from zmqagents.runtime.durable.execution.journal import Journal
-from zmqagents.runtime.durable.execution.replay import Order
+from zmqagents.runtime.durable.replay.journal import Journal
+from zmqagents.runtime.durable.replay.order import Order
 
 POLL_S = 5.0  # while the job can't suspend, for a notification that was lost
 MAX_NARROW = 16  # open waits; with so few, a notice makes the job read all the jobs that it awaits
@@ -55,7 +55,7 @@ class _OpenWait(Struct, eq=False):
     expects_notice: bool = False
 
 
-class Waits:
+class OpenWaits:
     """Ends the waits outside all steps.
 
     Args:

@@ -1,0 +1,1 @@
+"""How one run of a job or reminder begins and ends."""
