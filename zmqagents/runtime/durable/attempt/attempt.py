@@ -29,12 +29,17 @@ from zmqagents.runtime.durable.attempt.handler import AttemptHandler, current_at
 from zmqagents.runtime.durable.attempt.record import AttemptRecord, AttemptServices
 from zmqagents.runtime.durable.core import transitions as t
 from zmqagents.runtime.durable.core.endings import AttemptEnd, HandlerEnd, Interruption, end_of
+from zmqagents.runtime.durable.core.handler_life import (
+    INTERRUPTIBLE,
+    UNSTARTED,
+    HandlerEvent,
+    HandlerPhase,
+)
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import Body, DurableMessage, JobPhase, Kind, decode_body, encode
 from zmqagents.runtime.durable.core.warnings import Doubt
 from zmqagents.runtime.durable.hosts.absent_types import outage_in, unavailable_in
 from zmqagents.runtime.durable.parts import lifetime_s
-from zmqagents.runtime.durable.replay.control import HandlerPhase
 from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.replay.waits import final_timeouts
 from zmqagents.runtime.durable.store.journal_records import recheck
@@ -91,9 +96,13 @@ class Attempt:
         self._blocked = message.blocked
         """Its earlier wait for a host, which the start of this attempt erases from the record."""
         self._is_exclusive = False
-        self.has_started = False
         self.is_returned = False
         """Whether the executor has given it back to its home before it started."""
+
+    @property
+    def has_started(self) -> bool:
+        """Whether the store has recorded this attempt's start."""
+        return self.handler.phase not in UNSTARTED
 
     async def run(self, message: DurableMessage) -> DurableMessage | None:
         """Attempt ``message``, which has its body, and return what the store holds then. Raises StoreError."""
@@ -130,7 +139,7 @@ class Attempt:
         if self.record.message.kind is Kind.JOB:
             latest = await self.record.storage.get(self.key)
             is_ours = latest is not None and latest.is_running and latest.starts == self.handler.stored.starts
-            if self.handler.interruptible and not is_ours:  # else its own commit may have changed the record
+            if self.handler.phase in INTERRUPTIBLE and not is_ours:  # else its own commit may have changed the record
                 self.handler.abandon()
 
     async def _run(self, queued: DurableMessage) -> DurableMessage | None:
@@ -148,11 +157,11 @@ class Attempt:
         if handler.is_interrupted():
             return record.message
         delivery = handler.delivery = self._delivery_of(queued, body)
-        handler.interruptible = True
+        handler.advance(HandlerEvent.DISPATCH)
         outcome = await self._dispatch(handler.running, delivery)
-        handler.interruptible = False
         self._is_exclusive = handler.running.is_exclusive
         if not self.has_started:
+            handler.advance(HandlerEvent.END)
             return await self._not_started(queued, body, outcome)
         activation = delivery.activation
         # Until the outcome is known, no snapshot may include the changes of the handler.
@@ -206,7 +215,7 @@ class Attempt:
         if queued.crashes:
             admission = await self._services.quarantine.enter(queued.crashes, max_group=queued.max_group)
             handler.leave_quarantine, group_size = admission
-        handler.interruptible = False
+        handler.advance(HandlerEvent.ADMIT)
         try:
             applied, latest = await self.record.write_start(
                 queued, group_size, is_exclusive=handler.running.is_exclusive, is_interrupted=handler.is_interrupted
@@ -216,8 +225,8 @@ class Attempt:
         if not applied or latest is None:
             raise _NotStartedError(latest)
         self.record.message = latest
-        self.has_started = True
-        if handler.is_interrupted():
+        if handler.is_interrupted():  # during the write, which it could not cancel
+            handler.advance(HandlerEvent.ABORT)
             raise asyncio.CancelledError
         handler.prepare()
         if latest.entries or latest.is_cleaning_up:
@@ -259,7 +268,7 @@ class Attempt:
             case AttemptEnd.RETURNED:
                 return await self._success(body)
             case AttemptEnd.CLEANED_UP:
-                is_pending = handler.steps is not None and handler.steps.control.phase is HandlerPhase.CANCELLING
+                is_pending = handler.phase is HandlerPhase.CANCEL_MISSED
                 return self._apply(message, t.CleanedUp(end.has_returned and is_pending, handler.missed_entry))
             case AttemptEnd.CANCELLED:
                 return self._apply(message, t.CancelRequested())

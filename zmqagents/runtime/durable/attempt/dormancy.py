@@ -30,6 +30,9 @@ from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.durable.attempt.attempt import Attempt
 from zmqagents.runtime.durable.attempt.record import AttemptServices
+from zmqagents.runtime.durable.core.handler_life import (
+    HandlerEvent,
+)
 from zmqagents.runtime.durable.core.message import DurableMessage
 from zmqagents.runtime.durable.core.transitions import Interrupted, Rechecked
 from zmqagents.runtime.durable.parts import lifetime_s
@@ -170,7 +173,7 @@ class Dormancy:
     # -- becoming dormant --------------------------------------------------------------------------------------
 
     def is_possible(self) -> bool:
-        """See ``Staying``."""
+        """See ``DormancyView``."""
         handler = self._handler
         self._steps = cast("StepRunner", handler.steps)
         job = self._steps.journal.job
@@ -211,9 +214,9 @@ class Dormancy:
         return HANDLER_BYTES + ENTRY_BYTES * journal.job.entries + payloads + (0 if parts is None else parts.size_bytes)
 
     def begin(self) -> None:
-        """See ``Staying``."""
+        """See ``DormancyView``."""
         handler = self._handler
-        handler.is_dormant = True
+        handler.advance(HandlerEvent.SLEEP)
         handler.stop_timeout()
         handler.leave_quarantine()
         handler.running.pause()
@@ -290,7 +293,6 @@ class Dormancy:
             if handler.is_interrupted():  # during the write
                 return Swap(applied=False, latest=(await record.storage.apply(latest, Interrupted())).latest)
             record.message = self._steps.journal.job = latest
-            handler.is_dormant = False
             handler.prepare()
             handler.running.resume()
             self._jobs.catalog.usage.mark(handler.agent)
@@ -329,7 +331,7 @@ class Dormancy:
         self._is_out_of_the_way.set()
 
     async def end(self) -> DurableMessage | None:
-        """See ``Staying``."""
+        """See ``DormancyView``."""
         await self._is_stored.wait()
         journal = self._steps.journal
         if journal.warnings != journal.job.warnings and journal.job.is_idle:  # of its ``finally`` blocks

@@ -25,13 +25,16 @@ from zmqagents.runtime.durable.attempt.dispatch_order import ReturnedMessages
 from zmqagents.runtime.durable.attempt.dormancy import Dormancy, DormantJobs
 from zmqagents.runtime.durable.attempt.record import AttemptServices
 from zmqagents.runtime.durable.core.endings import Interruption
+from zmqagents.runtime.durable.core.handler_life import (
+    CANCEL_PENDING,
+    INTERRUPTIBLE,
+)
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import (
     Interrupted,
 )
 from zmqagents.runtime.durable.hosts.heartbeats import POLL_S, Liveness, RunnerStatus
 from zmqagents.runtime.durable.parts import JOB_PARTS
-from zmqagents.runtime.durable.replay.control import HandlerPhase
 from zmqagents.runtime.durable.retention import gather_all
 from zmqagents.runtime.durable.store.schema import key_of, split_key
 from zmqagents.runtime.durable.store.storage import MessageStore, Swap
@@ -129,7 +132,7 @@ class Executor:
 
     def awaiting_store(self) -> int:
         """How many attempts are reading or writing their record."""
-        return sum(not attempt.handler.interruptible for attempt, _ in self._attempts.values())
+        return sum(attempt.handler.phase not in INTERRUPTIBLE for attempt, _ in self._attempts.values())
 
     def running(self, key: str) -> DurableMessage | None:
         """The record of a job whose handler runs here, as its attempt has last written it."""
@@ -325,7 +328,7 @@ class Executor:
 
     async def _is_submitting(self, key: str) -> bool:
         steps = self._attempts[key][0].handler.steps if key in self._attempts else None
-        return steps is not None and steps.control.phase is HandlerPhase.CANCELLING and steps.control.submitting > 0
+        return steps is not None and steps.control.phase in CANCEL_PENDING and steps.control.submitting > 0
 
     def cancel_outdated(self, message: DurableMessage) -> None:
         """Cancel the attempt at this version of a message, which an operator has replaced or deleted."""
@@ -358,7 +361,7 @@ class Executor:
             for attempt, _ in list(self._attempts.values()):
                 # One that is still reading its record goes back too, if it would otherwise overtake a returned one.
                 may_return = attempt.agent in returned or (
-                    attempt.handler.interruptible and self._is_misplaced(attempt.agent)
+                    attempt.handler.phase in INTERRUPTIBLE and self._is_misplaced(attempt.agent)
                 )
                 if may_return and not attempt.has_started:
                     self._return(attempt)

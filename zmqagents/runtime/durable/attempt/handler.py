@@ -21,6 +21,14 @@ from zmqagents.runtime.dispatch.inbox import is_stored
 from zmqagents.runtime.durable.attempt.record import AttemptRecord, AttemptServices
 from zmqagents.runtime.durable.core.endings import Interruption
 from zmqagents.runtime.durable.core.entries import label_of
+from zmqagents.runtime.durable.core.handler_life import (
+    CANCELLED,
+    CLOSED,
+    INTERRUPTIBLE,
+    HandlerEvent,
+    HandlerPhase,
+    next_phase,
+)
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import CancellationSeen
@@ -28,7 +36,7 @@ from zmqagents.runtime.durable.core.warnings import FATAL, Doubt, with_warning
 from zmqagents.runtime.durable.introspection import Site, Timer, Timers, own_frames, suspended_frames
 from zmqagents.runtime.durable.parts import PartBuffer
 from zmqagents.runtime.durable.replay.agent_state import AgentState
-from zmqagents.runtime.durable.replay.control import HandlerPhase, Staying
+from zmqagents.runtime.durable.replay.control import DormancyView
 from zmqagents.runtime.durable.replay.journal import Journal
 from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.store.approvals import JobRun
@@ -55,10 +63,10 @@ class AttemptHandler:
         self.parts: PartBuffer | None = None
         self.steps: StepRunner | None = None
         """Created when a job first needs it."""
-        self.interruptible = False
+        self.phase = HandlerPhase.NEW
         self.interruption: Interruption | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._has_ended = self._has_raised = False
+        self._has_returned = False
         self.standing_back_ms: int | None = None
         self.missed_entry = ""
         """Names a step or a wait that the handler of a cancelled job has not replayed."""
@@ -71,9 +79,12 @@ class AttemptHandler:
         """Whether approvers see the job's message, if a wait shows them nothing else."""
         self.leave_quarantine: Callable[[], object] = bool
         self.view = services.view
-        self.dormancy: Staying | None = None
-        self.is_dormant = False
-        """Whether the job's suspension is stored, or about to be, without the handler's end; see ``dormancy.py``."""
+        self.dormancy: DormancyView | None = None
+
+    @property
+    def is_dormant(self) -> bool:
+        """Whether the job was suspended with its handler still in memory. This remains true after an eviction."""
+        return self.phase in (HandlerPhase.DORMANT, HandlerPhase.EVICTED)
 
     @property
     def stored(self) -> DurableMessage:
@@ -87,10 +98,14 @@ class AttemptHandler:
 
     # -- from its start to its end -----------------------------------------------------------------------------
 
+    def advance(self, event: HandlerEvent) -> None:
+        """Move the handler to the phase that follows ``event``."""
+        self.phase = next_phase(self.phase, event)
+
     def prepare(self) -> None:
         """The start is recorded, and the handler is about to run."""
         message = self._record.message
-        self.interruptible = True
+        self.advance(HandlerEvent.RUN)
         if message.attempt_timeout_ms:
             self._time_out_in(message.attempt_timeout_ms / 1_000)
         if message.kind is Kind.JOB:
@@ -125,22 +140,25 @@ class AttemptHandler:
             journal = self._record.journal = journal or self._record.new_journal(self.published_tokens)
             self.steps = StepRunner(self, journal, self._services.codec, self.parts, self.running.task)
             self.running.parts = self.steps
-            if self._has_ended:
+            if self.phase in CLOSED:
                 self.steps.control.close()
         return self.steps
 
     async def end(self, *, has_raised: bool) -> None:
         """The handler has returned or raised. Afterwards its other tasks can't change the job's record any more."""
-        self._has_raised = has_raised
-        self.evict_if_dormant()
+        self._has_returned = not has_raised
+        if self.is_dormant:  # it ends first, or the eviction would cancel the task that runs this method
+            self.advance(HandlerEvent.END)
+            self.interrupt(Interruption.SUSPEND)
         steps = self.steps
-        is_cancelled = steps is not None and steps.control.phase is not HandlerPhase.RUNNING
-        if steps is not None and (has_raised or is_cancelled) and not self.is_interrupted():
-            with nullcontext() if self.state is None else self.state.still_running():
-                await steps.control.drain()
-        elif steps is not None and not self.is_interrupted():
-            steps.audit.check_skipped((), steps.control.order, steps.control.identities)
-        self._has_ended = True
+        is_cancelled = self.phase in CANCELLED
+        if steps is not None and not self.is_interrupted():
+            if has_raised or is_cancelled:
+                with nullcontext() if self.state is None else self.state.still_running():
+                    await steps.control.drain()
+            else:
+                steps.audit.check_skipped((), steps.control.order, steps.control.identities)
+        self.advance(HandlerEvent.END)
         self.stop_timeout()
         if self.published_tokens and has_raised:  # a retry will publish these events again
             steps = self._create_steps()
@@ -158,6 +176,7 @@ class AttemptHandler:
 
     def close(self) -> None:
         """Break reference cycles, or a burst of suspensions would hold its memory until a full collection."""
+        self.advance(HandlerEvent.END)
         self.delivery = self.state = self.dormancy = None
         if self.steps is not None:
             self.steps.control.close()
@@ -166,7 +185,7 @@ class AttemptHandler:
         if self.interruption is Interruption.SUSPEND and self.running.error is not None:
             self.running.error.__traceback__ = None
 
-    # -- interruptions; most of these are ``Suspendable`` ------------------------------------------------------
+    # -- interruptions; most of these are ``AttemptView`` ------------------------------------------------------
 
     def is_interrupted(self) -> bool:
         """Whether it has been asked to end."""
@@ -180,31 +199,30 @@ class AttemptHandler:
             return
         if reason is Interruption.CANCEL and self._record.message.is_cleaning_up:  # a late notice of the same
             return
-        may_clean_up = not self.is_turn and self.interruptible and not self.interruption
+        may_clean_up = not self.is_turn and self.phase in INTERRUPTIBLE and not self.interruption
         if reason is Interruption.CANCEL and self.steps is not None and may_clean_up:
             self._begin_cleanup(self.steps, is_replay=False)
             return
         if self.state is not None and reason in (Interruption.SUSPEND, Interruption.HAND_OVER):
             self.state.mark()  # its ``finally`` blocks are about to run
         self.interruption = self.interruption or reason
-        if self.interruptible:
+        if self.phase in INTERRUPTIBLE:
             self.cancel_handler()
         elif self.steps is not None:
             self.steps.control.abort_drain()
 
     def evict_if_dormant(self) -> None:
-        """See ``Suspendable``."""
+        """See ``AttemptView``."""
         if self.is_dormant:
             self.interrupt(Interruption.SUSPEND)
 
     def _begin_cleanup(self, steps: StepRunner, *, is_replay: bool) -> None:
-        if steps.control.phase is HandlerPhase.RUNNING:
+        if self.phase not in CANCELLED:
             steps.control.cancel(is_replay=is_replay)
             self._time_out_in(CLEANUP_S)
 
     def _time_out_in(self, timeout_s: float) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        self.stop_timeout()
         self._timer = asyncio.get_running_loop().call_later(timeout_s, self.interrupt, Interruption.TIMEOUT)
 
     def timeout_error(self) -> TimeoutError:
@@ -215,13 +233,13 @@ class AttemptHandler:
         return TimeoutError(f"the attempt was cancelled after attempt_timeout_s={message.attempt_timeout_ms / 1_000:g}")
 
     def cancel_handler(self) -> None:
-        """See ``Suspendable``."""
-        if self.interruptible and self.running.task is not None:
+        """See ``AttemptView``."""
+        if self.phase in INTERRUPTIBLE and self.running.task is not None:
             self.running.task.cancel(SUSPENDED if self.interruption is Interruption.SUSPEND else None)
             self.token.cancel()
 
     def suspend(self) -> bool:
-        """See ``Suspendable``."""
+        """See ``AttemptView``."""
         if can_suspend := self.can_roll_back_alone():
             self.interrupt(Interruption.SUSPEND)
         return can_suspend
@@ -233,7 +251,7 @@ class AttemptHandler:
         self.interrupt(Interruption.SUSPEND)
 
     def should_hand_over(self) -> bool:
-        """See ``Suspendable``."""
+        """See ``AttemptView``."""
         view = self._services.view
         if view.is_active or not view.can_take_over(self.agent, self._record.message.type_name):
             return False
@@ -242,11 +260,11 @@ class AttemptHandler:
         return self.can_roll_back_alone() if self.state.is_exclusive else not self.state.may_have_changed()
 
     def hand_over(self) -> None:
-        """See ``Suspendable``."""
+        """See ``AttemptView``."""
         self.interrupt(Interruption.HAND_OVER)
 
     def can_roll_back_alone(self) -> bool:
-        """See ``Suspendable``."""
+        """See ``AttemptView``."""
         others = None if self.activation is None else self.activation.other_changes
         if others is not None and others.is_mixed and not others.has_warned:
             others.has_warned = True
@@ -258,20 +276,20 @@ class AttemptHandler:
         return others is None or not (others.is_mixed or others.running)
 
     def abandon(self) -> None:
-        """See ``Suspendable``."""
+        """See ``AttemptView``."""
         if self.interruption is None:
             self.interrupt(Interruption.STOP)
 
     def report_idle(self) -> None:
-        """See ``Suspendable``."""
+        """See ``AttemptView``."""
         self._services.notify_home(self._record.message)
 
     def timers(self) -> list[Timer]:
-        """See ``Suspendable``."""
+        """See ``AttemptView``."""
         return self._services.timers.of(self)
 
     def span(self, step: str) -> AbstractContextManager[object]:
-        """See ``Suspendable``."""
+        """See ``AttemptView``."""
         return self._services.telemetry.step(step)
 
     # -- for the handler's code --------------------------------------------------------------------------------
@@ -283,7 +301,7 @@ class AttemptHandler:
 
     def runs_this_code(self) -> bool:
         """Whether the caller is a job's handler, or one of its tasks. Those of a failed attempt stay its own."""
-        is_over = self._has_ended and self.interruption is None and not self._has_raised
+        is_over = self._has_returned and self.phase in CLOSED and self.interruption is None
         return self._record.message.kind is Kind.JOB and running_handler() is self.running and not is_over
 
     def runs_this_reminder(self) -> bool:
@@ -292,16 +310,17 @@ class AttemptHandler:
 
     def will_continue(self) -> bool:
         """Whether the caller is being cancelled only so that a later attempt continues its job."""
-        if self.is_dormant and self.runs_this_code():
-            self.evict_if_dormant()
-        is_pausing = self.interruption in (Interruption.SUSPEND, Interruption.HAND_OVER, Interruption.STOP)
-        return is_pausing and self.runs_this_code()
+        if not self.runs_this_code():
+            return False
+        self.evict_if_dormant()
+        return self.interruption in (Interruption.SUSPEND, Interruption.HAND_OVER, Interruption.STOP)
 
     def step_runner(self) -> StepRunner | None:
         """That of this attempt, if the caller belongs to it."""
-        if self.is_dormant and self.runs_this_code():
-            self.evict_if_dormant()
-        return self._create_steps() if self.runs_this_code() else None
+        if not self.runs_this_code():
+            return None
+        self.evict_if_dormant()
+        return self._create_steps()
 
     def all_hosts_run_steps(self) -> bool:
         """Whether no host of the agent's type is of release 0.2.0 or earlier."""
@@ -316,7 +335,7 @@ class AttemptHandler:
     # -- warnings ----------------------------------------------------------------------------------------------
 
     def warn(self, doubt: Doubt, name: str, site: Site | None = None) -> None:
-        """See ``Suspendable``."""
+        """See ``AttemptView``."""
         if (steps := self._create_steps()) is None:
             return
         journal, site = steps.journal, site or self.site()
@@ -330,11 +349,11 @@ class AttemptHandler:
             journal.write_soon()
 
     def site(self) -> Site | None:
-        """See ``Suspendable``."""
+        """See ``AttemptView``."""
         return Site.of(own_frames()) or Site.of(suspended_frames(self.running.task))
 
     def reason_to_halt(self) -> str | None:
-        """See ``Suspendable``."""
+        """See ``AttemptView``."""
         if self.steps is None or self.steps.journal.is_cancelled:  # a clean-up can't wait for an operator
             return None
         warnings = self.steps.journal.warnings if self._services.is_strict else ()
@@ -350,6 +369,12 @@ def _owner_of_timer(context: Context) -> object:
 def new_timers() -> Timers:
     """For the attempts of one process."""
     return Timers(_owner_of_timer)
+
+
+def current_job_handler() -> AttemptHandler | None:
+    """Return the job's handler that the calling code belongs to, or None outside a job."""
+    attempt = current_attempt.get()
+    return attempt if attempt is not None and attempt.runs_this_code() else None
 
 
 def current_steps() -> StepRunner | None:

@@ -16,11 +16,18 @@ from zmqagents._awaiting import must_be_awaited
 from zmqagents.errors import UnsupportedError
 from zmqagents.runtime import validation
 from zmqagents.runtime.context import current_user, running_handler
-from zmqagents.runtime.durable.attempt.handler import current_attempt, current_steps, warn_if_step_is_repeated
+from zmqagents.runtime.durable.attempt.handler import (
+    current_attempt,
+    current_job_handler,
+    current_steps,
+    warn_if_step_is_repeated,
+)
+from zmqagents.runtime.durable.core.handler_life import (
+    CANCELLED,
+)
 from zmqagents.runtime.durable.core.message import NEVER_MS
 from zmqagents.runtime.durable.core.warnings import Doubt
 from zmqagents.runtime.durable.jobs.client import Retry, policy_of
-from zmqagents.runtime.durable.replay.control import HandlerPhase
 from zmqagents.runtime.durable.replay.outcomes import NO_POLICY, StepPolicy, StoredJournal
 from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.replay.waits import WaitRunner
@@ -235,22 +242,21 @@ def _steps_for(function: str, name: str, deadline_of: Callable[[int], int]) -> S
 
 def is_recording() -> bool:
     """Whether ``step`` stores its result here, and every host of the agent's type could continue the job then."""
-    attempt = current_attempt.get()
-    return attempt is not None and attempt.runs_this_code() and attempt.all_hosts_run_steps()
+    attempt = current_job_handler()
+    return attempt is not None and attempt.all_hosts_run_steps()
 
 
 def all_hosts_read_notes() -> bool:
     """Whether this is a job, and no host of its agent's type is of release 0.3.0, which ignores notes and failures."""
-    attempt = current_attempt.get()
-    return attempt is not None and attempt.runs_this_code() and attempt.all_hosts_replay()
+    attempt = current_job_handler()
+    return attempt is not None and attempt.all_hosts_replay()
 
 
 def begin_turn() -> None:
     """The job is a turn, which has no clean-up. Raises CancelledError if it runs only to clean up."""
-    attempt = current_attempt.get()
-    if attempt is not None and attempt.runs_this_code():
+    if (attempt := current_job_handler()) is not None:
         attempt.is_turn = True
-        if attempt.steps is not None and attempt.steps.control.phase is not HandlerPhase.RUNNING:
+        if attempt.phase in CANCELLED:
             raise asyncio.CancelledError
 
 
@@ -259,15 +265,13 @@ async def commit_change(function: Callable[[], None]) -> None:
 
     The handler must have its agent to itself, and have changed nothing else.
     """
-    attempt = current_attempt.get()
-    if attempt is not None and attempt.runs_this_code() and attempt.state is not None:
+    if (attempt := current_job_handler()) is not None and attempt.state is not None:
         await attempt.state.commit_change(function)
 
 
 def warn_of_tool_change(text: str) -> None:
     """A replay has lost what a tool has changed, or may repeat it. Outside a job, that is only logged."""
-    attempt = current_attempt.get()
-    if attempt is not None and attempt.runs_this_code():
+    if (attempt := current_job_handler()) is not None:
         attempt.warn(Doubt.LOST_TOOL_CHANGE, text)
     else:
         logger.warning("%s", text)
@@ -275,15 +279,14 @@ def warn_of_tool_change(text: str) -> None:
 
 def hide_message() -> None:
     """The job's message is a conversation's, which approvers don't get to see."""
-    attempt = current_attempt.get()
-    if attempt is not None and attempt.runs_this_code():
+    if (attempt := current_job_handler()) is not None:
         attempt.shows_message = False
 
 
 def current_run() -> JobRun | None:
     """That of the job whose handler makes this call."""
-    attempt = current_attempt.get()
-    return attempt.run_of_job if attempt is not None and attempt.runs_this_code() else None
+    attempt = current_job_handler()
+    return attempt.run_of_job if attempt is not None else None
 
 
 async def stand_back(delay_s: float) -> None:
@@ -291,8 +294,7 @@ async def stand_back(delay_s: float) -> None:
 
     It is due after the delay, or once it gets the signal ``GO_AHEAD``. Its handler must have its agent to itself.
     """
-    attempt = current_attempt.get()
-    if attempt is None or not attempt.runs_this_code():
+    if (attempt := current_job_handler()) is None:
         raise RuntimeError("stand_back was called outside the handler of a job")
     attempt.stand_back(validation.as_milliseconds("delay_s", delay_s))
     await asyncio.get_running_loop().create_future()  # until the handler is cancelled

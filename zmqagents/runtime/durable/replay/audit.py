@@ -12,7 +12,7 @@ from zmqagents.runtime.durable.core.entries import CallRound, Entry, Path, label
 from zmqagents.runtime.durable.core.warnings import Doubt
 from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
 from zmqagents.runtime.durable.introspection import Site
-from zmqagents.runtime.durable.replay.control import Control, Suspendable
+from zmqagents.runtime.durable.replay.control import AttemptView, Control
 from zmqagents.runtime.durable.replay.identities import Identities
 from zmqagents.runtime.durable.replay.journal import Journal
 from zmqagents.runtime.durable.replay.order import Order
@@ -25,7 +25,7 @@ T = TypeVar("T")
 class ReplayAudit:
     """For one attempt. A conversation's turn skips steps and changes its agent by design, and has its own checks."""
 
-    def __init__(self, attempt: Suspendable, journal: Journal, control: Control) -> None:
+    def __init__(self, attempt: AttemptView, journal: Journal, control: Control) -> None:
         self._attempt = attempt
         self._journal = journal
         self._control = control

@@ -15,13 +15,21 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
-from enum import Enum, auto
 from functools import cached_property
 from typing import Any, NoReturn, Protocol
 
 from zmqagents._tasks import create_task
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.core.entries import Entry, Path, label_of
+from zmqagents.runtime.durable.core.handler_life import (
+    CANCEL_DELIVERED,
+    CANCEL_PENDING,
+    CANCELLED,
+    CLOSED,
+    WINDING_DOWN,
+    HandlerEvent,
+    HandlerPhase,
+)
 from zmqagents.runtime.durable.core.message import MAX_LISTED_WAITS, DurableMessage, Wait
 from zmqagents.runtime.durable.core.warnings import Doubt
 from zmqagents.runtime.durable.introspection import Site, TimedWait, Timer, suspended_frames
@@ -37,7 +45,7 @@ IDLE_AFTER_S = 1.0  # then the header says that the job only waits, although it 
 _CANCELLATION: Path = (("cancel", 0),)
 
 
-class Staying(Protocol):
+class DormancyView(Protocol):
     """What suspends a job and keeps its handler in memory; see ``Dormancy``."""
 
     def is_possible(self) -> bool:
@@ -50,7 +58,7 @@ class Staying(Protocol):
         """The dormant handler has ended, and was rolled back. Returns the job as it was last seen."""
 
 
-class Suspendable(Protocol):
+class AttemptView(Protocol):
     """The attempt, as its steps see it."""
 
     state: AgentState | None
@@ -58,9 +66,12 @@ class Suspendable(Protocol):
     is_turn: bool
     replays_always: bool
     view: ClusterView
-    dormancy: Staying | None
+    dormancy: DormancyView | None
     """None in an attempt that doesn't follow a suspension."""
-    is_dormant: bool
+    phase: HandlerPhase
+
+    def advance(self, event: HandlerEvent) -> None:
+        """Move the handler to the phase that follows ``event``."""
 
     def evict_if_dormant(self) -> None:
         """A dormant handler may do nothing, so it is cancelled now, as it would have been by the suspension."""
@@ -105,19 +116,10 @@ class Suspendable(Protocol):
         """Surrounds a step that runs."""
 
 
-class HandlerPhase(Enum):
-    """How far the cancellation of a job has got."""
-
-    RUNNING = auto()
-    CANCELLING = auto()
-    """The job is cancelled, but the handler has yet to learn of it. Nothing new begins."""
-    CLEANING_UP = auto()
-
-
 class Control:
     """The state of one attempt's handler, as far as its steps and waits show it."""
 
-    def __init__(self, attempt: Suspendable, journal: Journal, handler_task: asyncio.Task[Any] | None) -> None:
+    def __init__(self, attempt: AttemptView, journal: Journal, handler_task: asyncio.Task[Any] | None) -> None:
         self._attempt = attempt
         self._journal = journal
         self._handler_task = handler_task
@@ -125,8 +127,6 @@ class Control:
         self.identities = Identities(journal, (), handler_task, attempt.warn)
         """These two are for the code outside all steps."""
         self.waits = OpenWaits(journal, self.order, attempt.view, self._on_change, self.on_lost)
-        self.phase = HandlerPhase.RUNNING
-        self.is_closed = self.has_handler_ended = False
         self.running_steps = self.submitting = 0
         self.asking: dict[object, asyncio.Task[Any] | None] = {}
         """The tasks that are in a step or a wait outside all steps."""
@@ -167,27 +167,32 @@ class Control:
     # -- what may begin ----------------------------------------------------------------------------------------
 
     @property
+    def phase(self) -> HandlerPhase:
+        """The handler's current phase."""
+        return self._attempt.phase
+
+    @property
     def is_recording(self) -> bool:
         """Whether what happens now is the handler's doing, rather than the end of its attempt."""
-        return not self.is_closed and not self._attempt.is_interrupted()
+        return self._attempt.phase not in CLOSED and not self._attempt.is_interrupted()
 
     def check_running(self) -> None:
         """A handler that suppresses its cancellation, or a task that it has left behind, gets no further."""
         if self._journal.is_lost:
             self.on_lost()
-        if self.is_closed or self._attempt.is_interrupted():
+        if not self.is_recording:
             raise asyncio.CancelledError
 
     def on_lost(self) -> None:
         """A write has failed for good."""
         self._journal.is_lost = True
-        if not self.is_closed:
+        if self.phase not in CLOSED:
             self._attempt.abandon()
 
     def check_may_begin(self, task: asyncio.Task[Any] | None) -> None:
         """Raises CancelledError unless this task may begin a step or a wait outside all steps."""
-        if self.phase is not HandlerPhase.CLEANING_UP:
-            may_begin = not self.has_handler_ended
+        if self.phase not in CANCEL_DELIVERED:
+            may_begin = self.phase not in WINDING_DOWN
         else:  # a task that nobody has cancelled would carry on with the job's work
             may_begin = task not in self._bystanders or _is_cancelling(task, default=True)
         if not may_begin:
@@ -195,24 +200,24 @@ class Control:
 
     async def admit(self, *, is_between_steps: bool = False) -> None:
         """Something new is about to run. This never returns if the handler is about to be cancelled instead."""
-        if self.phase is HandlerPhase.CANCELLING:
+        if self.phase in CANCEL_PENDING:
             await self._park()
-        must_halt = self._journal.warnings and self.phase is HandlerPhase.RUNNING and self._attempt.reason_to_halt()
-        if not self.has_handler_ended and (must_halt or (is_between_steps and self._attempt.should_hand_over())):
+        must_halt = self._journal.warnings and self.phase not in CANCELLED and self._attempt.reason_to_halt()
+        if self.phase not in WINDING_DOWN and (must_halt or (is_between_steps and self._attempt.should_hand_over())):
             self._is_handing_over = True
             await self._park()
 
     async def force_replay(self) -> None:
         """For ``always_replay``: an outermost step has ended. Start over, unless that would cut anything off."""
-        is_busy = self.running_steps or self.submitting or self.has_handler_ended
-        if self.phase is HandlerPhase.RUNNING and not is_busy and self._attempt.can_roll_back_alone():
+        is_busy = self.running_steps or self.submitting or self.phase in WINDING_DOWN
+        if self.phase not in CANCELLED and not is_busy and self._attempt.can_roll_back_alone():
             self._attempt.hand_over()
             await self._park()
 
     def begin_effect(self) -> None:
         """A step runs, or a child is submitted."""
         self._journal.reopen_mailbox()
-        if self.phase is HandlerPhase.CLEANING_UP:
+        if self.phase in CANCEL_DELIVERED:
             self._journal.has_cleaned_up = True
             self.has_begun_cleanup.set()
 
@@ -238,12 +243,11 @@ class Control:
 
     def cancel(self, *, is_replay: bool) -> None:
         """The job is cancelled. In a replay, the handler first gets as far as the journal takes it."""
-        if self.phase is HandlerPhase.RUNNING:
-            is_replay = is_replay or self.order.is_replaying or self.has_unreached_wait()
-            self.phase = HandlerPhase.CANCELLING
-            self._journal.is_cancelled = True
-            self._cancellation = self._journal.entries.find("cancel", _CANCELLATION)
-            self._cancelling = create_task(self._deliver_cancellation(is_replay=is_replay))
+        self._attempt.advance(HandlerEvent.CANCEL)
+        is_replay = is_replay or self.is_behind()
+        self._journal.is_cancelled = True
+        self._cancellation = self._journal.entries.find("cancel", _CANCELLATION)
+        self._cancelling = create_task(self._deliver_cancellation(is_replay=is_replay))
 
     async def _deliver_cancellation(self, *, is_replay: bool) -> None:
         if is_replay:
@@ -258,7 +262,7 @@ class Control:
             await asyncio.sleep(SUSPEND_AFTER_S / 10)
         unfinished = dict(self.asking)
         self._bystanders = set(self.identities.tasks()) - {self._handler_task, *unfinished.values()}
-        self.phase = HandlerPhase.CLEANING_UP
+        self._attempt.advance(HandlerEvent.DELIVER_CANCEL)
         self._attempt.cancel_handler()
         # The handler passes that on to the tasks that it awaits. A second cancellation would hit their clean-up.
         for _ in range(SETTLE_TICKS):
@@ -335,8 +339,7 @@ class Control:
 
     def _on_change(self) -> None:
         """Any change restarts the timer for idleness."""
-        if self._attempt.is_dormant:
-            self._attempt.evict_if_dormant()
+        self._attempt.evict_if_dormant()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
@@ -345,19 +348,19 @@ class Control:
             self._journal.write_soon()
         if self._active:
             return
-        is_waiting = self.has_handler_ended or self._is_handing_over or self._children or self.waits
+        is_waiting = self.phase in WINDING_DOWN or self._is_handing_over or self._children or self.waits
         if is_waiting and self.waits.are_idle and self.is_recording:
             self._timer = asyncio.get_running_loop().call_later(SUSPEND_AFTER_S, self._on_idle)
 
     def _on_idle(self) -> None:
         if not self.is_recording:
             return
-        if self.has_handler_ended:
+        if self.phase in WINDING_DOWN:
             if not self.running_steps:  # which may be awaiting children
                 self._is_drained.set()
         elif self._is_handing_over:
             self._attempt.hand_over()
-        elif self.phase is HandlerPhase.RUNNING:
+        elif self.phase not in CANCELLED:
             self.suspended_on = self.waits.open
             if self._children or not self._try_suspending():
                 pause_s = IDLE_AFTER_S - SUSPEND_AFTER_S
@@ -400,24 +403,23 @@ class Control:
 
     async def drain(self) -> None:
         """The handler has ended early. Let the steps in its other tasks finish, or a retry would run them again."""
-        self.has_handler_ended = True
+        self._attempt.advance(HandlerEvent.DRAIN)
         self.waits.close()
-        if self.phase is not HandlerPhase.CLEANING_UP:  # nothing new will begin, so the order no longer matters
+        if self.phase not in CANCEL_DELIVERED:  # nothing new will begin, so the order no longer matters
             self.order.close()
-        if self.running_steps or (self.asking and self.phase is HandlerPhase.CLEANING_UP):
+        if self.running_steps or (self.asking and self.phase in CANCEL_DELIVERED):
             self._on_change()
             await self._is_drained.wait()
 
     def abort_drain(self) -> None:
         """The attempt was interrupted: cancel the steps that ``drain`` waits for."""
-        if self.has_handler_ended and not self._is_drained.is_set():
+        if self.phase in WINDING_DOWN and not self._is_drained.is_set():
             self._is_drained.set()
             for task in filter(None, self.asking.values()):
                 task.cancel()
 
     def close(self) -> None:
         """The handler has ended. Waits in tasks that it has left behind are cancelled."""
-        self.is_closed = True
         self.waits.close()
         self.waits.detach()
         self.order.close()

@@ -9,6 +9,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from zmqagents.runtime.durable.core.entries import Entry, unused_failures
+from zmqagents.runtime.durable.core.handler_life import (
+    CLOSED,
+)
 from zmqagents.runtime.durable.replay.control import Control
 from zmqagents.runtime.durable.replay.journal import MAX_JOURNAL_BYTES, Journal
 from zmqagents.runtime.durable.replay.outcomes import OutcomeCodec
@@ -45,7 +48,7 @@ class AdapterNotes:
 
     def add(self, note: Any) -> None:
         """See ``add_note``."""
-        if not self._control.is_closed:
+        if self._control.phase not in CLOSED:
             body = self._outcomes.encode_note(note, MAX_JOURNAL_BYTES - self._journal.entries.size_bytes)
             count = len(self._journal.entries.names_in(()).get(("note", ""), ()))
             self._journal.append(Entry("note", (("", count),), self._now_ms()), body)

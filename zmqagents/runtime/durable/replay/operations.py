@@ -19,9 +19,12 @@ from msgspec.structs import replace
 from zmqagents._platform import environment
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.durable.core.entries import MAX_STEPS, Entry
+from zmqagents.runtime.durable.core.handler_life import (
+    CANCEL_DELIVERED,
+    CANCEL_PENDING,
+)
 from zmqagents.runtime.durable.core.message import JobPhase, Kind
 from zmqagents.runtime.durable.core.warnings import Doubt
-from zmqagents.runtime.durable.replay.control import HandlerPhase
 from zmqagents.runtime.durable.replay.scopes import Scope
 from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.store.schema import key_of
@@ -73,7 +76,7 @@ class JobOperations:
         steps, journal = self._steps, self._journal
         scope = steps.current_scope()
         # The replay of a cancelled job may get further than the job did, and must not take its clean-up's entries.
-        if self._control.phase is HandlerPhase.CLEANING_UP:
+        if self._control.phase in CANCEL_DELIVERED:
             name += " in the clean-up"
         token = scope.new_id(name, digest).hex()
         entry = stored = None
@@ -150,7 +153,7 @@ class JobOperations:
                 scope.add_failure(error, failed)
                 await self._steps.flush()
             raise
-        may_be_skipped = self._control.phase is HandlerPhase.CANCELLING  # see ``_submit``; a retry must repeat it
+        may_be_skipped = self._control.phase in CANCEL_PENDING  # see ``_submit``; a retry must repeat it
         if self._control.is_recording and not may_be_skipped:  # no write of its own, since a repeat is harmless
             entry.outcome = "done"
             journal.amend(entry)
@@ -169,7 +172,7 @@ class JobOperations:
                 await self._admit()
                 journal.append(entry := child)
             await self._steps.flush()
-        elif control.phase is HandlerPhase.CANCELLING:
+        elif control.phase in CANCEL_PENDING:
             # If the submission was cut off, ``cancel(children=True)`` has found no child. None may begin now.
             [stored] = await journal.read_jobs([key])
             if stored is None:

@@ -26,6 +26,12 @@ from zmqagents.runtime.durable.core.entries import (
     released_by,
     rerun_name_of,
 )
+from zmqagents.runtime.durable.core.handler_life import (
+    CANCELLED,
+    CLOSED,
+    WINDING_DOWN,
+    HandlerPhase,
+)
 from zmqagents.runtime.durable.core.message import Payload, Wait
 from zmqagents.runtime.durable.core.transitions import Releasing
 from zmqagents.runtime.durable.core.warnings import Doubt
@@ -33,7 +39,7 @@ from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
 from zmqagents.runtime.durable.parts import PartBuffer
 from zmqagents.runtime.durable.replay.agent_state import MAX_KEYS, AgentState
 from zmqagents.runtime.durable.replay.audit import ReplayAudit
-from zmqagents.runtime.durable.replay.control import Control, HandlerPhase, Suspendable
+from zmqagents.runtime.durable.replay.control import AttemptView, Control
 from zmqagents.runtime.durable.replay.digests import Arguments, is_self_contained
 from zmqagents.runtime.durable.replay.identities import Identities
 from zmqagents.runtime.durable.replay.journal import MAX_JOURNAL_BYTES, Journal
@@ -79,7 +85,7 @@ class StepRunner:
     """Also the attempt's ``PartSender``, so that parts are stored with the steps that send them."""
 
     def __init__(
-        self, attempt: Suspendable, journal: Journal, codec: Codec, parts: PartBuffer, task: asyncio.Task[Any] | None
+        self, attempt: AttemptView, journal: Journal, codec: Codec, parts: PartBuffer, task: asyncio.Task[Any] | None
     ) -> None:
         """``journal`` is loaded, and ``task`` runs the handler."""
         self.attempt = attempt
@@ -137,7 +143,7 @@ class StepRunner:
             result, error, inner = await self._try(scope, entry, call, policy, task)
             if policy.commits and error is None:
                 break
-            if control.is_closed and not self.attempt.is_interrupted():  # in a task that has outlived the handler
+            if control.phase in CLOSED and not self.attempt.is_interrupted():  # in a task that has outlived the handler
                 break
             control.check_running()  # the function may have suppressed a cancellation, so its work may be partial
             if inner.is_discarded:
@@ -285,7 +291,7 @@ class StepRunner:
             if ended.outcome == "done" and entry.kind == "step":
                 self._retain_result(entry, body)
             raise
-        if scope is self.root and self.control.phase is not HandlerPhase.RUNNING:
+        if scope is self.root and self.control.phase in CANCELLED:
             await self.control.check_not_cut_off(ended)
         self._has_finished_step |= entry.kind == "step"
 
@@ -347,7 +353,7 @@ class StepRunner:
         control = self.control
         await control.admit()
         pause_ms = retrying.deadline_ms - self._now_ms()
-        if scope is self.root and control.phase is HandlerPhase.RUNNING and pause_ms >= MIN_SUSPENDING_PAUSE_MS:
+        if scope is self.root and control.phase not in CANCELLED and pause_ms >= MIN_SUSPENDING_PAUSE_MS:
             control.check_may_begin(asyncio.current_task())
             with control.activity(-1):
                 await control.waits.until_end(Wait("sleep", retrying.name, retrying.ended_ms, retrying.deadline_ms))
@@ -482,7 +488,7 @@ class StepRunner:
     def _abandon(self, scope: Scope, entry: Entry, phase: HandlerPhase, cancelled: asyncio.CancelledError) -> None:
         """If the handler has cancelled a step or wait that began in ``phase``, store that: a replay must not end it."""
         control = self.control
-        is_by_handler = control.is_recording and control.phase is phase and not control.has_handler_ended
+        is_by_handler = control.is_recording and control.phase is phase and control.phase not in WINDING_DOWN
         if is_by_handler and entry.is_ordered:
             now_ms = self._now_ms()
             elapsed_ms = now_ms - self.journal.job.started_ms

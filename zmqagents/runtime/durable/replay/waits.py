@@ -15,8 +15,12 @@ from zmqagents.runtime.durable.core.entries import (
     Ending,
     Entry,
 )
+from zmqagents.runtime.durable.core.handler_life import (
+    CANCEL_DELIVERED,
+    CANCELLED,
+    WINDING_DOWN,
+)
 from zmqagents.runtime.durable.core.message import Payload, Wait, WaitKind
-from zmqagents.runtime.durable.replay.control import HandlerPhase
 from zmqagents.runtime.durable.replay.journal import MAX_JOURNAL_BYTES, Journal
 from zmqagents.runtime.durable.replay.open_waits import WaitEnd
 from zmqagents.runtime.durable.replay.scopes import Scope
@@ -90,7 +94,7 @@ class WaitRunner:
     async def _open(self, entry: Entry, stored: Entry | None, deadline_of: Callable[[int], int]) -> Entry:
         """The entry of a wait that has no outcome yet. Its deadline counts from the first time that it was reached."""
         await self._control.admit()
-        if self._control.phase is HandlerPhase.CLEANING_UP or self._control.has_handler_ended:
+        if self._control.phase in CANCEL_DELIVERED or self._control.phase in WINDING_DOWN:
             raise asyncio.CancelledError
         if stored is not None and not stored.outcome:
             return stored
@@ -115,13 +119,12 @@ class WaitRunner:
         approval = asked.approval_for(journal.job, entry)
         wait = GuardedWait("signal", approval.name, entry.started_ms, entry.deadline_ms, guard=approval.guard)
         withdrawal = Write(approval.key, None, None)
-        phase = control.phase
         try:
             if journal.next_signal(wait) is None:
                 await self._file(approval, asked.content)
             end = await self._until_end(wait, entry)
         except asyncio.CancelledError:
-            if control.is_recording and control.phase is phase:  # by the handler, and not by a suspension
+            if control.is_recording and control.phase not in CANCELLED:  # by the handler, and not by a suspension
                 journal.change_request(withdrawal)
                 journal.write_soon()
             raise
@@ -146,7 +149,7 @@ class WaitRunner:
 
     async def result(self, key: str, fetch: Callable[[], Awaitable[Payload]]) -> Payload:
         """Await another job without suspending. What ``fetch`` returns or raises is stored, as for a step."""
-        if self._control.has_handler_ended or not self._control.is_recording:
+        if self._control.phase in WINDING_DOWN or not self._control.is_recording:
             return await fetch()
         scope = self._steps.current_scope()
         with self._steps.asked(scope):
@@ -167,7 +170,7 @@ class WaitRunner:
             if stored is not None and stored.has_ended and await self._steps.has_replayed(scope, stored):
                 payload: Payload = self._steps.outcome_of(scope, stored)
                 return payload
-            if self._control.phase is HandlerPhase.CLEANING_UP:  # it can't suspend, so ``read`` has to wait
+            if self._control.phase in CANCEL_DELIVERED:  # it can't suspend, so ``read`` has to wait
                 return await self._fetch(scope, entry, partial(read, WaitEnd(0)))
             entry = await self._open(entry, stored, deadline_of)
             wait = Wait("job", key, entry.started_ms, entry.deadline_ms)

@@ -1,0 +1,101 @@
+"""A handler's life within one attempt: its phases, and the one table of the events that change them.
+
+``life_cycle.py`` does the same for the stored job. This phase exists only in the memory of the attempt's process.
+
+An ``Interruption``, such as a suspension or a timeout, is not a phase. It can be requested in any phase, cancels the
+handler's task in an ``INTERRUPTIBLE`` one, and takes effect here when that task ends. The cancellation of the job does
+have phases, because the handler keeps running to clean up.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum, auto
+
+
+class HandlerPhase(IntEnum):  # every step looks the phase up in sets, and an IntEnum hashes faster than an Enum
+    """Where the handler of one attempt is in its life."""
+
+    NEW = auto()
+    """The attempt is reading the message, or has ended without recording a start."""
+    QUEUED = auto()
+    """The handler waits for its agent's lock, a slot or the quarantine."""
+    STARTING = auto()
+    """The attempt's start is being written to the store."""
+    RUNNING = auto()
+    DORMANT = auto()
+    """The job is suspended in the store, but its handler stays in memory; see ``attempt/dormancy.py``."""
+    CANCELLING = auto()
+    """The job is cancelled, and the handler first gets the outcomes that precede the cancellation."""
+    CLEANING_UP = auto()
+    """The handler has received its job's cancellation, and may run steps in ``except`` and ``finally`` blocks."""
+    DRAINING = auto()
+    """The handler has raised, and the steps running in its other tasks may finish."""
+    DRAINING_CANCELLED = auto()
+    """The handler has ended before receiving its job's cancellation, and running steps may finish."""
+    DRAINING_CLEANUP = auto()
+    """The handler has ended its clean-up, and its other tasks may finish theirs."""
+    ENDED = auto()
+    """The handler has ended without a drain: it returned, was interrupted, or used no steps."""
+    DRAINED = auto()
+    EVICTED = auto()
+    """The dormant handler has ended. The job remains suspended."""
+    CANCEL_MISSED = auto()
+    """The handler has ended without ever receiving its job's cancellation."""
+    CLEANED_UP = auto()
+
+
+class HandlerEvent(IntEnum):
+    """Something that moves a handler to another phase."""
+
+    DISPATCH = auto()
+    ADMIT = auto()
+    RUN = auto()
+    ABORT = auto()
+    """The start was recorded, but the attempt was interrupted during that write."""
+    SLEEP = auto()
+    CANCEL = auto()
+    DELIVER_CANCEL = auto()
+    DRAIN = auto()
+    END = auto()
+
+
+P, E = HandlerPhase, HandlerEvent
+
+# A test holds the diagram in ARCHITECTURE.md to this table.
+TABLE: dict[HandlerPhase, dict[HandlerEvent, HandlerPhase]] = {
+    P.NEW: {E.DISPATCH: P.QUEUED},
+    P.QUEUED: {E.ADMIT: P.STARTING, E.END: P.NEW},
+    P.STARTING: {E.RUN: P.RUNNING, E.ABORT: P.ENDED, E.END: P.NEW},
+    P.RUNNING: {E.SLEEP: P.DORMANT, E.CANCEL: P.CANCELLING, E.DRAIN: P.DRAINING, E.END: P.ENDED},
+    P.DORMANT: {E.RUN: P.RUNNING, E.END: P.EVICTED},
+    P.CANCELLING: {E.DELIVER_CANCEL: P.CLEANING_UP, E.DRAIN: P.DRAINING_CANCELLED, E.END: P.CANCEL_MISSED},
+    P.CLEANING_UP: {E.DRAIN: P.DRAINING_CLEANUP, E.END: P.CLEANED_UP},
+    P.DRAINING: {E.END: P.DRAINED},
+    P.DRAINING_CANCELLED: {E.DELIVER_CANCEL: P.DRAINING_CLEANUP, E.END: P.CANCEL_MISSED},
+    P.DRAINING_CLEANUP: {E.END: P.CLEANED_UP},
+    # Before Python 3.12, wait_for can swallow the cancellation of the task that delivers, which then arrives late.
+    P.CANCEL_MISSED: {E.DELIVER_CANCEL: P.CLEANED_UP},
+}
+
+UNSTARTED = frozenset([P.NEW, P.QUEUED, P.STARTING])
+"""The phases before the store has recorded the attempt's start."""
+INTERRUPTIBLE = frozenset([P.QUEUED, P.RUNNING, P.DORMANT, P.CANCELLING, P.CLEANING_UP])
+"""The phases in which the attempt's task may be cancelled. In the others, that could abort a write of its record."""
+CANCEL_PENDING = frozenset([P.CANCELLING, P.DRAINING_CANCELLED, P.CANCEL_MISSED])
+"""The phases in which the job is cancelled but the handler doesn't know. No new step or wait begins."""
+CANCEL_DELIVERED = frozenset([P.CLEANING_UP, P.DRAINING_CLEANUP, P.CLEANED_UP])
+"""The phases after the handler has received its job's cancellation. Steps may run, but the job can't suspend."""
+CANCELLED = CANCEL_PENDING | CANCEL_DELIVERED
+WINDING_DOWN = frozenset([P.DRAINING, P.DRAINING_CANCELLED, P.DRAINING_CLEANUP, P.DRAINED, P.CANCEL_MISSED])
+"""The phases after a handler's early end, in which its other tasks may begin nothing but a clean-up."""
+CLOSED = frozenset([P.ENDED, P.DRAINED, P.EVICTED, P.CANCEL_MISSED, P.CLEANED_UP])
+"""The final phases, in which tasks that the handler has left behind can't change the journal."""
+
+
+def next_phase(phase: HandlerPhase, event: HandlerEvent) -> HandlerPhase:
+    """Return the phase that follows ``event``. Raises RuntimeError if the table forbids the event in this phase."""
+    if (following := TABLE.get(phase, {}).get(event)) is not None:
+        return following
+    if event is E.END:  # every exit from an attempt ends the handler, which may have ended already or never begun
+        return phase
+    raise RuntimeError(f"{event.name} can't happen to a handler in {phase.name}")
