@@ -1,15 +1,28 @@
-"""What can be seen of a handler's tasks from outside: their frames, their age, and the timers that they wait under."""
+"""Reads frames, source code, closures and asyncio's private fields for the rest of ``durable/``.
+
+No other module there may, because a new Python can change what these hold without any error. A ruff rule bans
+the imports, and ``test_introspection.py`` the attributes; that file also pins what each function here returns.
+
+The *application's* frames are those outside zmqagents, asyncio, AutoGen Core and contextlib.
+"""
 
 from __future__ import annotations
 
+import ast
 import asyncio
+import linecache
 import sys
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from contextvars import Context
 from functools import lru_cache
-from types import CoroutineType, FrameType
-from typing import Any, NamedTuple
+from traceback import walk_tb
+from types import CodeType, CoroutineType, FrameType, FunctionType
+from typing import Any, NamedTuple, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet
+
+Stack: TypeAlias = tuple[tuple[CodeType, int], ...]
+"""The code and the current line of each of the application's frames, innermost first."""
 
 SCAN_S = 0.05  # for which one scan of a loop's timers serves all jobs; a job is suspended after 0.1 s of idleness
 
@@ -49,6 +62,17 @@ def _is_application(frame: FrameType) -> bool:
     return str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES
 
 
+def stack_of(task: asyncio.Task[Any] | None) -> Stack:
+    """Return the calling code's stack, continued by that of ``task`` if another task is running."""
+    frames = [*own_frames(), *(() if task is asyncio.current_task() else suspended_frames(task))]
+    return tuple((frame.f_code, frame.f_lineno) for frame in frames)
+
+
+def traceback_frames(error: BaseException) -> Iterator[FrameType]:
+    """Return the frames that an exception has passed through."""
+    return (frame for frame, _ in walk_tb(error.__traceback__))
+
+
 class Site(NamedTuple):
     """A line of the application."""
 
@@ -59,6 +83,74 @@ class Site(NamedTuple):
     def of(cls, frames: Iterable[FrameType]) -> Site | None:
         """Where the first of these frames is."""
         return next((cls(frame.f_code.co_filename, frame.f_lineno) for frame in frames), None)
+
+
+# -- source --------------------------------------------------------------------------------------------------------
+
+
+def share_a_loop(one: Stack, other: Stack) -> bool | None:
+    """Whether the source has a loop around both, in a function that both are in. None if that needs missing source."""
+    verdict: bool | None = False
+    for (code, line), (other_code, other_line) in zip(reversed(one), reversed(other), strict=False):
+        if code is not other_code:
+            break
+        loops = _loops_in(code.co_filename, code.co_name, code.co_firstlineno)
+        if loops is None:  # it may be a generated wrapper, around a function that has the loop
+            verdict = None
+        elif any(line in lines and other_line in lines for lines in loops):
+            return True
+        if line != other_line:
+            break
+    return verdict
+
+
+@lru_cache(maxsize=256)
+def _loops_in(file: str, function: str, first_line: int) -> list[range] | None:
+    """The lines of each loop from that line on, without its ``else``. None unless the function begins there."""
+    try:
+        tree = ast.parse("".join(linecache.getlines(file)))
+    except (SyntaxError, ValueError):  # the file has changed since its import
+        return None
+    loops = []
+    is_found = function.startswith("<")  # a lambda or a comprehension has no name to look for
+    for node in ast.walk(tree):
+        if isinstance(node, ast.For | ast.AsyncFor | ast.While):
+            loops.append(range(node.lineno, (node.body[-1].end_lineno or node.lineno) + 1))
+        elif isinstance(node, ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp):
+            loops.append(range(node.lineno, (node.end_lineno or node.lineno) + 1))
+        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name == function:
+            is_found |= first_line == (node.decorator_list[0] if node.decorator_list else node).lineno
+    return [lines for lines in loops if lines.start >= first_line] if is_found else None
+
+
+# -- closures ------------------------------------------------------------------------------------------------------
+
+
+def closure_of(function: FunctionType) -> Iterator[tuple[str, Any]]:
+    """Yield the name and the value of each variable that the function has captured."""
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # not assigned yet
+            yield name, cell.cell_contents
+
+
+def job_variables(function: FunctionType, owner: asyncio.Task[Any] | None) -> set[str] | None:
+    """Return the names of the job's own variables that the function could have captured.
+
+    Returns None if the function was not defined by code that the current task or ``owner`` is running.
+    """
+    running = [frame.f_code for frame in (*own_frames(), *suspended_frames(owner))]
+    nesting = next(filter(None, (_nesting(code, function.__code__) for code in running)), None)
+    return None if nesting is None else {name for code in (*running, *nesting) for name in code.co_cellvars}
+
+
+def _nesting(outer: CodeType, inner: CodeType) -> list[CodeType]:
+    """The functions and comprehensions from ``outer`` down to the one that defines ``inner``; empty if none does."""
+    for code in outer.co_consts:
+        if code is inner:
+            return [outer]
+        if type(code) is CodeType and (nesting := _nesting(code, inner)):
+            return [outer, *nesting]
+    return []
 
 
 # -- age -----------------------------------------------------------------------------------------------------------

@@ -23,7 +23,7 @@ from fractions import Fraction
 from functools import partial
 from itertools import islice
 from pathlib import PurePath
-from types import CodeType, FunctionType, NoneType
+from types import FunctionType, NoneType
 from typing import Any
 from uuid import UUID
 
@@ -33,7 +33,7 @@ from pydantic import BaseModel
 
 from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.core.message import Payload
-from zmqagents.runtime.durable.introspection import own_frames, suspended_frames
+from zmqagents.runtime.durable.introspection import closure_of, job_variables
 
 _NOTHING = b"\0"  # the digest of no arguments; an empty one is unknown
 _PLAIN = frozenset([str, bytes, int, float, bool, NoneType])
@@ -150,16 +150,10 @@ def _plain_digest(call: partial[Any], digest: Callable[[bytes], bytes] = _digest
 def _identity_of(function: Any) -> list[Any]:
     """Methods and nested functions are created anew for each use."""
     if isinstance(function, FunctionType):
-        return [function.__code__, *(function.__defaults__ or ()), *(value for _, value in _closure_of(function))]
+        return [function.__code__, *(function.__defaults__ or ()), *(value for _, value in closure_of(function))]
     if inspect.isroutine(function) and hasattr(function, "__self__"):
         return [function.__name__, function.__self__]
     return [function]
-
-
-def _closure_of(function: FunctionType) -> Iterator[tuple[str, Any]]:
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or (), strict=True):
-        with suppress(ValueError):  # not assigned yet
-            yield name, cell.cell_contents
 
 
 class _Digester:
@@ -231,27 +225,15 @@ class _Digester:
         self.opaque.append(function.__code__)
         if not function.__closure__ and not function.__defaults__:
             return []
-        frames = [frame.f_code for frame in (*own_frames(), *suspended_frames(self._owner))]
-        if nesting := next(filter(None, (_nesting(code, function.__code__) for code in frames)), None):
-            own = {name for code in (*frames, *nesting) for name in code.co_cellvars}
+        if (own := job_variables(function, self._owner)) is not None:
             captured = list(function.__defaults__ or ())
-            for name, value in _closure_of(function):
+            for name, value in closure_of(function):
                 (captured if name in own else self.opaque).append(self.unless_context(value))
             return captured
         if not self._covers_closures:
             return []
         self.has_foreign_closure = True
-        return [function.__defaults__, *(value for _, value in _closure_of(function))]
-
-
-def _nesting(outer: CodeType, inner: CodeType) -> list[CodeType]:
-    """The functions and comprehensions from ``outer`` down to the one that defines ``inner``; empty if none does."""
-    for code in outer.co_consts:
-        if code is inner:
-            return [outer]
-        if type(code) is CodeType and (nesting := _nesting(code, inner)):
-            return [outer, *nesting]
-    return []
+        return [function.__defaults__, *(value for _, value in closure_of(function))]
 
 
 def _items_of(value: Any) -> list[Any] | None:
@@ -310,4 +292,4 @@ def _members_in_0_4_0(value: Any) -> Iterator[Any]:
         yield value.__self__
     elif isinstance(value, FunctionType):
         yield value.__defaults__
-        yield from (captured for _, captured in _closure_of(value))
+        yield from (captured for _, captured in closure_of(value))

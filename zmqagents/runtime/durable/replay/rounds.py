@@ -12,12 +12,8 @@ steps of one task are matched by name and count. Without the source, such a job 
 
 from __future__ import annotations
 
-import ast
 import asyncio
-import linecache
 from collections.abc import Callable, Mapping
-from functools import lru_cache
-from types import CodeType
 from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary
 
@@ -26,10 +22,15 @@ from msgspec import Struct, field
 from zmqagents.runtime.durable.core.entries import Entry, EntryKind, Round, label_of
 from zmqagents.runtime.durable.core.matching import NameUse
 from zmqagents.runtime.durable.core.warnings import Doubt
-from zmqagents.runtime.durable.introspection import acting_task, own_frames, suspended_frames
+from zmqagents.runtime.durable.introspection import (
+    Stack,
+    acting_task,
+    share_a_loop,
+    stack_of,
+)
 from zmqagents.runtime.durable.replay.journal import Journal
 
-_Position: TypeAlias = tuple[EntryKind, tuple[tuple[CodeType, int], ...]]  # one line may submit a job and await it
+_Position: TypeAlias = tuple[EntryKind, Stack]  # one line may submit a job and await it
 
 
 class _Progress(Struct):
@@ -47,41 +48,6 @@ class _Progress(Struct):
 
 def _key_of(entry: Entry) -> Round:
     return entry.kind, *entry.path[-1]
-
-
-def _share_a_loop(one: _Position, other: _Position) -> bool | None:
-    """Whether the source has a loop around both, in a function that both are in. None if that needs missing source."""
-    verdict: bool | None = False
-    for (code, line), (other_code, other_line) in zip(reversed(one[1]), reversed(other[1]), strict=False):
-        if code is not other_code:
-            break
-        loops = _loops_in(code.co_filename, code.co_name, code.co_firstlineno)
-        if loops is None:  # it may be a generated wrapper, around a function that has the loop
-            verdict = None
-        elif any(line in lines and other_line in lines for lines in loops):
-            return True
-        if line != other_line:
-            break
-    return verdict
-
-
-@lru_cache(maxsize=256)
-def _loops_in(file: str, function: str, first_line: int) -> list[range] | None:
-    """The lines of each loop from that line on, without its ``else``. None unless the function begins there."""
-    try:
-        tree = ast.parse("".join(linecache.getlines(file)))
-    except (SyntaxError, ValueError):  # the file has changed since its import
-        return None
-    loops = []
-    is_found = function.startswith("<")  # a lambda or a comprehension has no name to look for
-    for node in ast.walk(tree):
-        if isinstance(node, ast.For | ast.AsyncFor | ast.While):
-            loops.append(range(node.lineno, (node.body[-1].end_lineno or node.lineno) + 1))
-        elif isinstance(node, ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp):
-            loops.append(range(node.lineno, (node.end_lineno or node.lineno) + 1))
-        elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name == function:
-            is_found |= first_line == (node.decorator_list[0] if node.decorator_list else node).lineno
-    return [lines for lines in loops if lines.start >= first_line] if is_found else None
 
 
 class Rounds:
@@ -154,7 +120,7 @@ class Rounds:
         counts = self._counts_by_round(entry.kind, name, stored)
         own = [count for key in progress.since_rerun for count in counts.get(key, ()) if not use.is_claimed(count)]
         # A step after the loop has the last round too, and comes next if the loop breaks at its first success.
-        is_in_loop = progress.rerun_at is not None and _share_a_loop(progress.rerun_at, self._position(entry))
+        is_in_loop = progress.rerun_at is not None and share_a_loop(progress.rerun_at[1], self._position(entry)[1])
         if not own and is_in_loop is None:  # it gets an unused count, and the job halts before anything new runs
             self._warn(Doubt.NO_SOURCE, label_of(following))
         elif not own and not is_in_loop:
@@ -187,6 +153,4 @@ class Rounds:
         return _Progress() if task is None else self._progress.setdefault(task, _Progress())
 
     def _position(self, entry: Entry) -> _Position:
-        task = acting_task(self._owner)
-        frames = [*own_frames(), *(() if task is asyncio.current_task() else suspended_frames(task))]
-        return entry.kind, tuple((frame.f_code, frame.f_lineno) for frame in frames)
+        return entry.kind, stack_of(acting_task(self._owner))

@@ -17,7 +17,6 @@ import hashlib
 import sys
 from collections import Counter
 from collections.abc import Callable, Collection, Iterator
-from traceback import walk_tb
 from types import FrameType
 from typing import Any, NamedTuple
 from uuid import UUID
@@ -26,7 +25,7 @@ from msgspec import Struct, field
 
 from zmqagents.runtime.durable.core.entries import CallRound, Entry, Path, label_of
 from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
-from zmqagents.runtime.durable.introspection import existing_tasks, outermost_frame
+from zmqagents.runtime.durable.introspection import existing_tasks, outermost_frame, traceback_frames
 from zmqagents.runtime.durable.replay.control import Control
 from zmqagents.runtime.durable.replay.digests import digest_of_value
 from zmqagents.runtime.durable.replay.identities import Identities
@@ -212,7 +211,7 @@ def _with_frames(
     error: BaseException, outer: frozenset[FrameType]
 ) -> Iterator[tuple[BaseException, frozenset[FrameType]]]:
     """The exception and the members of a group, each with the frames that it has passed through."""
-    frames = outer.union(frame for frame, _ in walk_tb(error.__traceback__))
+    frames = outer.union(traceback_frames(error))
     yield error, frames
     for member in members_of(error):
         yield from _with_frames(member, frames)

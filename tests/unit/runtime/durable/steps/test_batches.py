@@ -15,7 +15,7 @@ from tests.integration.clusters import eventually
 from tests.unit.runtime.durable.steps.scripts import ACTOR, SOLOIST, calls, flaky, paid, script, scripts, warnings_of
 from zmqagents import JobFailedError, RemoteCallError, Retry, durable_sleep, step, wait_for_job, wait_for_signal
 from zmqagents.runtime.dispatch import failures
-from zmqagents.runtime.durable.replay import rounds
+from zmqagents.runtime.durable import introspection
 
 if sys.version_info < (3, 11):
     from exceptiongroup import ExceptionGroup
@@ -191,7 +191,7 @@ async def test_item_that_an_operator_runs_again_gets_steps_and_waits_of_its_own(
 @pytest.mark.parametrize("source", ["", "def (", "\n" + Path(__file__).read_text()], ids=["gone", "broken", "moved"])
 async def test_loop_is_a_dead_letter_until_its_source_is_back(host, monkeypatch, source, then):
     with monkeypatch.context() as patch:
-        patch.setattr(rounds, "_loops_in", rounds._loops_in.__wrapped__)
+        patch.setattr(introspection, "_loops_in", introspection._loops_in.__wrapped__)
         patch.setitem(linecache.cache, __file__, (0, None, source.splitlines(keepends=True), __file__))
         job = await host.submit(batch_of((1, 0), then), ACTOR, retry=AGAIN)
         with pytest.raises(JobFailedError, match="source file is missing or has changed"):
