@@ -95,7 +95,6 @@ class Attempt:
         self.key, self.agent = self.handler.key, message.agent
         self._blocked = message.blocked
         """Its earlier wait for a host, which the start of this attempt erases from the record."""
-        self._is_exclusive = False
         self.is_returned = False
         """Whether the executor has given it back to its home before it started."""
 
@@ -123,9 +122,9 @@ class Attempt:
             latest = await self.record.give_up(error)
         finally:
             handler.leave_quarantine()
-            handler.running.end()
-            if handler.activation is not None and self._is_exclusive:
+            if handler.activation is not None and handler.running.is_exclusive:
                 handler.activation.other_changes = None  # it refers to this attempt
+            handler.running.end()
             handler.close()
             has_parts = handler.parts is not None and handler.parts.size_bytes > 0
             if not handler.is_dormant:  # else its buffer is closed, and the job's next attempt may have opened one
@@ -159,13 +158,12 @@ class Attempt:
         delivery = handler.delivery = self._delivery_of(queued, body)
         handler.advance(HandlerEvent.DISPATCH)
         outcome = await self._dispatch(handler.running, delivery)
-        self._is_exclusive = handler.running.is_exclusive
         if not self.has_started:
             handler.advance(HandlerEvent.END)
             return await self._not_started(queued, body, outcome)
         activation = delivery.activation
         # Until the outcome is known, no snapshot may include the changes of the handler.
-        is_extended = self._is_exclusive and activation is not None
+        is_extended = handler.running.is_exclusive and activation is not None
         with self._services.states.lock_extended(activation) if is_extended else _NOTHING:
             # A job's handler that has suppressed its cancellation may have done only a part of its work.
             is_partial = handler.is_interrupted() and outcome.error is None and queued.kind is Kind.JOB
@@ -175,7 +173,7 @@ class Attempt:
             if is_partial:
                 outcome = Outcome(Status.INTERRUPTED, None, asyncio.CancelledError())
             transition = await self._conclude(body, outcome)
-        if transition.message.is_pending and not self._is_exclusive:
+        if transition.message.is_pending and not handler.running.is_exclusive:
             self._warn_of_changes()
         return await self._commit(transition, activation if transition.keeps_changes else self._roll_back(activation))
 
@@ -345,7 +343,7 @@ class Attempt:
     async def _has_run_on_stale_state(self) -> bool:
         """A failed job that is rolled back commits no state, so the store can't refuse it as it would a success."""
         activation = self.handler.activation
-        if activation is None or not self._is_exclusive or self.record.message.kind is not Kind.JOB:
+        if activation is None or not self.handler.running.is_exclusive or self.record.message.kind is not Kind.JOB:
             return False
         if not activation.ended:
             with suppress(StateError):  # the store is down, so the failure stands
@@ -410,7 +408,7 @@ class Attempt:
         This is apart from the agent's commit, because a signal can fail the write, which would end the activation.
         """
         states, record = self._services.states, self.record
-        if activation is not None and self._is_exclusive:
+        if activation is not None and self.handler.running.is_exclusive:
             if not _outlives_attempt(activation):
                 await steps.journal.retrying(lambda: states.discard_holder(activation, _ROLLED_BACK))
         elif activation is not None:

@@ -192,14 +192,17 @@ class EntryIndex:
         """The entries directly inside the step with this path."""
         return self._names.get(scope, {})
 
+    def directly_in(self, scope: Path) -> Iterator[Entry]:
+        """Return the entries directly inside the step with this path, without those of its inner steps."""
+        return (entry for counts in self.names_in(scope).values() for entry in counts.values())
+
     def within(self, scope: Path) -> Iterator[Entry]:
         """The entries inside the step with this path, at any depth."""
         if scope and scope not in self._names:  # as for most steps, which have no inner ones
             return
-        for path, names in self._names.items():
+        for path in self._names:
             if path[: len(scope)] == scope:
-                for entries in names.values():
-                    yield from entries.values()
+                yield from self.directly_in(path)
 
     def find(self, kind: EntryKind, path: Path) -> Entry | None:
         """The latest entry of this kind and path."""

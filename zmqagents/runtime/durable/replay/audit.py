@@ -76,7 +76,7 @@ class ReplayAudit:
             self.warn(Doubt.SHIFTED_ITEMS, label_of(displaced), _site_in(displaced))
         if self._attempt.is_turn or not (scope or self._journal.loaded_count):
             return
-        entries = [one for counts in self._journal.entries.names_in(scope).values() for one in counts.values()]
+        entries = list(self._journal.entries.directly_in(scope))
         operations = (one for one in entries if one.is_operation and one.arguments and one.outcome != "failed")
         cut_off = (one for one in entries if one.calls and not one.outcome)  # their calls may have been applied
         unclaimed = (one for one in (*operations, *cut_off) if not identities.is_claimed(one))

@@ -288,8 +288,7 @@ class Control:
         return self._unreached_wait() is not None
 
     def _unreached_wait(self) -> Entry | None:
-        names = self._journal.entries.names_in(())
-        begun = (entry for counts in names.values() for entry in counts.values() if not entry.outcome)
+        begun = (entry for entry in self._journal.entries.directly_in(()) if not entry.outcome)
         waits = (one for one in begun if one.kind not in ("step", "job", "note"))
         return next((one for one in waits if not self.identities.is_claimed(one)), None)
 

@@ -181,8 +181,7 @@ class Identities:
 
     def _last_unclaimed_step_or_wait(self) -> int:
         """Its index, or -1. One that is claimed comes earlier in the code, even if a retry has stored it later."""
-        names = self._journal.entries.names_in(self._scope).items()
-        entries = (one for (kind, _), counts in names if kind not in _NO_STEPS for one in counts.values())
+        entries = (one for one in self._journal.entries.directly_in(self._scope) if one.kind not in _NO_STEPS)
         return max((one.index for one in entries if not self.is_claimed(one)), default=-1)
 
     def _use_of(self, kind: EntryKind, name: str) -> tuple[_Name, Mapping[int, Entry]]:

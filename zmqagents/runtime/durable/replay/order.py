@@ -78,8 +78,7 @@ class Order:
         self._owner = owner
         self._on_lost = on_lost
         self._loop = asyncio.get_running_loop()
-        entries = (entry for counts in journal.entries.names_in(scope).values() for entry in counts.values())
-        stored = sorted(filter(_has_place, entries), key=lambda entry: entry.index)
+        stored = sorted(filter(_has_place, journal.entries.directly_in(scope)), key=lambda entry: entry.index)
         self._slots = [_Slot(entry, position, _batch_of(entry)) for position, entry in enumerate(stored)]
         self._unasked = {slot.entry.index: slot for slot in self._slots}
         self._stored_count = len(stored)
