@@ -17,6 +17,8 @@ without. Both runs must satisfy the oracle, finish all their work, and show the 
 ``world``        One run.
 ``scenarios/``   Scripted runs, for what plans leave out: poison messages, bursts, rate limits and rollbacks.
 ``runner``       Runs plans and scenarios in forks of an interpreter with a fixed hash seed, and shrinks plans.
+``comparison``   Tells a changed behaviour from a changed timing, for ``--compare``.
+``internals``    The private names of the durable layer that a run reads or overrides.
 ``mutants``      Planted bugs, which the simulation must find.
 ===============  ====================================================================================================
 

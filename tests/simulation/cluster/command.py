@@ -5,15 +5,17 @@
 from __future__ import annotations
 
 import argparse
+import subprocess
 import sys
 import time
 from collections import Counter
 
 import msgspec
 
-from tests.simulation.cluster.mutants import MUTANTS
+from tests.simulation.cluster.comparison import compare, simulator_of
+from tests.simulation.cluster.mutants import CHANGES
 from tests.simulation.cluster.plan import FAULTS, STORIES, Plan, plan_of
-from tests.simulation.cluster.runner import Simulator
+from tests.simulation.cluster.runner import ROOT, Simulator
 
 EXAMPLE_CHARS = 200
 
@@ -23,13 +25,23 @@ def add_arguments(group):
     group.add_argument("--shrink", action="store_true", help="print the simplest plan that breaks the same rule")
     group.add_argument("--stories", type=_some_of(STORIES), default=STORIES, metavar="LIST", help=", ".join(STORIES))
     group.add_argument("--inject", type=_some_of(FAULTS), default=FAULTS, metavar="LIST", help=", ".join(FAULTS))
-    group.add_argument("--mutant", choices=MUTANTS, metavar="NAME", help=f"plant a bug: {', '.join(MUTANTS)}")
+    group.add_argument("--mutant", choices=CHANGES, metavar="NAME", help=f"plant a bug: {', '.join(CHANGES)}")
+    group.add_argument(
+        "--compare", type=_commit, metavar="COMMIT", help="also fail if results, states or effects differ there"
+    )
 
 
 def is_asked_for(options):
     """Whether any of those arguments was given."""
     is_focused = (options.stories, options.inject) != (STORIES, FAULTS)
-    return bool(is_focused or options.plan or options.shrink or options.mutant)
+    return bool(is_focused or options.plan or options.shrink or options.mutant or options.compare)
+
+
+def _commit(name):
+    command = ["git", "cat-file", "-e", f"{name}:zmqagents"]
+    if subprocess.run(command, cwd=ROOT, capture_output=True, check=False).returncode:
+        raise argparse.ArgumentTypeError(f"{name} is no commit of this clone")
+    return name
 
 
 def _plan_in(path):
@@ -52,14 +64,26 @@ def _some_of(known):
 def run(options, seeds):
     """Returns the exit status."""
     plans = [options.plan] if options.plan else [plan_of(seed, options.stories, options.inject) for seed in seeds]
-    with Simulator(min(options.jobs, len(plans))) as simulator:
+    jobs = min(options.jobs, len(plans))
+    with Simulator(jobs) as simulator:
         if options.shrink:
             return _shrink(simulator, plans[0], options.mutant)
+        if options.compare:
+            with simulator_of(options.compare, jobs) as baseline:
+                return _compare(simulator, baseline, plans, options)
         if options.trace:
             report = simulator.run(plans[0], options.mutant, is_traced=True)
             print(plans[0].as_json(), *report.trace, sep="\n")
             return _summarize(plans, [report], options)
         return _summarize(plans, simulator.run_all(plans, options.mutant), options)
+
+
+def _compare(simulator, baseline, plans, options):
+    if options.trace:
+        print(f"== {options.compare} ==", *baseline.run(plans[0], is_traced=True).trace, sep="\n")
+        print("== the working tree ==", *simulator.run(plans[0], options.mutant, is_traced=True).trace, sep="\n")
+    reports = simulator.map(lambda plan: compare(simulator, baseline, plan, options.mutant), plans)
+    return _summarize(plans, reports, options)
 
 
 def _shrink(simulator, plan, mutant):
@@ -90,7 +114,8 @@ def _summarize(plans, reports, options):
     _show_progress("")
     verdict = f"{len(failed):,} FAILED" if failed else "none failed"
     if failed and not options.trace:
-        verdict += f"; see one with {_arguments_for(failed[0], options)}--trace, or --shrink"
+        verdict += f"; see one with {_arguments_for(failed[0], options)}--trace"
+        verdict += "" if options.compare else ", or --shrink"
     took = f"{simulated_s:,.0f} simulated seconds in {time.monotonic() - started_s:,.0f} s"
     print(f"{len(plans):,} runs, {took}, {waived.total():,} waivers used: {verdict}")
     return 1 if failed else 0
@@ -103,6 +128,7 @@ def _arguments_for(seed, options):
         "--stories": None if options.stories == STORIES else ",".join(options.stories),
         "--inject": None if options.inject == FAULTS else ",".join(options.inject) or "''",
         "--mutant": options.mutant,
+        "--compare": options.compare,
     }
     return "".join(f"{name} {value} " for name, value in given.items() if value is not None)
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from itertools import chain
 
+from tests.simulation.cluster.internals import Kind
 from tests.simulation.cluster.plan import CRASHES, PARTITIONS, PERMANENT
-from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.state.reads import INTERNAL
 
 HINDRANCES = (*CRASHES, *PERMANENT, *PARTITIONS, "block", "store_lost", "store_hangs", "store_slow", "store_full")

@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from tests.simulation.cluster.oracle import Waiver
 from tests.simulation.cluster.plan import PARTITIONS
 from tests.simulation.cluster.store import SLOWDOWN, Outage, Trouble, text_of
-from zmqagents.runtime.durable.hosts.heartbeats import BEAT_S, LEASE_S
 
+BEAT_S, LEASE_S = 3.0, 10.0  # of a heartbeat in the store
 REPAIR_S = 5.0  # for idle processes to notice a failover
 AIM_S = 2.0  # then an aimed fault strikes without its write
 

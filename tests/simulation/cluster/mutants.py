@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from tests.simulation.cluster.plan import SAVED, WORKFLOWS, Fault, Plan, Story, plan_of
+from zmqagents import Job
 from zmqagents.runtime.activations.rollback import Rollbacks
 from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.dispatch.inbox import Receipts
@@ -40,7 +41,7 @@ class Mutant:
     owner: object
     function: str
     wrap: Callable
-    plans: Sequence[Plan]
+    plans: Sequence[Plan] = ()
     """Those in which it is hunted."""
 
     def plant(self):
@@ -140,6 +141,13 @@ def one_log_after_another(_original):
     return lambda logs: [write for log in logs for write in log]
 
 
+def add_task_hop(original):
+    async def awaited(future):
+        return await future
+
+    return lambda *arguments: asyncio.ensure_future(awaited(original(*arguments)))
+
+
 MUTANTS = {
     "outcome_follows_state": Mutant(StateManager, "commit", commit_records_afterwards, seeds("jobs", "kill")),
     "swap_ignores_version": Mutant(storage, "replacement", ignore_version, seeds("jobs", "freeze", 2)),
@@ -162,3 +170,10 @@ MUTANTS = {
     "submit_is_not_journaled": Mutant(operations.JobOperations, "_once", draw_id, killed("window", "written")),
     "call_gets_a_random_id": Mutant(Scope, "new_call", draw_name, killed("call", "reserve")),
 }
+
+CHANGES = {
+    **MUTANTS,
+    "task_hop": Mutant(storage.MessageStore, "submit", add_task_hop),
+    "steps_are_not_listed": Mutant(Job, "steps", resolving_to([])),
+}
+"""All that can be planted. The last two break no rule: ``--compare`` must ignore the first, and report the second."""

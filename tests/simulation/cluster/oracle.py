@@ -15,11 +15,9 @@ from pathlib import Path
 
 from autogen_core.exceptions import UndeliverableException
 
+from tests.simulation.cluster.internals import MESSAGE, Kind, key_of, message_of
 from zmqagents import DeliveryError
 from zmqagents.errors import InvalidAnswerError, JobError, StoreError
-from zmqagents.runtime.durable.core.message import Kind
-from zmqagents.runtime.durable.store.schema import MESSAGE, key_of
-from zmqagents.runtime.durable.store.storage import message_of
 from zmqagents.state.chunks import digests_in
 from zmqagents.state.store import OUTCOMES_KEPT_S
 

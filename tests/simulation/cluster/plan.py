@@ -154,6 +154,8 @@ class Report(Struct):
     waived: dict[str, int] = {}
     fingerprint: str = ""
     simulated_s: float = 0.0
+    facts: dict[str, str] = {}
+    """The results, states and effects that ``--compare`` looks at, by name."""
     trace: list[str] = []
 
 

@@ -54,10 +54,11 @@ class Outcome(Struct):
 class Simulator:
     """Up to ``jobs`` interpreters. They end when it is closed, or when this process does."""
 
-    def __init__(self, jobs=1):
+    def __init__(self, jobs=1, root=ROOT):
+        """``root`` is the folder that contains ``zmqagents`` and ``tests``."""
         command = [sys.executable, "-m", "tests.simulation.cluster.runner"]
         environ = {name: value for name, value in os.environ.items() if not name.startswith("ZMQAGENTS_")}
-        options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "cwd": ROOT, "start_new_session": True}
+        options = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "cwd": root, "start_new_session": True}
         self._children = [
             subprocess.Popen(command, env={**environ, "PYTHONHASHSEED": "0"}, **options) for _ in range(jobs)
         ]
@@ -98,7 +99,11 @@ class Simulator:
 
     def run_all(self, plans, mutant=None):
         """Yields the reports in the order of the plans."""
-        return self._threads.map(lambda plan: self.run(plan, mutant), plans)
+        return self.map(lambda plan: self.run(plan, mutant), plans)
+
+    def map(self, function, plans):
+        """Call the function for each plan, with one thread per interpreter, and yield its results in order."""
+        return self._threads.map(function, plans)
 
     def shrink(self, plan, rule, mutant=None):
         """The simplest plan that still breaks the rule, as far as a greedy search finds it."""
@@ -115,14 +120,19 @@ class Simulator:
 
 
 def serve():
-    from tests.simulation.cluster import mutants, world
+    import zmqagents
+    from tests.simulation.cluster import world
+
+    assert Path(zmqagents.__file__).parents[1].samefile("."), f"{zmqagents.__file__} is not the package to simulate"
 
     def run(request, trace):
         if isinstance(request, ScenarioRequest):
             scenario = pkgutil.resolve_name(request.name)(trace=trace, **request.arguments).run()
             return Outcome(scenario.oracle.violations, scenario.seen)
         if request.mutant is not None:
-            mutants.MUTANTS[request.mutant].plant()
+            from tests.simulation.cluster.mutants import CHANGES  # its imports may not exist in another commit
+
+            CHANGES[request.mutant].plant()
         return world.simulate(request.plan, trace)
 
     def report_of(request):

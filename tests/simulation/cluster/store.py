@@ -12,10 +12,9 @@ from enum import Enum, auto
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.simulation.cluster.internals import HEARTBEAT, MESSAGE, message_of
 from tests.simulation.cluster.kernel import EPOCH_S
 from zmqagents.errors import StoreError
-from zmqagents.runtime.durable.store.schema import HEARTBEAT, MESSAGE
-from zmqagents.runtime.durable.store.storage import message_of
 from zmqagents.state import Row, sqlite
 from zmqagents.state.engine import FullError, needs_space
 from zmqagents.state.reads import ALL, GetRecords, ListRecords, ListRows

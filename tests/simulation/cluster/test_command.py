@@ -48,6 +48,7 @@ def test_failing_seed_shrinks_to_a_plan_whose_trace_shows_the_violation(tmp_path
     [
         (["--inject", "thunder"], "thunder: choose from kill, "),
         (["--mutant", "gremlin"], "invalid choice: 'gremlin'"),
+        (["--compare", "no-such-commit"], "no-such-commit is no commit"),
         (["--plan", "setup.cfg"], "setup.cfg is no plan"),
         (["--stories", "jobs", "--nodes", "3"], "select the protocol alone"),
     ],

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from tests.simulation.cluster.failovers import Failovers
 from tests.simulation.cluster.faults import AIM_S, Injector
 from tests.simulation.cluster.fleet import Fleet
+from tests.simulation.cluster.internals import Kind, limit_scheduler, set_dormancy
 from tests.simulation.cluster.kernel import Kernel
 from tests.simulation.cluster.network import Network
 from tests.simulation.cluster.oracle import Oracle
@@ -19,25 +20,23 @@ from tests.simulation.cluster.plan import Report
 from tests.simulation.cluster.store import Database
 from tests.simulation.cluster.stories import PLAYS
 from tests.simulation.cluster.stories.user import Visitor
-from zmqagents.runtime.durable.attempt import dormancy
-from zmqagents.runtime.durable.scheduler import scheduler
-from zmqagents.runtime.durable.scheduler.reader import SchedulerLimits
 
 CLIENTS_START_S = 0.3
 WARM_S = 1.0  # a plan's times count from here
 STALL_S = 150.0
 """Without progress, after the last fault. By docs/jobs.md, a job that has seen two crashes may wait two minutes."""
 MAX_CALLBACKS = 500_000  # about thirty times those of a usual run
-SMALL_QUEUES = SchedulerLimits(page_size=2, max_waiting_per_agent=4, max_in_flight_per_agent=2)
+SMALL_QUEUES = {"page_size": 2, "max_waiting_per_agent": 4, "max_in_flight_per_agent": 2}
 
 
 def simulate(plan, trace=None):
     """Run the plan, and then without its faults. It leaves the interpreter unfit for other work; see ``runner.py``."""
     world = World(plan, trace).run()
-    oracle = world.oracle
+    oracle, facts = world.oracle, world.facts()
     if plan.faults and not oracle.violations:
         world.kernel.show("-- the same without faults --")
         undisturbed = World(replace(plan, faults=()), trace).run()
+        facts.update({f"without faults, {name}": value for name, value in undisturbed.facts().items()})
         for rule, example in undisturbed.oracle.violations.items():
             oracle.check(False, rule, f"without faults: {example}")
         for user, twin in zip(world.users, undisturbed.users, strict=True):
@@ -45,7 +44,7 @@ def simulate(plan, trace=None):
                 for name, seen in user.observations.items():
                     example = f"{user.story.id}: {seen} instead of {twin.observations.get(name)}"
                     oracle.check(seen == twin.observations.get(name), f"{name} differs from undisturbed run", example)
-    return Report(oracle.violations, oracle.waived, world.kernel.fingerprint.hexdigest(), world.kernel.now_s)
+    return Report(oracle.violations, oracle.waived, world.kernel.fingerprint.hexdigest(), world.kernel.now_s, facts)
 
 
 class World:
@@ -71,9 +70,8 @@ class World:
         self.database.on_commit.append(self.failovers.committed)
         logging.root.handlers = [self.oracle]
         logging.getLogger("zmqagents").setLevel(logging.INFO)
-        scheduler.LIMITS = SMALL_QUEUES if settings.small_queues else SchedulerLimits()
-        if settings.dormancy:
-            dormancy.MIN_ENTRIES, dormancy.STAY_S = 0, 1.0
+        limit_scheduler(**(SMALL_QUEUES if settings.small_queues else {}))
+        set_dormancy(is_eager=settings.dormancy)
         ids = self.kernel.random("ids of subscriptions")  # AutoGen draws them from the operating system
         uuid.uuid4 = lambda: uuid.UUID(int=ids.getrandbits(128), version=4)
 
@@ -103,6 +101,26 @@ class World:
             user.observations["effects"] = self._effects_of(user.story)
         oracle.finish()
         return self
+
+    def facts(self):
+        """Return the results, states and effects of the finished run by name, for ``comparison.py``."""
+        facts = defaultdict(list)
+        for user in self.users:
+            facts.update(
+                {f"{name} of {user.story.id}": seen for name, seen in (user.observations | user.races).items()}
+            )
+        for agent, ids in self.oracle.effects.items():
+            for one in ids:
+                if "@" not in one:  # the id of an occurrence contains its time
+                    facts[f"state of {agent} for {one.partition('.')[0]}"].append(one)
+        story_ids = {story.id for story in self.plan.stories}
+        for job in self.oracle.messages.values():
+            if job.kind is Kind.JOB and job.id.partition(".")[0] in story_ids:  # other ids are random
+                facts[f"outcome of {job.agent}/{job.id}"] = job.status, job.failures
+        for label, processes in self.finished.items():
+            if label.split()[0].rpartition("/")[2].partition(".")[0] in story_ids:
+                facts[f"step {label}"] = f"{self.oracle.runs[label]} begun, {len(processes)} finished"
+        return {name: str(value) for name, value in facts.items()}
 
     def _run_until_done_or_stalled(self):
         until_s = 0

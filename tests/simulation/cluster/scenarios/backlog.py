@@ -14,10 +14,9 @@ from autogen_core import AgentId
 
 from tests.simulation.cluster import kernel
 from tests.simulation.cluster.agents import Item, Ledger
+from tests.simulation.cluster.internals import limit_scheduler
 from tests.simulation.cluster.plan import Settings
 from tests.simulation.cluster.scenarios.scenario import Scenario
-from zmqagents.runtime.durable.scheduler import scheduler
-from zmqagents.runtime.durable.scheduler.reader import SchedulerLimits
 
 JOBS = 150
 AGENT = AgentId("ledger", "backlog")
@@ -34,7 +33,7 @@ class Backlog(Scenario):
         self._faults = faults
         self._due_ms = {}
         page_size = PAGE_SIZES[seed % len(PAGE_SIZES)]
-        scheduler.LIMITS = SchedulerLimits(page_size=page_size, max_waiting_per_agent=16, max_in_flight_per_agent=8)
+        limit_scheduler(page_size=page_size, max_waiting_per_agent=16, max_in_flight_per_agent=8)
         kernel.CALLBACK_S = 1e-6  # at the usual pace, one submission takes most of a millisecond
 
     async def register(self, runtime, _release):

@@ -9,11 +9,11 @@ from functools import partial
 from autogen_core import AgentId
 
 from tests.simulation.cluster.agents import FANOUT, BrokenError, Item
+from tests.simulation.cluster.internals import find
 from tests.simulation.cluster.oracle import Waiver
 from tests.simulation.cluster.stories.messages import cancel_in_time
 from tests.simulation.cluster.stories.user import ANN, MANAGER, RETRY
 from zmqagents import JobFinishedError, RemoteCallError
-from zmqagents.runtime.durable.core.transitions import CANCELLED_LATE
 
 
 async def saga(user):
@@ -107,5 +107,5 @@ def _check_released(user, job):
     has_released = bool(user.world.finished[f"{job.id} release"])
     is_reported = "before it had reached" in (error or "")
     user.oracle.check(user.world.fleet.release > 1 or not is_reported, "clean-up is reported as incomplete", job.id)
-    waiver = Waiver.CANCELLED_LATE if error == CANCELLED_LATE else Waiver.STEP_ADDED if is_reported else None
+    waiver = Waiver.CANCELLED_LATE if error == find("CANCELLED_LATE") else Waiver.STEP_ADDED if is_reported else None
     user.oracle.check(has_released or not has_reserved, "no clean-up", f"{job.id}: {error}", unless=waiver)

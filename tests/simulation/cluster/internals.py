@@ -1,0 +1,56 @@
+"""The private names of the durable layer that a run needs.
+
+They are looked up by name and not by path, so that ``--compare`` can run today's stories on a commit with another
+layout. A name that is missing or ambiguous raises LookupError.
+"""
+
+from __future__ import annotations
+
+import pkgutil
+from dataclasses import replace
+from importlib import import_module
+
+from zmqagents.runtime import durable
+
+_MODULES = [import_module(one.name) for one in pkgutil.walk_packages(durable.__path__, f"{durable.__name__}.")]
+
+
+def _modules_with(name):
+    """Return the module that defines a global, and the modules that import it."""
+    modules = [module for module in _MODULES if name in vars(module)]
+    if len({id(vars(module)[name]) for module in modules}) != 1:
+        found = ", ".join(module.__name__ for module in modules) or "no module"
+        raise LookupError(f"the simulation needs one definition of {name} in {durable.__path__[0]}, but found {found}")
+    return modules
+
+
+def find(name):
+    """Return the value of a global."""
+    return getattr(_modules_with(name)[0], name)
+
+
+def override(**constants):
+    """Replace constants, including their imported copies. A plain assignment would not notice that one has moved."""
+    for name, value in constants.items():
+        for module in _modules_with(name):
+            setattr(module, name, value)
+
+
+HEARTBEAT = find("HEARTBEAT")
+MESSAGE = find("MESSAGE")
+Kind = find("Kind")
+key_of = find("key_of")
+message_of = find("message_of")
+
+_DEFAULT_LIMITS = find("LIMITS")
+_DEFAULT_DORMANCY = {name: find(name) for name in ("MIN_ENTRIES", "STAY_S")}
+
+
+def limit_scheduler(**limits):
+    """Set these ``SchedulerLimits``, and reset the others."""
+    override(LIMITS=replace(_DEFAULT_LIMITS, **limits))
+
+
+def set_dormancy(*, is_eager):
+    """Choose whether a short journal suffices for a waiting job's handler to stay in memory."""
+    override(**({"MIN_ENTRIES": 0, "STAY_S": 1.0} if is_eager else _DEFAULT_DORMANCY))
