@@ -17,13 +17,16 @@ UTC = "UTC"
 
 
 class Cron(Struct, frozen=True, array_like=True, gc=False):
-    """Five fields, or six that start with the second, and the IANA name of a time zone."""
+    """A schedule: a cron expression (five fields, or six with seconds first) and an IANA time zone name."""
 
     expression: str
     timezone: str = UTC
 
     def next_ms(self, after_ms: int) -> int:
-        """The first occurrence after a time. Raises ValueError if there is none, or if the schedule is invalid."""
+        """Return the first scheduled time after ``after_ms``, in milliseconds since the epoch.
+
+        Raises ValueError if the schedule is invalid or never occurs.
+        """
         from cronsim import CronSimError  # noqa: PLC0415 - few programs need it, and it slows every import
 
         try:
@@ -69,4 +72,5 @@ class Cron(Struct, frozen=True, array_like=True, gc=False):
 
 
 def _is_skipped(local: datetime) -> bool:
+    """Return whether a local time falls in the gap left when the clocks go forward."""
     return local.astimezone(timezone.utc).astimezone(local.tzinfo) != local

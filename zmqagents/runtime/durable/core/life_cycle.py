@@ -82,16 +82,20 @@ _CELLS = {(phase, event) for event, phases, _ in TABLE for phase in phases}
 
 
 class IllegalTransitionError(JobError):
-    """The table has no such cell. That is a mistake of the runtime, and nothing is written."""
+    """An event was applied in a job phase that doesn't allow it. This is a runtime bug; nothing is written."""
 
 
 def allows(message: DurableMessage, event: type[t.JobEvent]) -> bool:
-    """Whether such an event may happen to the message now."""
+    """Return whether the message's current phase allows events of this type."""
     return (message.phase, event) in _CELLS
 
 
 def apply(message: DurableMessage, event: t.JobEvent, *, now_ms: int, jitter: float = 0.0) -> t.Transition:
-    """Look the event up. ``jitter``, from 0 to 1, lengthens a pause. Raises IllegalTransitionError."""
+    """Return the transition that ``event`` causes in a job or reminder, without storing it.
+
+    ``jitter``, from 0 to 1, lengthens the delay before a retry. Raises IllegalTransitionError if the message's phase
+    doesn't allow the event.
+    """
     if (message.phase, type(event)) not in _CELLS:
         raise IllegalTransitionError(f"{type(event).__name__} can't happen to {message.label} in {message.phase.name}")
     return event.happen(message, now_ms, jitter)

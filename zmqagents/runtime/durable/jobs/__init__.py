@@ -1,1 +1,1 @@
-"""Jobs: the application's handle, and the operations at an agent's home."""
+"""What a caller sees of a job: its handle, and the operations behind that handle."""

@@ -1,1 +1,1 @@
-"""The stored forms of durable work, and access to them."""
+"""How jobs and reminders are stored."""

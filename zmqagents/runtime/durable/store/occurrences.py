@@ -1,4 +1,4 @@
-"""Retains an occurrence when its reminder moves on, because that is set again or because the occurrence is given up.
+"""Preserves a reminder's current occurrence when the reminder is set again or the occurrence is dead-lettered.
 
 An occurrence that is due, running or being retried is *detached*: in the transaction that stores the new reminder, it
 moves to a key of its own, as a reminder that is delivered once. It retains its message id and its counters, and every
@@ -29,17 +29,17 @@ MAX_DEAD_OCCURRENCES = 10  # of one reminder, which may fail every few minutes f
 
 
 def has_open_occurrence(reminder: DurableMessage, now_ms: int) -> bool:
-    """Whether an occurrence has fallen due and has not ended. One that waits for its retry has an error."""
+    """Return whether the reminder has an unfinished occurrence that is due, or that failed and awaits a retry."""
     return reminder.is_pending and (reminder.place_ms <= now_ms or reminder.error is not None)
 
 
 def is_movable(reminder: DurableMessage) -> bool:
-    """Whether it is delivered once, and no attempt at it has begun or failed."""
+    """Return whether this is a one-time reminder for which no attempt has started or failed."""
     return not (reminder.repeats or reminder.starts or reminder.failures)
 
 
 def detached(reminder: DurableMessage) -> DurableMessage:
-    """The reminder's present occurrence, under its own key."""
+    """Return a copy of the reminder's current occurrence as a one-time reminder with its own key."""
     return replace(reminder, id=f"{reminder.id}{DETACHED}{reminder.created_us}", every_ms=0, cron=None)
 
 
@@ -50,9 +50,9 @@ async def replace_reminder(
     occurrence: DurableMessage | None,
     guards: Sequence[Write] = (),
 ) -> list[DurableMessage]:
-    """Store ``new`` and the detached ``occurrence``, and return them.
+    """Replace the reminder ``old`` with ``new``, store the detached ``occurrence``, and return the stored messages.
 
-    Returns nothing if ``old`` has changed meanwhile, or the condition of one of the ``guards`` fails.
+    Returns an empty list if ``old`` has changed meanwhile, or the condition of one of the ``guards`` fails.
     """
     if storage.is_legacy:
         return await _replace_row(storage, old, new, occurrence)
@@ -65,7 +65,8 @@ async def replace_reminder(
         others.append(Write(occurrence.key, None, record_of(occurrence)))
     write = Write(new.key, ABSENT if old is None else old.version, record_of(new))
     [applied] = await storage.store.transact([Transaction([write, *others])])
-    if not applied and old is None and await storage.get(new.key) is None:  # a record that can't be read is replaced
+    # An unreadable record looks absent but fails the ABSENT condition on every try, so overwrite it.
+    if not applied and old is None and await storage.get(new.key) is None:
         [applied] = await storage.store.transact([Transaction([write._replace(expected=None), *others])])
     return written if applied else []
 
@@ -73,20 +74,24 @@ async def replace_reminder(
 async def _replace_row(
     rows: MessageStore, old: DurableMessage | None, new: DurableMessage, occurrence: DurableMessage | None
 ) -> list[DurableMessage]:
-    """Rows have no transactions. A crash between the two writes leaves a copy, which the agent deduplicates."""
+    """Replace a reminder in legacy storage, which has no transactions. The result is as for ``replace_reminder``.
+
+    A crash between the two writes leaves a second copy of the occurrence, which the agent deduplicates.
+    """
     if old is None:
         return [await rows.put(new)]
     written = [] if occurrence is None else [await rows.put(occurrence)]
     applied, latest = await rows.swap(old, new)
     if applied and latest is not None:
         return [*written, latest]
+    # Another writer changed the reminder first, so undo the detachment.
     if written:
         await rows.swap(written[0], None)
     return []
 
 
 def dead_letter_of(given_up: DurableMessage) -> DurableMessage:
-    """A dead-lettered occurrence of a reminder that repeats, under a key that no other occurrence has."""
+    """Return the dead letter for a failed occurrence of a repeating reminder, under a key unique to the occurrence."""
     own_id = f"{given_up.id}{DETACHED}{given_up.planned_ms}"
     # With the reminder's ``created_us``, its retry would be mistaken for an attempt that began before a detachment.
     return replace(given_up, id=own_id, created_us=given_up.changed_ms * 1_000, every_ms=0, cron=None)
@@ -114,7 +119,10 @@ async def _delete_oldest_dead(storage: MessageStore, reminder: DurableMessage) -
 async def end_detached(
     storage: MessageStore, running: DurableMessage, after: DurableMessage | None
 ) -> DurableMessage | None:
-    """Write an attempt's outcome to its occurrence, if that was detached meanwhile. Returns what was stored."""
+    """Store an attempt's outcome in a reminder occurrence that was detached while the attempt ran.
+
+    Returns the stored occurrence, or None if it has ended and was deleted, doesn't exist, or has changed meanwhile.
+    """
     occurrence = await storage.get(detached(running).key)
     if occurrence is None or (occurrence.starts, occurrence.state) != (running.starts, running.state):
         return None

@@ -17,7 +17,7 @@ REPAIR_S = 10.0  # between the tries of a rejected request that can't be given u
 
 
 def pause_after(error: Exception, usual_s: float) -> float:
-    """The seconds until the next try. A rejected request needs an operator, so it is tried rarely."""
+    """Return the seconds to wait before a retry. A permanent store error needs an operator, so it is retried rarely."""
     return REPAIR_S if isinstance(error, StoreError) and error.is_permanent else usual_s
 
 
@@ -31,15 +31,17 @@ async def retrying(
     max_pause_s: float = 0.0,
     essential_for: str = "",
 ) -> T:
-    """Repeat a request until it succeeds. Raises its error if that is permanent, or if a callback says no.
+    """Retry a request until it succeeds, and return its result.
+
+    The request's error is raised if it is permanent (but see ``essential_for``) or if a callback returns False.
 
     Args:
-        request: It must be safe to repeat, since a failed one may have been applied.
-        should_retry: Gets each error that would be retried.
-        is_still_needed: Is asked after the pause.
-        errors: Those that may pass. A request that goes through another process has more of them.
-        pause_s: Before the first retry, if it is not ``RETRY_S``.
-        max_pause_s: If this is longer, the pause doubles up to it.
+        request: The operation to run. It must be safe to repeat, since a failed one may have been applied.
+        should_retry: Called with each retryable error, before the pause.
+        is_still_needed: Called after each pause.
+        errors: The exception types to retry. A request that goes through another process has more of them.
+        pause_s: The pause before the first retry; ``RETRY_S`` by default.
+        max_pause_s: If greater than ``pause_s``, the pause doubles after each retry up to this limit.
         essential_for: Names accepted work that would be lost or repeated without the request, and has no other way
             out. A permanent error is then logged, and the request waits for an operator to repair the store.
     """
@@ -51,6 +53,7 @@ async def retrying(
             is_permanent = isinstance(error, StoreError) and error.is_permanent
             if (is_permanent and not essential_for) or not should_retry(error):
                 raise
+            # Giving up would lose or repeat accepted work, so tell the operator and keep trying.
             if is_permanent:
                 logger.error("%s waits for a repair of the store: %s", essential_for, error)  # noqa: TRY400
             await _pause(pause_after(error, pause_s))
@@ -60,7 +63,7 @@ async def retrying(
 
 
 async def _pause(duration_s: float) -> None:
-    """In a job's task, ``asyncio.sleep`` would pass for a timer of its handler, and give the job a warning."""
+    """Sleep without ``asyncio.sleep``, which would be mistaken for a job handler's own timer and cause a warning."""
     is_over = asyncio.Event()
     timer = asyncio.get_running_loop().call_later(duration_s, lambda: is_over.set())  # noqa: PLW0108 - not asyncio's
     try:
