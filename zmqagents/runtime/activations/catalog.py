@@ -27,9 +27,10 @@ from zmqagents._text import printable
 from zmqagents.errors import StateVersionError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.runtime.activations.activation import Activation
 from zmqagents.runtime.activations.interleaving import OtherHandler
 from zmqagents.runtime.activations.persistence import LastUses, expire_s_of, present_state, snapshot_interval_s
-from zmqagents.runtime.activations.state_manager import Activation, StateManager
+from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.autogen_compat import warn_of_unhandled_calls
 from zmqagents.runtime.context import until
 from zmqagents.runtime.identities import agent_id as parse_agent_id

@@ -15,8 +15,9 @@ from typing import cast
 from zmqagents.driver import Driver
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import Phase
+from zmqagents.runtime.activations.activation import Activation
 from zmqagents.runtime.activations.catalog import Catalog, Evictable
-from zmqagents.runtime.activations.state_manager import SAVES, Activation
+from zmqagents.runtime.activations.state_manager import SAVES
 from zmqagents.runtime.tasks import Tasks
 
 MAX_EVICTABLE = 256  # unused ones in a process; a conversation takes some 50 KiB, and more with each turn

@@ -23,9 +23,10 @@ from autogen_core import Agent
 from zmqagents._tasks import create_task
 from zmqagents._text import abridged, printable
 from zmqagents.errors import SerializationError, StateError
+from zmqagents.runtime.activations.activation import Activation
 from zmqagents.runtime.activations.interleaving import OtherChanges
 from zmqagents.runtime.activations.persistence import state_of
-from zmqagents.runtime.activations.state_manager import Activation, StateManager
+from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.serialization.state import decode_state, encode_state
 
 logger = logging.getLogger("zmqagents")

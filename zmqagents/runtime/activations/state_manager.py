@@ -18,12 +18,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice, takewhile
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from autogen_core import Agent
 
@@ -32,171 +31,24 @@ from zmqagents._text import abridged, printable
 from zmqagents.errors import SerializationError, StateError, StoreError
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import IN_MEMORY
-from zmqagents.runtime.activations.interleaving import EndStep, OtherChanges, OtherHandler, Stepwise
+from zmqagents.runtime.activations.activation import Activation, SnapshotRequest
+from zmqagents.runtime.activations.interleaving import OtherChanges
 from zmqagents.runtime.activations.persistence import present_state, state_of
 from zmqagents.runtime.activations.summaries import summarizer_of, summary_writes
-from zmqagents.runtime.serialization.exceptions import LOST_PEER, THE_STORE, mark_unavailable
+from zmqagents.runtime.serialization.exceptions import THE_STORE, mark_unavailable
 from zmqagents.state.engine import RejectedError
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import Transaction, Write
 from zmqagents.state.store import Change, Row
 
 logger = logging.getLogger("zmqagents")
-T = TypeVar("T")
 
 SAVES = 256  # snapshots in one iteration of the event loop: some milliseconds
 _GROUP_BYTES = 64 << 10  # a larger state ends its group, which keeps SAVES states within one batch of the store
 FRESH_S = 0.5  # a frozen process is replaced after 0.75 s at the earliest (setting zmtp_heartbeat_s)
 MAX_DEFERRED = 4_096  # outcomes and receipts of an agent with ``every_s``; then it is written early
 
-
-@dataclass(slots=True)
-class _Request:
-    """What the next snapshot of an agent is taken for."""
-
-    waiters: list[asyncio.Future[None]] = field(default_factory=list)
-    """Handlers that respond once it is committed."""
-    outcomes: dict[str, bytes] = field(default_factory=dict)
-    """The outcomes of calls that may be retried, by message id. They are committed with the state."""
-    writes: dict[str, Write] = field(default_factory=dict)
-    """Records that change in the same transaction, by key."""
-
-    def add(self, write: Write) -> None:
-        """A second write of a record replaces the first, but keeps its condition and, by default, its body."""
-        earlier = self.writes.get(write.key, write)
-        record = write.record
-        if record is not None and record.body is None and earlier.record is not None:
-            record = record._replace(body=earlier.record.body)
-        self.writes[write.key] = Write(write.key, earlier.expected, record)
-
-    def committed(self) -> asyncio.Future[None]:
-        """A new waiter."""
-        waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.waiters.append(waiter)
-        return waiter
-
-
-@dataclass(slots=True, eq=False)
-class Activation:
-    """One instance of an agent, and its row in the store."""
-
-    key: AgentKey
-    agent: Agent
-    version: int
-    digest: int | None
-    """The hash of the state in the store; None if there is none."""
-    every_s: float
-    """How long a change may wait to be written; 0 if responses wait for it instead."""
-    checked_s: float
-    """When the store last confirmed the version."""
-    is_pinned: bool = False
-    """Whether the instance is the application's own, which may change it at any time."""
-    timer: asyncio.TimerHandle | None = None
-    """Set while a change waits for ``every_s``."""
-    deferred: _Request | None = None
-    """The outcomes and receipts of changes that wait for ``every_s``."""
-    request: _Request | None = None
-    """Set if another snapshot is needed."""
-    saving: _Request | None = None
-    """Set while a snapshot is being taken or committed."""
-    is_locked: bool = False
-    """Whether a handler runs that has the agent to itself (``per_agent=1``). Snapshots wait for its end."""
-    is_lock_due: bool = False
-    """Whether such a handler waits only for the snapshot that others requested before it."""
-    other_changes: OtherChanges | None = None
-    """Set while that handler may be rolled back alone."""
-    other_handlers: list[OtherHandler] = field(default_factory=list)
-    """The handlers that run without the lock."""
-    handlers_begun: int = 0
-    handlers_running: int = 0
-    initial_digest: int | None = None
-    """The hash of the instance's state before its first job, if that began before it ``was_saved``."""
-    was_saved: bool = False
-    """Whether ``digest`` is that of a snapshot of this instance. A state may change as it is loaded, or be new."""
-    ended: str = ""
-    """Why this instance must not be used any more."""
-    replaced: bool = False
-    """Whether it ended because another process has the agent."""
-    discarded: bool = False
-    """Whether it ended because its changes were rolled back."""
-    in_doubt: bool = False
-    """Whether its last commit failed, but may have been applied."""
-    store_failed: bool = False
-    """Whether it ended because the store was unavailable."""
-    unstorable: bool = False
-    """Whether it ended because its state can't be serialized, or is too large."""
-
-    @property
-    def defers_snapshots(self) -> bool:
-        """Whether a snapshot that is requested now may have to wait for the lock's holder."""
-        return self.is_locked or self.is_lock_due
-
-    @property
-    def solitude(self) -> int | None:
-        """For a handler that is running: a value that is the same for as long as no other has run; None if one is."""
-        return self.handlers_begun if self.handlers_running == 1 else None
-
-    @property
-    def solitude_of_next(self) -> int | None:
-        """The same, for a handler that is about to begin."""
-        return None if self.handlers_running else self.handlers_begun + 1
-
-    def uncommitted_outcome(self, message_id: str) -> bytes | None:
-        """The outcome of a call, if it is still on its way to the store."""
-        return next((one.outcomes[message_id] for one in self._uncommitted() if message_id in one.outcomes), None)
-
-    def has_uncommitted_record(self, key: str) -> bool:
-        """Whether a write of this record is still on its way to the store."""
-        return any(key in one.writes for one in self._uncommitted())
-
-    def begin_snapshot(self) -> _Request:
-        """Returns all that waits for it. What handlers do from now on needs another one."""
-        request = self.saving = self.request or _Request()
-        if self.deferred is not None:
-            request.outcomes |= self.deferred.outcomes
-            request.writes |= self.deferred.writes
-        self.request = self.deferred = None
-        return request
-
-    @property
-    def is_stored(self) -> bool:
-        """Whether the store has the agent's present state, as far as that can be told without a snapshot."""
-        has_unsaved_changes = self.timer is not None or self.other_handlers or any(self._uncommitted())
-        return self.was_saved and not self.is_pinned and not has_unsaved_changes
-
-    async def run_without_lock(self, handler: OtherHandler, work: Coroutine[Any, Any, T]) -> T:
-        """Run a handler that doesn't have the lock, so that its changes outlive a rollback of the one that does."""
-        self.other_handlers.append(handler)
-        try:
-            result = await Stepwise(work, partial(self._begin_step, handler))
-        except GeneratorExit:  # its event loop is gone
-            raise
-        except BaseException as error:
-            handler.is_cut_off = isinstance(error, asyncio.CancelledError)
-            await self._end_without_lock(handler)
-            raise
-        await self._end_without_lock(handler)
-        return result
-
-    def _begin_step(self, handler: OtherHandler) -> EndStep:
-        end_step = None if self.other_changes is None else self.other_changes.begin_step(handler)
-        handler.has_begun = True
-        return end_step
-
-    async def _end_without_lock(self, handler: OtherHandler) -> None:
-        try:
-            if self.other_changes is not None:
-                await self.other_changes.prepare_end(handler)
-        finally:
-            self.other_handlers.remove(handler)
-            if self.other_changes is not None:
-                self.other_changes.end(handler)
-
-    def _uncommitted(self) -> Iterator[_Request]:
-        return filter(None, (self.deferred, self.request, self.saving))
-
-
-_Snapshot: TypeAlias = tuple[Activation, _Request, int, Transaction]  # the int is the digest of the state
+_Snapshot: TypeAlias = tuple[Activation, SnapshotRequest, int, Transaction]  # the int is the digest of the state
 
 
 class StateManager:
@@ -423,10 +275,10 @@ class StateManager:
         agent with ``every_s``, all this is deferred until its next snapshot, unless ``at_once`` is set.
         """
         if activation.ended:
-            raise _not_committed(activation)
+            raise activation.commit_error()
         is_deferred = activation.every_s and not at_once
         if is_deferred:
-            request = activation.deferred = activation.deferred or _Request()
+            request = activation.deferred = activation.deferred or SnapshotRequest()
         else:
             request = self._request(activation)
         if message_id is not None:
@@ -522,7 +374,7 @@ class StateManager:
     @contextmanager
     def snapshots_held(self, activation: Activation) -> Iterator[None]:
         """Take no snapshot in the block, as if one were under way. None may be."""
-        held = activation.saving = _Request()
+        held = activation.saving = SnapshotRequest()
         try:
             yield
         finally:
@@ -559,7 +411,7 @@ class StateManager:
         others, committed = activation.other_changes, None
         while others is not None and not others.is_mixed and others.state != committed:
             committed = others.state
-            request = activation.request or activation.deferred or _Request()
+            request = activation.request or activation.deferred or SnapshotRequest()
             change = Change(activation.key, activation.version, committed, dict(request.outcomes))
             await self.store.transact([self._transaction(activation, request, change)])
         if others is not None and others.is_mixed:  # only just now: repeating the job's changes is the lesser harm
@@ -626,10 +478,10 @@ class StateManager:
         if not activation.ended:
             self._request(activation)
 
-    def _request(self, activation: Activation) -> _Request:
+    def _request(self, activation: Activation) -> SnapshotRequest:
         request = activation.request
         if request is None:
-            request = activation.request = _Request()
+            request = activation.request = SnapshotRequest()
             if activation.saving is None:
                 self._changed.append(activation)
                 self._start_worker()
@@ -684,7 +536,7 @@ class StateManager:
             return
         self._add_snapshot(activation, request, state)
 
-    def _add_snapshot(self, activation: Activation, request: _Request, state: bytes) -> None:
+    def _add_snapshot(self, activation: Activation, request: SnapshotRequest, state: bytes) -> None:
         if activation.ended:  # while save_state() waited
             self._end(activation, activation.ended, request)
             return
@@ -701,7 +553,7 @@ class StateManager:
         if len(state) > _GROUP_BYTES:
             self._flush()
 
-    def _transaction(self, activation: Activation, request: _Request, change: Change) -> Transaction:
+    def _transaction(self, activation: Activation, request: SnapshotRequest, change: Change) -> Transaction:
         writes = tuple(request.writes.values())
         if change.value is not None and self.has_index and (summarize := summarizer_of(type(activation.agent))):
             writes += tuple(summary_writes(activation.key, change.value, summarize))
@@ -751,11 +603,11 @@ class StateManager:
             activation.store_failed = not error.is_permanent and type(error) is not RejectedError
             self._end(activation, str(error), request)
 
-    def _succeeded(self, activation: Activation, request: _Request) -> None:
+    def _succeeded(self, activation: Activation, request: SnapshotRequest) -> None:
         activation.was_saved = True
         self._end_snapshot(activation, request)
 
-    def _end_snapshot(self, activation: Activation, request: _Request) -> None:
+    def _end_snapshot(self, activation: Activation, request: SnapshotRequest) -> None:
         activation.saving = None
         for waiter in request.waiters:
             try_set_result(waiter, None)
@@ -763,19 +615,19 @@ class StateManager:
             self._changed.append(activation)
             self._start_worker()
 
-    def _replaced(self, activation: Activation, request: _Request | None) -> None:
+    def _replaced(self, activation: Activation, request: SnapshotRequest | None) -> None:
         activation.replaced = True
         # The store reports only that the version differs, not why.
         reason = "its stored state was forgotten or imported meanwhile, or another process has taken the agent over"
         self._end(activation, reason, request)
 
-    def _end(self, activation: Activation, reason: str, request: _Request | None = None) -> None:
+    def _end(self, activation: Activation, reason: str, request: SnapshotRequest | None = None) -> None:
         """End the activation, so that its instance is not used again. Pending commits raise StateError."""
         is_first = not activation.ended
         activation.ended = activation.ended or reason
         for one in (request, activation.request):
             for waiter in one.waiters if one is not None else ():
-                try_set_exception(waiter, _not_committed(activation))
+                try_set_exception(waiter, activation.commit_error())
         activation.request = None
         if is_first:
             if self._activations.get(activation.key) is activation:
@@ -797,19 +649,6 @@ def _not_loaded(key: AgentKey, error: StoreError) -> StateError:
 def _not_executed(text: str, cause: StoreError) -> StateError:
     error = StateError(text, executed=False)
     return error if cause.is_permanent else mark_unavailable(error, THE_STORE)
-
-
-def _not_committed(activation: Activation) -> StateError:
-    result = "whether its state was committed is unknown" if activation.in_doubt else "its state was not committed"
-    error = StateError(
-        f"the handler of {activation.key} ran, but {result}: {activation.ended}. The agent continues from the state"
-        " in the store",
-        executed=True,
-        committed=None if activation.in_doubt else False,
-    )
-    if activation.replaced or activation.discarded:  # by another process or handler, so a retry can succeed
-        return mark_unavailable(error, LOST_PEER)
-    return mark_unavailable(error, THE_STORE) if activation.store_failed else error
 
 
 async def _decoded(key: AgentKey, agent: Agent, state: bytes) -> Any:

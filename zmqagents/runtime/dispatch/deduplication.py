@@ -26,11 +26,12 @@ import msgspec
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.activations.activation import Activation
 from zmqagents.runtime.activations.interleaving import Stepwise
 from zmqagents.runtime.activations.persistence import rolls_back
 from zmqagents.runtime.activations.placement import idempotent_messages
 from zmqagents.runtime.activations.rollback import Rollbacks
-from zmqagents.runtime.activations.state_manager import Activation, StateManager
+from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.context import RunningHandler
 from zmqagents.runtime.dispatch.delivery import Delivery, Outcome, Status
 from zmqagents.runtime.identities import is_generated_id

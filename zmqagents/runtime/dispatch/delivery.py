@@ -19,8 +19,8 @@ from zmqagents.errors import (
     StateVersionError,
 )
 from zmqagents.protocol.wire import frames as f
+from zmqagents.runtime.activations.activation import Activation
 from zmqagents.runtime.activations.interleaving import OtherHandler
-from zmqagents.runtime.activations.state_manager import Activation
 from zmqagents.runtime.context import User
 from zmqagents.runtime.dispatch.failures import Cause
 

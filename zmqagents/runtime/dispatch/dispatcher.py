@@ -22,11 +22,11 @@ from autogen_core.logging import DeliveryStage, MessageKind
 
 from zmqagents.errors import CallTimeoutError, SerializationError, StateError
 from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.activations.activation import Activation
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.interleaving import OtherHandler
 from zmqagents.runtime.activations.persistence import rolls_back
 from zmqagents.runtime.activations.placement import ReleaseMonitor
-from zmqagents.runtime.activations.state_manager import Activation
 from zmqagents.runtime.autogen_compat import enter_handler
 from zmqagents.runtime.context import RunningHandler, current_actor, set_deadline, without_user
 from zmqagents.runtime.dispatch.deduplication import Deduplicator, Invoke

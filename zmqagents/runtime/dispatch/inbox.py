@@ -33,9 +33,10 @@ from zmqagents._tasks import create_task, raise_if_interrupted, try_set_exceptio
 from zmqagents.errors import StateError, StoreError
 from zmqagents.protocol.wire.frames import Stamp
 from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.activations.activation import Activation
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.activations.persistence import state_of
-from zmqagents.runtime.activations.state_manager import Activation, StateManager
+from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.context import running_handler
 from zmqagents.runtime.dispatch.delivery import Outcome, Status, cause_of
 from zmqagents.runtime.dispatch.failures import Action, Cause, History, Work, decide

@@ -20,8 +20,8 @@ from msgspec.structs import replace
 from zmqagents._platform import environment
 from zmqagents._tasks import timer_owner
 from zmqagents.errors import RemoteCallError, StateError, StateVersionError, StoreError
+from zmqagents.runtime.activations.activation import Activation
 from zmqagents.runtime.activations.catalog import Evictable
-from zmqagents.runtime.activations.state_manager import Activation
 from zmqagents.runtime.context import RunningHandler, user_in
 from zmqagents.runtime.dispatch.delivery import Delivery, Invocation, Outcome, Status, cause_of
 from zmqagents.runtime.dispatch.failures import Cause

@@ -13,7 +13,8 @@ from msgspec import Struct
 
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey
-from zmqagents.runtime.activations.state_manager import Activation, StateManager
+from zmqagents.runtime.activations.activation import Activation
+from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.cluster.presence import has_withdrawn
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.dispatcher import Dispatcher

@@ -19,10 +19,11 @@ from typing import Any, NamedTuple, TypeVar
 from autogen_core import Agent
 
 from zmqagents.errors import SerializationError, StateError
+from zmqagents.runtime.activations.activation import Activation
 from zmqagents.runtime.activations.interleaving import EndStep, Stepwise, at_once, snapshot_of
 from zmqagents.runtime.activations.persistence import present_state, state_of
 from zmqagents.runtime.activations.rollback import changed_keys, members_of_state
-from zmqagents.runtime.activations.state_manager import Activation, StateManager
+from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.serialization.state import decode_state
 from zmqagents.state.records import Write
 
