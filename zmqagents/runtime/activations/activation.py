@@ -24,17 +24,21 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class SnapshotRequest:
-    """What the next snapshot of an agent is taken for."""
+    """The waiters, call outcomes and record writes that share one commit of an agent's state."""
 
     waiters: list[asyncio.Future[None]] = field(default_factory=list)
-    """Handlers that respond once it is committed."""
+    """The futures that resolve once the snapshot is committed, so that handlers can respond."""
     outcomes: dict[str, bytes] = field(default_factory=dict)
     """The outcomes of calls that may be retried, by message id. They are committed with the state."""
     writes: dict[str, Write] = field(default_factory=dict)
     """Records that change in the same transaction, by key."""
 
     def add(self, write: Write) -> None:
-        """A second write of a record replaces the first, but keeps its condition and, by default, its body."""
+        """Add a record write to the commit.
+
+        A second write of the same record replaces the first, but keeps the first one's expected version, and its body
+        unless the second has a body.
+        """
         earlier = self.writes.get(write.key, write)
         record = write.record
         if record is not None and record.body is None and earlier.record is not None:
@@ -42,7 +46,7 @@ class SnapshotRequest:
         self.writes[write.key] = Write(write.key, earlier.expected, record)
 
     def committed(self) -> asyncio.Future[None]:
-        """A new waiter."""
+        """Return a new future that resolves when the snapshot is committed, or raises StateError if that fails."""
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.waiters.append(waiter)
         return waiter
@@ -50,7 +54,7 @@ class SnapshotRequest:
 
 @dataclass(slots=True, eq=False)
 class Activation:
-    """One instance of an agent, and its row in the store."""
+    """One in-memory instance of a persisted agent, with the version of the store's row that it may write."""
 
     key: AgentKey
     agent: Agent
@@ -58,71 +62,80 @@ class Activation:
     digest: int | None
     """The hash of the state in the store; None if there is none."""
     every_s: float
-    """How long a change may wait to be written; 0 if responses wait for it instead."""
+    """The delay between a change and its commit; 0 if each change is committed before the response is sent."""
     checked_s: float
-    """When the store last confirmed the version."""
+    """The event loop time at which the store last confirmed that ``version`` is current."""
     is_pinned: bool = False
-    """Whether the instance is the application's own, which may change it at any time."""
+    """Whether the application has registered this instance itself, and so may change it outside any handler."""
     timer: asyncio.TimerHandle | None = None
-    """Set while a change waits for ``every_s``."""
+    """The timer that requests a snapshot ``every_s`` after a change; None if no change is waiting."""
     deferred: SnapshotRequest | None = None
-    """The outcomes and receipts of changes that wait for ``every_s``."""
+    """The call outcomes and event receipts to commit with the snapshot that ``every_s`` delays."""
     request: SnapshotRequest | None = None
-    """Set if another snapshot is needed."""
+    """The request for the next snapshot of the agent's state; None if no snapshot is due."""
     saving: SnapshotRequest | None = None
-    """Set while a snapshot is being taken or committed."""
+    """The request whose snapshot is being taken or committed; None if no snapshot is in progress."""
     is_locked: bool = False
-    """Whether a handler runs that has the agent to itself (``per_agent=1``). Snapshots wait for its end."""
+    """Whether a handler holds the agent's exclusive lock (``per_agent=1``). Snapshots wait until it ends."""
     is_lock_due: bool = False
-    """Whether such a handler waits only for the snapshot that others requested before it."""
+    """Whether a handler will lock the agent as soon as an already requested snapshot is committed."""
     other_changes: OtherChanges | None = None
-    """Set while that handler may be rolled back alone."""
+    """The tracker of the changes that must survive a rollback of the lock's holder; None if they aren't tracked."""
     other_handlers: list[OtherHandler] = field(default_factory=list)
-    """The handlers that run without the lock."""
+    """The running handlers that don't hold the agent's lock: interleaved and re-entrant ones."""
     handlers_begun: int = 0
     handlers_running: int = 0
     initial_digest: int | None = None
-    """The hash of the instance's state before its first job, if that began before it ``was_saved``."""
+    """The hash of the instance's state before its first job; set only if the instance had not been saved by then."""
     was_saved: bool = False
-    """Whether ``digest`` is that of a snapshot of this instance. A state may change as it is loaded, or be new."""
+    """Whether a snapshot of this instance has been committed, or found equal to the stored state.
+
+    Until then ``digest`` may not describe the instance: the agent may be new, or loading may have changed its state.
+    """
     ended: str = ""
-    """Why this instance must not be used any more."""
+    """The reason why this instance must no longer be used; empty while it is active."""
     replaced: bool = False
-    """Whether it ended because another process has the agent."""
+    """Whether the activation ended because the store refused its version, as when another process has taken over."""
     discarded: bool = False
-    """Whether it ended because its changes were rolled back."""
+    """Whether the activation ended because its changes were rolled back."""
     in_doubt: bool = False
-    """Whether its last commit failed, but may have been applied."""
+    """Whether the last commit reported a failure, but may have been applied."""
     store_failed: bool = False
-    """Whether it ended because the store was unavailable."""
+    """Whether the activation ended because the store was unavailable."""
     unstorable: bool = False
-    """Whether it ended because its state can't be serialized, or is too large."""
+    """Whether the activation ended because its state can't be serialized, or is too large."""
 
     @property
     def defers_snapshots(self) -> bool:
-        """Whether a snapshot that is requested now may have to wait for the lock's holder."""
+        """Whether a snapshot that is requested now may have to wait for a handler to release the agent's lock."""
         return self.is_locked or self.is_lock_due
 
     @property
     def solitude(self) -> int | None:
-        """For a handler that is running: a value that is the same for as long as no other has run; None if one is."""
+        """A token with which a running handler detects concurrent handlers; None unless exactly one is running.
+
+        If a handler reads the same token twice, no other handler of the agent has run in between.
+        """
         return self.handlers_begun if self.handlers_running == 1 else None
 
     @property
     def solitude_of_next(self) -> int | None:
-        """The same, for a handler that is about to begin."""
+        """The ``solitude`` token that the next handler will see if it starts now; None if a handler is running."""
         return None if self.handlers_running else self.handlers_begun + 1
 
     def uncommitted_outcome(self, message_id: str) -> bytes | None:
-        """The outcome of a call, if it is still on its way to the store."""
+        """Return a call's encoded outcome if it is waiting to be committed, or else None."""
         return next((one.outcomes[message_id] for one in self._uncommitted() if message_id in one.outcomes), None)
 
     def has_uncommitted_record(self, key: str) -> bool:
-        """Whether a write of this record is still on its way to the store."""
+        """Return whether a write of the record with this key is waiting to be committed."""
         return any(key in one.writes for one in self._uncommitted())
 
     def begin_snapshot(self) -> SnapshotRequest:
-        """Returns all that waits for it. What handlers do from now on needs another one."""
+        """Mark a snapshot as in progress, and return the request with all the waiters and writes that it serves.
+
+        Later changes need another snapshot.
+        """
         request = self.saving = self.request or SnapshotRequest()
         if self.deferred is not None:
             request.outcomes |= self.deferred.outcomes
@@ -132,7 +145,7 @@ class Activation:
 
     @property
     def is_stored(self) -> bool:
-        """Whether the store has the agent's present state, as far as that can be told without a snapshot."""
+        """Whether the store is known to have the agent's current state, without taking a snapshot to compare."""
         has_unsaved_changes = self.timer is not None or self.other_handlers or any(self._uncommitted())
         return self.was_saved and not self.is_pinned and not has_unsaved_changes
 
@@ -150,7 +163,7 @@ class Activation:
         return mark_unavailable(error, THE_STORE) if self.store_failed else error
 
     async def run_without_lock(self, handler: OtherHandler, work: Coroutine[Any, Any, T]) -> T:
-        """Run a handler that doesn't have the lock, so that its changes outlive a rollback of the one that does."""
+        """Run a handler without the agent's lock, tracking its changes so that they survive the holder's rollback."""
         self.other_handlers.append(handler)
         try:
             result = await Stepwise(work, partial(self._begin_step, handler))

@@ -54,7 +54,10 @@ _VARIADIC = frozenset({inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_K
 
 
 class Factories:
-    """Registration fails, and factories are called, as in AutoGen's own runtime. Agents are bound to ``runtime``."""
+    """The registry of agent factories, which constructs agents and binds them to ``runtime``.
+
+    It calls factories, and rejects invalid registrations, as AutoGen's own runtime does.
+    """
 
     def __init__(self, runtime: AgentRuntime, log: EventLog) -> None:
         self._runtime = runtime
@@ -63,12 +66,12 @@ class Factories:
         self.classes: dict[str, type[Agent] | None] = {}
         """The types that have a factory, with the class of their agents if it is known."""
         self.keyless: set[str] = set()
-        """Types whose agents live in all their hosts at once, so that no host has *the* state."""
+        """The agent types that have an instance of the same agent on every host, and so are never persisted."""
         self._pinned_classes: dict[str, type[Agent]] = {}
         warn_of_unhandled_calls(runtime)
 
     def add(self, agent_type: str, factory: Factory, expected_class: type[Agent] | None, *, keyed: bool) -> None:
-        """Host a type. Raises ValueError if it is registered already."""
+        """Register the factory of an agent type. Raises ValueError if the type is already registered."""
         if self.hosts(agent_type):
             raise ValueError(f"Agent with type {AgentType(agent_type)} already exists.")
         self._factories[agent_type] = factory
@@ -82,7 +85,10 @@ class Factories:
         self.classes.pop(agent_type, None)
 
     async def bind(self, agent: Agent, identity: AgentId) -> None:
-        """Accept an instance that the application has created. Raises ValueError if its type forbids that."""
+        """Bind an instance that the application has created to its id and the runtime.
+
+        Raises ValueError if its agent type has a factory, or instances of another class.
+        """
         if identity.type in self._factories:
             raise ValueError("Agent factories and agent instances cannot be registered to the same type.")
         if self._pinned_classes.setdefault(identity.type, type(agent)) is not type(agent):
@@ -90,11 +96,11 @@ class Factories:
         await agent.bind_id_and_runtime(id=identity, runtime=self._runtime)
 
     def hosts(self, agent_type: str) -> bool:
-        """Whether the type has a factory or registered instances."""
+        """Return whether the agent type has a factory or registered instances in this process."""
         return agent_type in self._factories or agent_type in self._pinned_classes
 
     def call(self, identity: AgentId) -> Agent | Awaitable[Agent]:
-        """Call the factory without suspending. The result of an asynchronous one has to be passed to ``create``.
+        """Call the agent's factory, and return the instance, or an awaitable that has to be passed to ``create``.
 
         Raises LookupError if the type is not hosted here, else what the factory raises.
         """
@@ -104,7 +110,7 @@ class Factories:
             return created if inspect.isawaitable(created) else self._checked(created, identity)
 
     async def create(self, identity: AgentId, started: Agent | Awaitable[Agent] | None = None) -> Agent:
-        """A new instance. ``started`` is the result of ``call``, if the factory was called already."""
+        """Construct and return a new instance. ``started`` is the result of ``call``, if that was already called."""
         created = self.call(identity) if started is None else started
         if not inspect.isawaitable(created):
             return created
@@ -128,6 +134,7 @@ class Factories:
 
     @contextmanager
     def _constructing(self, identity: AgentId) -> Iterator[None]:
+        """Set AutoGen's instantiation context for the block, and log any exception of the factory."""
         with AgentInstantiationContext.populate_context((self._runtime, identity)):
             try:
                 yield
@@ -164,43 +171,49 @@ class Factories:
 
 
 class Evictable:
-    """A base of persisted agents that leave memory when too many of them are unused; see ``eviction.py``."""
+    """A base class for persisted agents that may be removed from memory while idle; see ``eviction.py``."""
 
     idle_s: ClassVar[float | None] = None
-    """Takes the place of the setting. Infinity also exempts the agent from the bound on their number."""
+    """The idle time after which the agent is evicted; None to use the runtime's ``idle_s`` setting.
+
+    Infinity also exempts the agent from the limit on the number of idle agents.
+    """
 
     def is_restorable(self) -> bool:
-        """Whether a new instance with the saved state would behave as this one does."""
+        """Return whether a new instance with the saved state would behave as this instance does."""
         raise NotImplementedError
 
     def before_eviction(self) -> None:
-        """It is about to be closed, because it is unused."""
+        """Prepare for eviction. This hook is called just before the idle agent is closed."""
 
     def outlives_attempt(self) -> bool:
-        """A job's attempt is rolled back. Returns True if the instance stays, since it has no uncommitted change."""
+        """Return whether the instance can stay in memory when a job is rolled back, having no uncommitted change."""
         return False
 
 
 class Catalog:
-    """The instances, by ``type/key``. Without a ``store``, their states exist only in memory."""
+    """The agent instances of this process, by ``type/key``. Without a ``store``, their states exist only in memory."""
 
     def __init__(self, factories: Factories, store: GroupCommit | None = None, max_state_bytes: int = 1 << 27) -> None:
         self.factories = factories
         self.states = StateManager(store, max_state_bytes, self._activation_ended)
         self.usage = LastUses(store)
         self.pinned: dict[AgentKey, AgentId] = {}
-        """The registered instances, which stay in this process."""
+        """The ids of the instances that the application has registered, which never leave this process."""
         self.instances: dict[AgentKey, Agent] = {}
         self.by_type: Counter[str] = Counter()
         """The number of instances of each type, maintained because counting 100,000 is slow."""
         self.arrived: dict[AgentKey, bytes] = {}
         """The encoded states of agents that have migrated here, until they are activated."""
         self.evictable: dict[AgentKey, Evictable] = {}
-        """Those of the persisted instances."""
+        """The persisted instances that derive from ``Evictable``."""
         self.vacated: set[AgentKey] = set()
         """The agents whose activations have ended here, until the ``Evictor`` has removed them from the node."""
         self.dormant: dict[AgentKey, Callable[[], asyncio.Event]] = {}
-        """By agent: evicts its dormant handler (``durable/attempt/dormancy.py``), and returns an event to await."""
+        """For each agent with a waiting job's handler parked in memory, a function that evicts the handler.
+
+        The function returns an event to await. See ``durable/attempt/dormancy.py``.
+        """
         self._in_memory: dict[AgentKey, Agent] = {}
         """The instances that are not persisted."""
         self._pending: dict[AgentKey, _PendingActivation] = {}
@@ -213,7 +226,10 @@ class Catalog:
     def add_factory(
         self, agent_type: str, factory: Factory, expected_class: type[Agent] | None, *, keyed: bool = True
     ) -> None:
-        """Host a type. ``keyed`` is whether each of its agents lives in one process. Raises ValueError."""
+        """Register the factory of an agent type. Raises ValueError if the type is already registered.
+
+        ``keyed`` is whether each agent of the type lives in only one process.
+        """
         self.factories.add(agent_type, factory, expected_class, keyed=keyed)
         self._track_usage(agent_type, expected_class)
 
@@ -235,7 +251,10 @@ class Catalog:
     # -- queries -----------------------------------------------------------------------------------------------
 
     def ready(self, key: AgentKey) -> Agent | None:
-        """The instance, if it can handle a message at once: it exists, is up to date, and no message waits for it."""
+        """Return the agent's instance if it can handle a message at once, or else None.
+
+        The instance must exist and be up to date, and no earlier message may be waiting for it.
+        """
         if key in self._pending or key in self.dormant:
             return None
         activation = self.states.get(key)
@@ -243,7 +262,10 @@ class Catalog:
         return None if is_stale else self.instances.get(key)
 
     def ready_in_memory(self, key: AgentKey) -> Agent | None:
-        """As ``ready``, for the common case of an agent that is not persisted."""
+        """Return the agent's instance if it is not persisted and can handle a message at once, or else None.
+
+        This is the fast path of ``ready``.
+        """
         return None if key in self._pending or key in self.dormant else self._in_memory.get(key)
 
     def _is_persisted(self, agent: Agent, key: AgentKey) -> bool:
@@ -251,39 +273,42 @@ class Catalog:
         return self.states.has_store and is_keyed and snapshot_interval_s(type(agent)) is not None
 
     def may_persist(self, key: AgentKey) -> bool:
-        """Whether the agent is persisted. Until it exists, its factory may yet return a subclass that is."""
+        """Return whether the agent is persisted, or might be once it is constructed.
+
+        Its factory may return a persisted subclass of the registered class.
+        """
         agent = self.instances.get(key)
         return self.states.has_store if agent is None else self._is_persisted(agent, key)
 
     def class_of(self, key: AgentKey) -> type[Agent] | None:
-        """The agent's class, if that is known."""
+        """Return the agent's class, or None if it has neither an instance nor a registered class."""
         agent = self.instances.get(key)
         return self.factories.classes.get(agent_type_of(key)) if agent is None else type(agent)
 
     def is_activating(self, key: AgentKey) -> bool:
-        """Whether the agent's factory runs, or its state is being loaded."""
+        """Return whether the agent is being constructed, or its state is being loaded or checked."""
         return key in self._pending
 
     def activation_task(self, key: AgentKey) -> asyncio.Task[Any] | None:
-        """The task that runs the agent's factory and loads its state, if it is being activated."""
+        """Return the task that is constructing the agent and loading its state, or None if there is none."""
         return self._pending[key].task if key in self._pending else None
 
     @property
     def awaited(self) -> Counter[str]:
-        """How many messages wait for an activation, by agent type."""
+        """The number of messages that wait for an activation which another message has started, by agent type."""
         counts: Counter[str] = Counter()
         for key, pending in self._pending.items():
             counts[agent_type_of(key)] += max(pending.waiting - 1, 0)  # the first one counts as running
         return counts
 
     def count_activating(self) -> tuple[int, int]:
-        """How many agents are being activated, and how many messages wait for them."""
+        """Return the number of agents that are being activated, and the number of messages that wait for them."""
         return len(self._pending), sum(pending.waiting for pending in self._pending.values())
 
     # -- activation --------------------------------------------------------------------------------------------
 
     async def get(self, key: AgentKey) -> Agent:
-        """The instance, which is activated if need be.
+        """Return the agent's instance, activating it if necessary.
 
         Raises LookupError if its type is not hosted here, StateError, or what the factory or ``load_state`` raises.
         """
@@ -301,19 +326,21 @@ class Catalog:
             pending = self._pending[key] = _PendingActivation(work, partial(self._activated, key))
             checked = self.states.get(key)
             agent = await pending.wait()
-            if checked is None or not checked.discarded:  # else a rollback may have come just after the store's check
+            # A rollback may have discarded the instance just after the store confirmed its version.
+            if checked is None or not checked.discarded:
                 return agent
         else:  # another message has started the activation, so the state that it loads may be too old for this one
             arrived_s = asyncio.get_running_loop().time()
             agent = await pending.wait()
             if not self.states.is_open or self._is_current(key, agent, arrived_s):
                 return agent
+        # The instance is outdated, so activate the agent again.
         while self._pending.get(key) is pending:  # noqa: ASYNC110 - the other waiters resume first
             await asyncio.sleep(0)
         return await self.get(key)
 
     async def evict_dormant(self, key: AgentKey) -> None:
-        """End the agent's dormant handler, if it has one. That may discard the instance."""
+        """End the handler of a waiting job that is parked in the agent, if any. This may discard the instance."""
         if key in self.dormant:
             await self.dormant[key]().wait()
 
@@ -321,7 +348,7 @@ class Catalog:
         return key in self.arrived or self._is_persisted(agent, key)
 
     def _is_current(self, key: AgentKey, agent: Agent, arrived_s: float) -> bool:
-        """Whether an instance that was activated while a message waited is recent enough for that message.
+        """Return whether an instance is recent enough for a message that arrived during its activation.
 
         The process may have been frozen between requesting the state from the store and receiving it.
         """
@@ -331,6 +358,7 @@ class Catalog:
         return activation is None or self.states.is_fresh(activation, arrived_s)
 
     async def _activate(self, key: AgentKey, identity: AgentId, started: Agent | Awaitable[Agent] | None) -> Agent:
+        """Return an up-to-date instance: the existing one if the store confirms it, or else a newly loaded one."""
         await self.evict_dormant(key)
         if key in self.usage.deleting:  # it has expired: loading it now would race with the deletion of its row
             await self.usage.deleting[key].wait()
@@ -357,7 +385,7 @@ class Catalog:
         return agent
 
     async def _load_migrated(self, agent: Agent, key: AgentKey) -> bool:
-        """Restore the state that the agent has arrived with. False if that fails: the state is lost.
+        """Load the state that the agent's previous host has handed over. Return False if that fails and it is lost.
 
         Raises StateVersionError. The state is then retained, for a host of another release.
         """
@@ -420,7 +448,10 @@ class Catalog:
         return agent
 
     def _activation_ended(self, activation: Activation) -> None:
-        """Another process has the agent, or its state was not committed: the next message loads it again."""
+        """Drop and close the instance of an ended activation, so that the next message loads the agent again.
+
+        An instance that the application has registered stays, and only reloads its state.
+        """
         key = activation.key
         if self.instances.get(key) is not activation.agent:
             return
@@ -434,11 +465,14 @@ class Catalog:
         closing.add_done_callback(self._closing.discard)
 
     def invalidate(self) -> None:
-        """The runtime starts: persisted instances from an earlier run have to load their states again."""
+        """Make all persisted instances reload their states before their next message.
+
+        Called when the runtime starts.
+        """
         self._unloaded = {key for key, agent in self.instances.items() if self._is_persisted(agent, key)}
 
     def abandon_activations(self) -> None:
-        """The runtime stops: cancel the activations that no message waits for."""
+        """Cancel the pending activations that no message waits for. Called when the runtime stops."""
         for key in list(self._pending):
             self._abandon(key)
 
@@ -450,7 +484,10 @@ class Catalog:
     # -- operations --------------------------------------------------------------------------------------------
 
     async def operate(self, operation: Operation, key: AgentKey, state: Any = None) -> Any:
-        """Perform an operation on the agent, which is activated if need be (SPEC.md section 8.4)."""
+        """Perform a runtime operation, such as saving, loading or forgetting the agent's state, and return its result.
+
+        The agent is activated if necessary. See SPEC.md section 8.4.
+        """
         if operation is Operation.FORGET:
             await self._delete(key)
             return None
@@ -485,7 +522,7 @@ class Catalog:
             await close_agent(key, agent)
 
     async def save_state(self) -> dict[str, Any]:
-        """The states of all instances, by ``type/key``."""
+        """Return the states of all agents in this process, by ``type/key``."""
         inactive = {key: await self._arrived_state(key, state) for key, state in list(self.arrived.items())}
         return inactive | {key: dict(await agent.save_state()) for key, agent in list(self.instances.items())}
 
@@ -501,7 +538,10 @@ class Catalog:
 
 
 class _PendingActivation:
-    """Runs ``work``, and passes its outcome to the waiting messages in order. ``ended`` is called after the last."""
+    """An activation in progress, which runs ``work`` in a task and passes its outcome to the waiters in order.
+
+    ``ended`` is called once the last waiter has resumed.
+    """
 
     def __init__(self, work: Coroutine[Any, Any, Agent], ended: Callable[[_PendingActivation], None]) -> None:
         self._waiting: dict[asyncio.Future[Agent], None] = {}
@@ -516,7 +556,10 @@ class _PendingActivation:
         return len(self._waiting)
 
     async def wait(self) -> Agent:
-        """The agent, or what activating it has raised. Cancelling this doesn't cancel the activation."""
+        """Return the agent once it is activated, or raise the activation's error.
+
+        Cancelling the caller doesn't cancel the activation.
+        """
         waiter: asyncio.Future[Agent] = asyncio.get_running_loop().create_future()
         self._waiting[waiter] = None
         try:

@@ -20,7 +20,7 @@ from zmqagents.runtime.activations.catalog import Catalog, Evictable
 from zmqagents.runtime.activations.state_manager import SAVES
 from zmqagents.runtime.tasks import Tasks
 
-MAX_EVICTABLE = 256  # unused ones in a process; a conversation takes some 50 KiB, and more with each turn
+MAX_EVICTABLE = 256  # idle agents per process; a conversation takes some 50 KiB, and more with each turn
 MIN_IDLE_S = 1.0  # before the bound evicts an agent, so that a busy set of more agents is not reloaded all the time
 SCAN_S = 1.0
 SCAN_S_PER_AGENT = 0.0002  # with very many agents that have to stay, scans take about 1 % of the time
@@ -28,7 +28,7 @@ PAUSE_S = 0.01  # between two batches
 
 
 class Evictor:
-    """Scans the agents from ``start`` until the driver closes. ``drop`` closes an instance."""
+    """Periodically removes idle persisted agents from memory, by calling ``drop`` with their keys."""
 
     def __init__(
         self, catalog: Catalog, driver: Driver, tasks: Tasks, drop: Callable[[AgentKey], None], idle_s: float | None
@@ -43,7 +43,7 @@ class Evictor:
         self._eviction: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Does nothing without a store."""
+        """Start scanning for idle agents, until the driver closes. Does nothing without a store."""
         if self._states.has_store:
             self._scan()
 
@@ -60,7 +60,7 @@ class Evictor:
         asyncio.get_running_loop().call_later(interval_s, self._scan)
 
     def _retire_vacated(self) -> None:
-        """The node still lists an agent whose instance was discarded, as after a failed or suspended job."""
+        """Remove from the node's table the agents whose instances were discarded, as after a failed job."""
         catalog = self._catalog
         for key in list(catalog.vacated):
             is_back = key in catalog.instances or key in catalog.arrived or catalog.is_activating(key)
@@ -68,7 +68,7 @@ class Evictor:
                 catalog.vacated.remove(key)
 
     def _surplus(self) -> list[Activation]:
-        """The evictable agents that are past their own ``idle_s``, or the least recently used beyond the bound."""
+        """Return the agents to evict: those past their own ``idle_s``, and the oldest beyond MAX_EVICTABLE."""
         now_s = asyncio.get_running_loop().time()
         is_crowded = len(self._catalog.evictable) > MAX_EVICTABLE
         expired = []
@@ -82,6 +82,7 @@ class Evictor:
             elif is_crowded and agent.is_restorable():
                 restorable.append(activation)
         restorable.sort(key=attrgetter("checked_s"), reverse=True)
+        # Recently used agents stay even beyond the limit, or a large busy set would be reloaded all the time.
         return expired + [one for one in restorable[MAX_EVICTABLE:] if now_s - one.checked_s >= MIN_IDLE_S]
 
     async def _evict_all(self, surplus: Sequence[Activation]) -> None:
@@ -89,11 +90,11 @@ class Evictor:
             await self._evict([one for one in surplus[start : start + SAVES] if self._is_surplus(one)])
         for batch in self._states.idle(self._idle_s):
             await self._evict([one for one in batch if self._own_idle_s(one) is None])
-            for activation in batch:  # those that stay must not begin the next batch
+            for activation in batch:  # otherwise the agents that stay would fill the next batch too
                 self._states.used(activation)
 
     def _is_surplus(self, activation: Activation) -> bool:
-        """Whether it still is: it may have been used while an earlier batch was evicted."""
+        """Return whether an agent should still be evicted. It may have been used while an earlier batch was evicted."""
         agent = cast("Evictable", activation.agent)
         unused_s = asyncio.get_running_loop().time() - activation.checked_s
         is_expired = agent.idle_s is not None and unused_s >= agent.idle_s
@@ -107,6 +108,7 @@ class Evictor:
         return entry is not None and entry.running > 0
 
     async def _evict(self, batch: Sequence[Activation]) -> None:
+        """Commit the states of a batch of agents, and drop those that are still idle afterwards."""
         unused = [one for one in batch if not one.ended and not self._is_running(one.key)]
         flushed = await asyncio.gather(*(self._states.flush(activation.key) for activation in unused))
         for activation, is_flushed in zip(unused, flushed, strict=True):

@@ -1,4 +1,4 @@
-"""Separates the changes of the handler that has an agent's lock, the *holder*, from those of the others meanwhile.
+"""Separates the changes of the handler that holds an agent's lock, the *holder*, from those of concurrent handlers.
 
 An interleaved or re-entrant handler responds before the holder commits. If the holder is then rolled back, because a
 replay or a retry makes its changes again, the other handler's must stay. Nothing else runs during a *step* of that
@@ -27,53 +27,53 @@ from zmqagents.runtime.serialization.state import decode_state, encode_state
 
 T = TypeVar("T")
 EndStep: TypeAlias = Callable[[], object] | None
-"""What to call after a step; None if it is not observed."""
+"""The callback to run when a coroutine next suspends or ends; None if nothing needs to observe that."""
 
 MAX_STEPS = 32  # of one handler beside one holder, since each costs two snapshots; further ones count as a suspension
 _MISSING: Any = object()
 
 
 class _ConflictError(Exception):
-    """The holder and another handler have changed the same value."""
+    """Raised when two handlers' changes can't be separated, as when both have changed the same value."""
 
 
 @dataclass(slots=True, eq=False)
 class OtherHandler:
-    """A handler that runs without its agent's lock. It may begin before a holder, and outlast it."""
+    """A handler that runs without its agent's lock. It may begin before the lock's holder, and end after it."""
 
     lineage: Collection[int] = ()
-    """The holders that wait for it."""
+    """The ids of the lock holders that are waiting for this handler, directly or through nested calls."""
     has_begun: bool = False
     is_cut_off: bool = False
     has_left_no_changes: bool = False
-    """Whether it is known to have changed nothing beside a call or a reminder, during which it ended."""
+    """Whether this handler ended while a call or a reminder held the lock, and changed no state during that time."""
 
 
 class _Change(NamedTuple):
     author: OtherHandler | None
-    """None if only the holder is ruled out."""
+    """The handler that made the change; None if all that is known is that the lock's holder did not."""
     before: bytes
     after: bytes
 
 
 @dataclass(slots=True)
 class _Observed:
-    """What one holder has seen of another handler."""
+    """The observations of one concurrent handler since the current holder took the agent's lock."""
 
     steps: int = 0
     has_changes: bool = False
     is_in_doubt: bool = False
-    """Whether the state has changed in a way that may be its doing, or the holder's."""
+    """Whether there was a state change that either this handler or the lock's holder may have made."""
 
 
 class OtherChanges:
-    """The changes that other handlers make while one holder has the lock.
+    """Tracks the state changes of concurrent handlers, so that the holder of the agent's lock can be rolled back alone.
 
     Args:
         running: The agent's other handlers, which the caller keeps up to date.
         read_base: Returns the agent's state from before the holder began, or None if that is unknown.
         position: Returns a value that changes whenever the holder's own code runs, or None if that can't be told.
-        contender_id: That of a call or a reminder, whose nested calls count as part of it if they are cut off.
+        contender_id: The id of a holder that is a call or a reminder. Its cut-off nested calls are rolled back too.
     """
 
     def __init__(
@@ -93,14 +93,14 @@ class OtherChanges:
         self.start_from(None)
 
     def start_from(self, base: bytes | None) -> None:
-        """The holder begins, or has committed this state."""
+        """Restart tracking from the state ``base``, when the lock's holder begins or has committed that state."""
         self.base = base
-        """The state from before the holder began, once it is known."""
+        """The agent's encoded state from before the lock's holder began; None until it is known."""
         self.state: bytes | None = None
-        """That state with the changes of the handlers that have ended; None while they have made none."""
+        """The ``base`` state plus the changes of the concurrent handlers that have ended; None if they made none."""
         self.is_mixed = False
-        """Whether their changes can't be told from the rest."""
-        self._stays_mixed = False  # else the end of a running handler may resolve it
+        """Whether the changes of the concurrent handlers can't be separated from those of the lock's holder."""
+        self._stays_mixed = False  # whether is_mixed is final; otherwise the end of a handler may clear it
         self._observed: dict[OtherHandler, _Observed] = {}
         self._holder_steps = 0  # since it last was the only handler
         self._settled: bytes | None = None  # the base with all changes that precede ``_changes``
@@ -109,13 +109,16 @@ class OtherChanges:
         self._last_position = self._position()
 
     async def load_base(self) -> None:
-        """Set ``base``, unless it is unknown or the store fails."""
+        """Read the state from before the lock's holder began into ``base``, which stays None if it is unavailable."""
         if self.base is None:
             with suppress(StoreError):
                 self.base = await self._read_base()
 
     def with_running(self) -> bytes | None:
-        """As ``state``, but also with the changes of the handlers that are still running; None on a conflict."""
+        """Return the base state plus the changes of all concurrent handlers, including those still running.
+
+        Returns None if there are no changes, or if they conflict.
+        """
         with suppress(_ConflictError):
             return self._applied(self._settled, self._changes)
         return None
@@ -123,7 +126,10 @@ class OtherChanges:
     # -- observing ---------------------------------------------------------------------------------------------
 
     def begin_holder_step(self) -> EndStep:
-        """What the holder changes in this step casts no doubt on the suspended handlers."""
+        """Note that the lock's holder resumes, and return the callback for when it next suspends, if any.
+
+        Observing the holder keeps its changes from being attributed to the suspended handlers.
+        """
         self._holder_steps = self._holder_steps + 1 if self.running else 0
         if not self.running or self._stays_mixed or self._holder_steps > MAX_STEPS:
             return None
@@ -131,7 +137,7 @@ class OtherChanges:
         return self._compare
 
     def begin_step(self, handler: OtherHandler) -> EndStep:
-        """Another handler starts or resumes."""
+        """Note that a concurrent handler starts or resumes, and return the callback for when it suspends, if any."""
         observed = self._observed.setdefault(handler, _Observed())
         observed.steps += 1
         if self._stays_mixed or observed.is_in_doubt or observed.steps > MAX_STEPS:
@@ -140,7 +146,7 @@ class OtherChanges:
         return partial(self._end_step, handler)
 
     def _end_step(self, handler: OtherHandler) -> None:
-        """All that has changed since ``begin_step`` is this handler's doing."""
+        """Attribute all state changes since ``begin_step`` to this handler."""
         before, after = self._compare()
         observed = self._observed[handler]
         if before is None or after is None:
@@ -150,12 +156,13 @@ class OtherChanges:
             self._changes.append(_Change(handler, before, after))
 
     def _end_suspension(self) -> None:
-        """Account for what has changed since the last step."""
+        """Account for the state changes made while no handler was being observed, as by a background task."""
         position = self._last_position
         before, after = self._compare()
         suspended = [self._observed.setdefault(one, _Observed()) for one in self.running if one.has_begun]
         if not suspended or (before is not None and before == after):
             return
+        # If the holder's code has run since the last comparison, either side may have made the change.
         has_holder_paused = position is not None and position == self._last_position
         if has_holder_paused and before is not None and after is not None:
             self._changes.append(_Change(None, before, after))
@@ -166,7 +173,7 @@ class OtherChanges:
                 observed.is_in_doubt = True
 
     def _compare(self) -> tuple[bytes | None, bytes | None]:
-        """The state at the previous comparison, and now."""
+        """Take a snapshot of the agent, and return the previous snapshot and the new one; None for one that failed."""
         before = self._last
         self._last = snapshot_of(self._agent)
         self._last_position = self._position()
@@ -175,7 +182,10 @@ class OtherChanges:
     # -- separating --------------------------------------------------------------------------------------------
 
     async def prepare_end(self, handler: OtherHandler) -> None:
-        """The handler has taken its last step. It counts as running until ``end``, which follows even if this fails."""
+        """Observe a finished handler's last changes, and load the base state if ``end`` will need it.
+
+        The handler counts as running until ``end``, which must be called even if this fails.
+        """
         observed = self._observed.setdefault(handler, _Observed())
         has_unobserved_steps = observed.is_in_doubt or observed.steps > MAX_STEPS
         if has_unobserved_steps:
@@ -184,11 +194,13 @@ class OtherChanges:
             await self.load_base()
 
     def end(self, handler: OtherHandler) -> None:
-        """The handler has left ``running``, and responds now."""
+        """Merge a finished handler's changes into ``state``. The caller has already removed it from ``running``."""
         observed = self._observed.pop(handler, _Observed())
         if not (self._stays_mixed or observed.has_changes or observed.is_in_doubt):
-            handler.has_left_no_changes = self._contender_id is not None  # a failed job also discards its earlier ones
+            # This isn't claimed beside a job, whose failure also discards the changes from before it took the lock.
+            handler.has_left_no_changes = self._contender_id is not None
             return
+        # The holder's retry repeats a nested call that was cut off, so that call's changes are rolled back too.
         is_part_of_holder = handler.is_cut_off and self._contender_id in handler.lineage
         if is_part_of_holder:
             self._changes = deque(change for change in self._changes if change.author is not handler)
@@ -197,7 +209,7 @@ class OtherChanges:
         self._separate()
 
     def _separate(self) -> None:
-        """Bring ``state`` up to date. Changes apply in the order in which they were made."""
+        """Recompute ``state`` by applying the finished handlers' changes in order; set ``is_mixed`` on a conflict."""
         try:
             while self._changes and self._changes[0].author not in self.running:
                 self._settled = self._applied(self._settled, [self._changes.popleft()])
@@ -213,7 +225,7 @@ class OtherChanges:
             self.is_mixed = True
 
     def _applied(self, state: bytes | None, changes: Iterable[_Change]) -> bytes | None:
-        """The state with these changes. None stands for the base."""
+        """Return ``state`` with the changes applied. None stands for the base state. Raises _ConflictError."""
         for _, before, after in changes:
             earlier = state or self.base
             if earlier is None:
@@ -227,7 +239,7 @@ class OtherChanges:
 
 
 class Stepwise(Generic[T]):
-    """Awaits a coroutine, and calls ``begin_step`` before each of its steps."""
+    """An awaitable that wraps a coroutine, and calls ``begin_step`` each time the coroutine starts or resumes."""
 
     __slots__ = ("_begin_step", "_coroutine")
 
@@ -236,27 +248,30 @@ class Stepwise(Generic[T]):
         self._begin_step = begin_step
 
     def __await__(self) -> Generator[Any, None, T]:
-        """A generator would hide the coroutine from ``inspect``, which shows where handlers wait."""
+        """Return this object as its own iterator.
+
+        A generator would hide the coroutine from ``inspect``, which shows where handlers wait.
+        """
         return cast("Generator[Any, None, T]", self)
 
     @property
     def cr_await(self) -> Coroutine[Any, Any, T]:
-        """As in a coroutine."""
+        """The wrapped coroutine, for tools that follow a chain of awaits."""
         return self._coroutine
 
     def __next__(self) -> Any:
         return self.send(None)
 
     def send(self, value: Any) -> Any:
-        """As in a coroutine."""
+        """Resume the wrapped coroutine with a value, and return what it yields."""
         return self._step(self._coroutine.send, value)
 
     def throw(self, *exception: Any) -> Any:
-        """As in a coroutine."""
+        """Raise an exception in the wrapped coroutine, and return what it yields."""
         return self._step(self._coroutine.throw, *exception)
 
     def close(self) -> None:
-        """As in a coroutine."""
+        """Close the wrapped coroutine."""
         self._coroutine.close()
 
     def _step(self, resume: Callable[..., Any], *arguments: Any) -> Any:
@@ -269,12 +284,12 @@ class Stepwise(Generic[T]):
 
 
 def snapshot_of(agent: Agent) -> bytes | None:
-    """The agent's state, unless ``save_state`` fails or waits, as it may in the middle of a handler."""
+    """Return the encoded state of an agent; None if ``save_state`` raises or suspends, as it may mid-handler."""
     return at_once(state_of(agent))
 
 
 def at_once(saving: Coroutine[Any, Any, T]) -> T | None:
-    """The result of a coroutine that saves a state; None if it fails or waits."""
+    """Run a coroutine synchronously and return its result; None if it raises or suspends."""
     try:
         saving.send(None)
     except StopIteration as finished:
@@ -286,11 +301,15 @@ def at_once(saving: Coroutine[Any, Any, T]) -> T | None:
 
 
 def _merged(base: Any, before: Any, after: Any) -> Any:
-    """``base`` with the difference between the other two."""
+    """Return ``base`` with the change from ``before`` to ``after`` applied (a three-way merge).
+
+    Raises _ConflictError.
+    """
     if before == after:
         return base
     if base == before:
         return after
+    # Both sides have changed this value. Dictionaries merge by key; lists and sets only if the change just adds items.
     if all(type(value) is dict for value in (base, before, after)):
         keys = {**base, **before, **after}
         merged = {key: _merged(*(one.get(key, _MISSING) for one in (base, before, after))) for key in keys}

@@ -53,12 +53,15 @@ class Handoff:
     # -- departures --------------------------------------------------------------------------------------------
 
     def pack(self, key: AgentKey) -> None:
-        """Save the agent's state soon, and give it to the node."""
+        """Queue a departing agent, so that a background task saves its state and passes it to the node to send."""
         self._to_pack.append(key)
         self._start_packer()
 
     def _start_packer(self) -> None:
-        """Start a task that saves states. It starts another one only if saving takes a while."""
+        """Start a task that saves the queued agents' states, unless one is starting or PACKERS are running.
+
+        Each task starts the next, which finds work only if the earlier task has had to wait.
+        """
         if self._to_pack and not self._is_packer_starting and len(self.packers) < PACKERS:
             self._is_packer_starting = True
             self.packers.spawn(self._pack_all())
@@ -80,6 +83,7 @@ class Handoff:
         self.packers.end(self.packers.current())  # at once, so that the next agent starts another
 
     async def _pack(self, key: AgentKey) -> None:
+        """Save a departing agent's state and pass it to the node. On failure, abort the migration or log the loss."""
         agents = self._node.agents
         try:
             state = await self._saved(key)
@@ -100,7 +104,10 @@ class Handoff:
         agents.packed(key, state)
 
     async def _saved(self, key: AgentKey) -> bytes | None:
-        """The agent's state as JSON. None if it has none, or if the store has it. Raises what ``save_state`` raises."""
+        """Return the encoded state to hand over; None if the agent has no state, or the store has it.
+
+        Raises whatever ``save_state`` raises.
+        """
         await self._catalog.evict_dormant(key)
         arrived = self._catalog.arrived
         if key in arrived and self._catalog.is_activating(key):
@@ -124,7 +131,7 @@ class Handoff:
     # -- shutdown ----------------------------------------------------------------------------------------------
 
     def log_lost_states(self) -> None:
-        """This process leaves now: log how many states are lost, and why."""
+        """Log how many agents' states are lost as this process stops, and why."""
         moving = frozenset(self._node.agents.migrating)
         # An agent with an activation is safe in the store. Of the others, one that is migrating loses any state that
         # it has; one that isn't counts only if a store would have persisted it.
@@ -154,7 +161,10 @@ class Handoff:
     # -- arrivals ----------------------------------------------------------------------------------------------
 
     def adopt(self, key: AgentKey, state: bytes) -> None:
-        """The agent lives here from now on, with this state; empty if it has none, or the store has it."""
+        """Accept an agent that has migrated here, and schedule the loading of its state.
+
+        ``state`` is empty if the agent has none, or if the store has it.
+        """
         self.drop(key)  # an instance from an earlier activation
         if not state:
             return
@@ -164,10 +174,10 @@ class Handoff:
             self._tasks.spawn(self._activate_all())
 
     async def _activate_all(self) -> None:
-        """Activate the agents that have had no message yet, so that their own background work continues."""
+        """Activate the migrated agents without waiting for a message, so that their own background work continues."""
         until_s = self._driver.now_s + TURN_S
         while self._to_activate:
-            if self._node.record.phase is Phase.LEAVING:  # they will move on as they are
+            if self._node.record.phase is Phase.LEAVING:  # their encoded states migrate again without being loaded
                 self._to_activate.clear()
                 return
             if self._driver.now_s > until_s:

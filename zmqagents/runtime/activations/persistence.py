@@ -33,7 +33,10 @@ _EVERY_S = "__zmqagents_every_s__"
 _EXPIRE_S = "__zmqagents_expire_s__"
 _ROLL_BACK = "__zmqagents_roll_back__"
 _FRAMEWORKS = {"autogen_core", "autogen_agentchat", "autogen_ext"}
-"""AgentChat's containers save their state, but their ids are random: nobody would ask for it again."""
+"""The packages whose own ``save_state`` methods don't make an agent persisted.
+
+AgentChat's containers save their state, but their ids are random, so nobody would load it again.
+"""
 
 
 def persistent(
@@ -45,7 +48,7 @@ def persistent(
     migrate: Migrate | None = None,
     roll_back: bool | None = None,
 ) -> Callable[[AgentClassT], AgentClassT]:
-    """Class decorator: how the agents of a class are persisted.
+    """Return a class decorator that configures how the agents of a class are persisted.
 
     By default, the state of a class with ``save_state`` and ``load_state`` is committed before the response is sent.
 
@@ -64,6 +67,7 @@ def persistent(
         ConfigError: An argument is invalid.
         TypeError: It does not decorate a class.
     """
+    # Without parentheses, ``@persistent`` passes the class as ``kept``, and would silently replace it with a function.
     if not isinstance(kept, bool):
         raise TypeError("@persistent takes True or False, and every_s=: write @persistent(every_s=5) above the class")
     check_number("every_s", every_s, 0, math.inf, "write a number of seconds, 0 or more")
@@ -97,22 +101,22 @@ def _check_version(version: object, migrate: object) -> None:
 
 
 def expire_s_of(cls: type[Any] | None) -> float | None:
-    """How long the agents of a class may be unused before they are deleted; None for no limit."""
+    """Return how long the agents of a class may be unused before they are deleted; None for no limit."""
     return getattr(cls, _EXPIRE_S, None)
 
 
 def rolls_back(cls: type[Any]) -> bool:
-    """Whether the class leaves no trace of a call or a reminder that will run again; see ``rollback.py``."""
+    """Return whether the class's agents discard the state changes of an interrupted call or a failed reminder."""
     return getattr(cls, _ROLL_BACK, True)
 
 
 def has_state(cls: type[Any]) -> bool:
-    """Whether the class has a state to hand over, persisted or not."""
+    """Return whether the class implements ``save_state``, so that its agents have a state to take when they migrate."""
     return getattr(cls, "save_state", None) not in (None, BaseAgent.save_state)
 
 
 def saves_state(cls: type[Any]) -> bool:
-    """Whether the class overrides ``save_state`` and ``load_state``, or inherits them from one that isn't AutoGen's."""
+    """Return whether the class has ``save_state`` and ``load_state`` methods that are defined outside AutoGen."""
     return all(_is_own(cls, name) for name in ("save_state", "load_state"))
 
 
@@ -123,7 +127,10 @@ def _is_own(cls: type[Any], name: str) -> bool:
 
 @cache
 def snapshot_interval_s(cls: type[Any]) -> float | None:
-    """How many seconds after a change its agents' states are written; 0 is before the response, None never."""
+    """Return the delay between a state change and its commit, for the agents of a class.
+
+    0 means that the commit precedes the response, and None that the class is not persisted.
+    """
     every_s: float | None = getattr(cls, _EVERY_S, 0.0)
     return every_s if every_s is not None and saves_state(cls) else None
 
@@ -132,13 +139,13 @@ def snapshot_interval_s(cls: type[Any]) -> float | None:
 
 
 def state_version_of(cls: type[Any] | None) -> int:
-    """The version of the states that the class saves."""
+    """Return the state version that the class declares with ``@persistent``; 1 by default."""
     version: int = getattr(cls, _VERSION, (1, None))[0]
     return version
 
 
 async def state_of(agent: Agent) -> bytes:
-    """The agent's encoded state, with its version. Raises what ``save_state`` raises, or SerializationError."""
+    """Return the agent's encoded state, with its version. Raises what ``save_state`` raises, or SerializationError."""
     return encode_state(await agent.save_state(), state_version_of(type(agent)))
 
 
@@ -183,31 +190,31 @@ def _version_error(text: str, key: AgentKey, stored: int, version: int) -> State
 
 
 def usage_record(key: AgentKey, used_ms: int) -> StoredRecord:
-    """The record that says when an agent was last used, at the latest."""
+    """Build the store record that holds an upper bound on the time of an agent's last use."""
     return StoredRecord(USAGE.of(key), used_ms, LAST_USES.name + agent_type_of(key), used_ms, b"")
 
 
 class LastUses:
-    """The last uses of the instances in one process."""
+    """Records when this process's agents were last used, so that those with ``expire_s`` can expire."""
 
     def __init__(self, store: GroupCommit | None) -> None:
         self.store = store if store is not None and store.has_records else None
         self._now_us = host_now_us if self.store is None else self.store.now_us
         self.expire_ms: dict[str, int] = {}
-        """The expiry time of each agent type that has one, in ms."""
+        """The idle time after which an agent is deleted, for each agent type that has such a limit."""
         self.used_ms: dict[str, OrderedDict[AgentKey, int]] = {}
         """The recorded last use of each instance, by agent type, the oldest first."""
         self.deleting: dict[AgentKey, asyncio.Event] = {}
-        """Agents that must not be loaded until their event is set."""
+        """The expired agents that are being deleted, each with an event to await before loading it again."""
 
     def add_type(self, agent_type: str, expire_s: float | None) -> None:
-        """Track a type, unless ``expire_s`` is None."""
+        """Start recording the uses of an agent type's instances, unless ``expire_s`` is None."""
         if expire_s is not None and agent_type not in self.expire_ms:
             self.expire_ms[agent_type] = round(expire_s * 1_000)
             self.used_ms[agent_type] = OrderedDict()
 
     def mark(self, key: AgentKey) -> None:
-        """The agent is in use now."""
+        """Record that the agent is in use now, which postpones its expiry."""
         agent_type = agent_type_of(key)
         now_ms = self._now_us() // 1_000
         used = self.used_ms.get(agent_type)
@@ -218,11 +225,11 @@ class LastUses:
         self._write(key, usage_record(key, used[key]))
 
     def remove(self, key: AgentKey) -> None:
-        """The instance has left memory."""
+        """Forget the agent's last use in memory, and leave its usage record in the store."""
         self.used_ms.get(agent_type_of(key), OrderedDict()).pop(key, None)
 
     def erase(self, key: AgentKey) -> None:
-        """The agent is being deleted."""
+        """Delete the agent's usage record from the store, in the background."""
         if agent_type_of(key) in self.expire_ms:
             self._write(key, None)
 

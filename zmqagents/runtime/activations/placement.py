@@ -1,4 +1,4 @@
-"""Placement: the decorators with which users say where agents live, and how the member record announces it.
+"""The decorators that configure which process hosts an agent, and what a host announces about its agent types.
 
 Settings for an agent type override what its class says, and that overrides the defaults. Policies are checked when a
 type is registered, so that the faulty program gets the error. They are also compared with those of other processes: two
@@ -43,7 +43,10 @@ _DISPATCH = ("on_message", "on_message_impl", "on_unhandled_message")
 
 
 def release_of(cls: type[Agent], name_of: Callable[[type[Any]], str]) -> Release | None:
-    """What to announce for an agent class. None for one without handlers or a state, such as a gRPC worker's proxy."""
+    """Return the message types and state version that a host announces for an agent class.
+
+    Returns None for a class without handlers or a state, such as a gRPC worker's proxy.
+    """
     if not issubclass(cls, RoutedAgent) and not has_state(cls):
         return None
     handled = _handled_classes(cls)
@@ -53,18 +56,19 @@ def release_of(cls: type[Agent], name_of: Callable[[type[Any]], str]) -> Release
 
 @lru_cache(maxsize=1_024)
 def _handled_classes(cls: type[Any]) -> tuple[type[Any], ...] | None:
-    """The exact message classes that an agent class has handlers for; None if it may handle any class."""
+    """Return the exact message classes that an agent class has handlers for; None if it may handle any class."""
     if not issubclass(cls, RoutedAgent):
         return None
     if any(getattr(cls, one) is not getattr(RoutedAgent, one) for one in _DISPATCH):
-        return None  # with its own dispatch, it may handle messages that no decorator declares
+        # A class that overrides dispatch may handle messages that no decorator declares.
+        return None
     members = (getattr(cls, name, None) for name in dir(cls))
     handlers: list[Any] = [member for member in members if getattr(member, "is_message_handler", False) is True]
     return tuple(target for handler in handlers for target in handler.target_types if is_class(target))
 
 
 class ReleaseMonitor:
-    """Handles mismatches between releases that show only after the node has admitted a message."""
+    """Handles messages that reach a host whose version of the agent's code can't load the state or handle them."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
@@ -74,9 +78,10 @@ class ReleaseMonitor:
         self._warned: set[tuple[str, str]] = set()
 
     def redirects(self, key: AgentKey, error: BaseException | None) -> bool:
-        """If the agent's state is too new for this host but not for another, start its migration and return True.
+        """Start migrating an agent whose state is too new for this host, and return whether another host can load it.
 
-        The message whose activation has failed with ``error`` must then be handed back.
+        ``error`` is the exception of the failed activation. After True, the caller must hand its message back to the
+        node.
         """
         if not isinstance(error, StateVersionError) or error.agent != key or error.stored_version <= error.host_version:
             return False
@@ -86,7 +91,7 @@ class ReleaseMonitor:
         return True
 
     def warn_if_unhandled(self, key: AgentKey, type_name: str) -> None:
-        """Log once per type and class that a message stays here, although only other hosts handle it."""
+        """Warn if only other hosts have a handler for this message; once per agent type and message type."""
         agent_type = agent_type_of(key)
         directory = self._node.directory
         if directory.handles(agent_type, type_name, self._node.node_id) or not directory.handles(agent_type, type_name):
@@ -111,7 +116,7 @@ _IDEMPOTENT = "__zmqagents_idempotent__"
 
 
 def placement(policy: str | None = None, *, weight: int | None = None) -> Callable[[AgentClassT], AgentClassT]:
-    """Class decorator: how the agents of a class are distributed among their hosts.
+    """Return a class decorator that configures how the agents of a class are distributed among their hosts.
 
     What is left out is inherited from the base class.
 
@@ -137,7 +142,7 @@ def placement(policy: str | None = None, *, weight: int | None = None) -> Callab
 
 
 def idempotent(handler: HandlerT) -> HandlerT:
-    """Handler decorator: a call may run twice, so it is retried if its process is lost.
+    """Mark a handler as safe to run twice, so that a call is retried if the handler's process is lost.
 
     Use it above or below ``@message_handler``, ``@rpc`` or ``@event``.
 
@@ -154,14 +159,14 @@ def idempotent(handler: HandlerT) -> HandlerT:
 
 
 def placement_of(cls: type[Any]) -> Placement:
-    """The ``@placement`` of the class, or of its nearest base."""
+    """Return the ``@placement`` options of the class or its nearest decorated base, or else the defaults."""
     placed = getattr(cls, _PLACEMENT, None)
     return placed if isinstance(placed, Placement) else Placement()
 
 
 @lru_cache(maxsize=1_024)
 def idempotent_messages(cls: type[Any]) -> frozenset[type[Any]]:
-    """The classes of messages whose calls may run twice.
+    """Return the message classes whose handlers in this agent class are marked ``@idempotent``.
 
     Raises ConfigError if a marked method handles nothing, or if only some of a message's handlers are marked.
     """
@@ -193,11 +198,12 @@ def hosted_type(
     name_of: Callable[[type[Any]], str],
     store: str = IN_MEMORY,
 ) -> HostedType:
-    """What the record says about a type that this process hosts; ``cls`` is the class of its agents, if known.
+    """Build the description of a hosted agent type that this process announces to its peers.
 
-    ``name_of`` gives the type names of messages; ``store`` is the identity of the store that persists states.
+    ``cls`` is the class of its agents, if known. ``name_of`` returns the type name of a message class. ``store`` is the
+    identity of the state store.
 
-    Raises ConfigError if the policy needs something that the class lacks, and as ``idempotent_messages``.
+    Raises ConfigError if the policy needs methods that the class lacks, or if ``@idempotent`` is misused.
     """
     placed = config.placement(agent_type)
     if cls is not None:
@@ -222,6 +228,7 @@ def hosted_type(
 
 
 def _require_state(agent_type: str, cls: type[Agent] | None) -> None:
+    """Raise ConfigError unless the class can save and load its state, as the policy ``rebalance`` requires."""
     if cls is None:
         raise ConfigError(
             f"{agent_type!r} can't be placed by 'rebalance' without its class, which has to save and load state:"
@@ -240,7 +247,7 @@ def _require_state(agent_type: str, cls: type[Agent] | None) -> None:
 
 
 def conflict_text(conflict: PolicyConflict, label_of: Callable[[NodeId], str]) -> str:
-    """The error message for hosts that disagree about a type's policy or store."""
+    """Return the error message for two hosts that disagree about an agent type's placement policy or store."""
     agent_type, one, one_says, other, other_says, stores = conflict
     if stores:
         return (

@@ -36,17 +36,17 @@ MAX_KEYS_CHARS = 500  # the keys of a state may be data, and there may be any nu
 
 
 class Rollbacks:
-    """The rollbacks of one started runtime."""
+    """Undoes the state changes of interrupted calls and failed reminders, so that a retry doesn't apply them twice."""
 
     def __init__(self, states: StateManager) -> None:
         self._states = states
         self._warned: set[tuple[type[Agent], type[Any]]] = set()
 
     async def undo(self, activation: Activation, others: OtherChanges, message_class: type[Any], what: str) -> None:
-        """Discard the changes of the handler that has just ended. The caller commits an activation that remains.
+        """Discard the state changes of the handler that has just ended.
 
-        ``what`` has happened to the handler, as in "was cut off". A further cancellation is ignored: half a rollback
-        would lose the changes of others.
+        If the activation survives, the caller must commit it. ``what`` describes the failure for the log, as in "was
+        cut off". Cancellation is ignored, because half a rollback would lose the changes of other handlers.
         """
         with self._states.lock_extended(activation):
             undoing = create_task(self._undo(activation, others, message_class, what))
@@ -113,7 +113,7 @@ def _listed(keys: list[str] | None) -> str:
 
 
 async def _state_of(agent: Agent) -> bytes | None:
-    """None if ``save_state`` fails or hangs, as it may with half of a handler's changes.
+    """Return the agent's encoded state; None if ``save_state`` fails or hangs, as it may after an interrupted handler.
 
     ``wait_for`` would suspend even if ``save_state`` doesn't, and let other handlers outdate the result.
     """
@@ -129,7 +129,7 @@ async def _state_of(agent: Agent) -> bytes | None:
 
 
 def changed_keys(before: bytes | None, after: bytes | None) -> list[str] | None:
-    """The quoted top-level keys whose values differ; None if that is unknown."""
+    """Return the ``repr`` of each top-level key that differs between two states; None if either is unreadable."""
     if before is None or after is None:
         return None
     try:
@@ -140,5 +140,8 @@ def changed_keys(before: bytes | None, after: bytes | None) -> list[str] | None:
 
 
 def members_of_state(state: bytes) -> dict[Any, bytes]:
-    """The values are encoded, because 1 equals True, and NaN doesn't equal itself."""
+    """Split an encoded state into its top-level keys and their encoded values, for comparison.
+
+    Decoded values would compare wrongly: 1 equals True, and NaN doesn't equal itself.
+    """
     return {key: encode_state({"value": value}) for key, value in decode_state(state).items()}

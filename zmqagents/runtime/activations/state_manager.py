@@ -52,14 +52,14 @@ _Snapshot: TypeAlias = tuple[Activation, SnapshotRequest, int, Transaction]  # t
 
 
 class StateManager:
-    """The persisted agents of one process. Without a store there are none, and it never opens.
+    """Loads and commits the states of this process's persisted agents.
 
-    ``ended`` is called with an activation that another process has replaced, or whose state could not be committed: its
-    instance must not handle another message.
+    Without a store it never opens. ``max_bytes`` limits the size of a state. ``ended`` is called once an activation's
+    instance must not handle another message, as when another process has replaced it or a commit has failed.
     """
 
     def __init__(self, store: GroupCommit | None, max_bytes: int, ended: Callable[[Activation], None]) -> None:
-        """``max_bytes`` limits the size of a state."""
+        """Create a closed manager; ``open`` connects it to the store."""
         self._optional_store = store
         self.has_store = store is not None
         self.has_records = store is not None and store.has_records
@@ -69,10 +69,10 @@ class StateManager:
         self._ended = ended
         self._activations: dict[AgentKey, Activation] = {}
         self.get = self._activations.get
-        """Returns the activation of an agent, or None."""
+        """A function that returns an agent's activation, or None if the agent has none in this process."""
         self._attached: dict[AgentKey, dict[str, Callable[[], Write]]] = {}
         self._restoring: dict[AgentKey, asyncio.Event] = {}
-        """Agents that were rolled back, and must not be loaded until their event is set."""
+        """The agents whose rollback is being committed, each with an event to await before loading it again."""
         self._changed: deque[Activation] = deque()
         self._snapshots: list[_Snapshot] = []
         self._is_closing = False
@@ -88,7 +88,7 @@ class StateManager:
 
     @property
     def store(self) -> GroupCommit:
-        """Raises StoreError if there is none."""
+        """The state store. Raises StoreError if this process has none."""
         if self._optional_store is None:
             raise StoreError("this process has no state store", committed=False)
         return self._optional_store
@@ -101,10 +101,10 @@ class StateManager:
         hosts_read_chunks: Callable[[AgentKey], bool],
         wait_until_free: Callable[[AgentKey], Awaitable[None]],
     ) -> None:
-        """Connect to the store, if there is one. Raises StoreError, also if it is read-only.
+        """Connect to the store, if there is one. Raises StoreError if it fails or is read-only.
 
-        ``hosts_read_chunks`` says whether every process that may load an agent can read a state in chunks.
-        ``wait_until_free`` delays an activation that would void the work of a process beyond a split.
+        ``hosts_read_chunks`` returns whether every process that may load an agent can read a state in chunks.
+        ``wait_until_free`` delays an activation that would void the work of a process across a network partition.
         """
         if self.has_store:
             self.store_identity = await self.store.start(cluster)
@@ -114,7 +114,7 @@ class StateManager:
             self.is_open = True
 
     async def close(self) -> None:
-        """Commit what is still pending, and end all activations; their instances stay as they are."""
+        """Commit pending changes, end all activations and close the store. The agents themselves are not closed."""
         if not self.is_open:
             if self.has_store:  # a start that was refused has connected to it
                 await self.store.close()
@@ -146,10 +146,11 @@ class StateManager:
         *,
         is_pinned: bool = False,
     ) -> None:
-        """Restore the agent's state, and persist it from now on; ``every_s`` as in ``Activation``.
+        """Claim the agent's row in the store, load its state into ``agent``, and persist it from now on.
 
-        ``migrated`` is a state that came with the agent from another process, because that could not write it to the
-        store. Raises StateError, StateVersionError, or what ``load_state`` raises.
+        ``every_s`` and ``is_pinned`` are fields of ``Activation``. ``migrated`` replaces the stored state: the previous
+        host has handed it over because it could not commit it. Raises StateError, StateVersionError, or whatever
+        ``load_state`` raises.
         """
         if key in self._restoring:
             await self._restoring[key].wait()
@@ -179,7 +180,7 @@ class StateManager:
         return row
 
     async def outcome(self, key: AgentKey, message_id: str) -> bytes | None:
-        """The committed outcome of a call. Raises StateError."""
+        """Return a call's committed outcome, or None if the store has none. Raises StateError if the store fails."""
         try:
             [outcome] = await self.store.outcomes([(key, message_id)])
         except StoreError as error:
@@ -187,11 +188,16 @@ class StateManager:
         return outcome
 
     def _may_chunk(self, key: AgentKey) -> bool:
-        """A process that stops leaves its agents' states whole: an older release may take its place."""
+        """Return whether the agent's state may be stored in chunks.
+
+        A stopping process writes states whole, because an older release may take its place.
+        """
         return not self._is_closing and self._hosts_read_chunks(key)
 
     def _release(self, key: AgentKey) -> None:
-        if self.store.engine is not None and key not in self._restoring:  # that write builds on the row's chunks
+        """Tell the store's engine that this process no longer holds the agent's row."""
+        # A rollback's commit is still in flight after its activation has ended, and builds on the row's chunks.
+        if self.store.engine is not None and key not in self._restoring:
             self.store.engine.release(key)
 
     def discard(self, activation: Activation, reason: str) -> None:
@@ -200,7 +206,7 @@ class StateManager:
         self._end(activation, reason)
 
     def deactivate(self, key: AgentKey) -> None:
-        """The agent's instance has left this process."""
+        """End the activation of an agent that has left this process, without saving its state."""
         activation = self._activations.get(key)
         if activation is not None:
             self._end(activation, "the agent has left this process")
@@ -215,7 +221,7 @@ class StateManager:
             raise StateError(f"deleting the state of {key} failed: {error}", committed=error.committed) from error
 
     def is_fresh(self, activation: Activation, at_s: float | None = None) -> bool:
-        """Whether the store had confirmed within FRESH_S, now or at ``at_s``, that no other process has the agent."""
+        """Return whether the store confirmed the activation's version less than FRESH_S before ``at_s`` (or now)."""
         return (asyncio.get_running_loop().time() if at_s is None else at_s) - activation.checked_s < FRESH_S
 
     async def check(self, activation: Activation, *, even_if_fresh: bool = False) -> None:
@@ -244,7 +250,7 @@ class StateManager:
             self._activations[activation.key] = self._activations.pop(activation.key)
 
     def idle(self, idle_s: float) -> Iterator[list[Activation]]:
-        """The activations that have been unused for ``idle_s``, in batches, least recently used first.
+        """Yield the activations that have been unused for ``idle_s``, in batches, least recently used first.
 
         The caller must end each activation, or pass it to ``used``, before it requests the next batch.
         """
@@ -268,11 +274,13 @@ class StateManager:
         at_once: bool = False,
         writes: Sequence[Write] = (),
     ) -> None:
-        """Return once all that the agent's handlers have changed so far is committed. Raises StateError.
+        """Commit the agent's current state, and wait for the store to confirm it. Raises StateError.
 
-        With ``message_id``, the outcome of that call is committed too, and also under ``alias``. ``writes`` share the
-        state's transaction: if one of their conditions fails, nothing is committed and the activation ends. For an
-        agent with ``every_s``, all this is deferred until its next snapshot, unless ``at_once`` is set.
+        With ``message_id``, that call's ``outcome`` is committed too, and also under ``alias``. ``writes`` share the
+        state's transaction: if one of their conditions fails, nothing is committed and the activation ends.
+
+        This returns early, and leaves the commit to a later snapshot, while a handler holds the agent's lock, or if the
+        agent has ``every_s`` and ``at_once`` is not set.
         """
         if activation.ended:
             raise activation.commit_error()
@@ -292,15 +300,16 @@ class StateManager:
             if len(request.outcomes) + len(request.writes) >= MAX_DEFERRED:
                 self._request(activation)
             return
-        if activation.defers_snapshots:  # an interleaved or re-entrant handler, which the holder may be waiting for
+        # The lock's holder may be waiting for this interleaved or re-entrant handler, so waiting could deadlock.
+        if activation.defers_snapshots:
             return
         await request.committed()
 
     async def flush(self, key: AgentKey) -> bool:
-        """Commit the agent's state now. Returns whether its next host can rely on the store, and needs no handoff.
+        """Commit the agent's state now, and return whether its next host should load it from the store.
 
-        It also must rely on the store if the commit fails and the state has the changes of a message that will be
-        retried: a handoff would apply that message twice.
+        False means that the state has to be handed over. After a failed commit the result is still True if the instance
+        is outdated, or has the changes of a message that will be retried: a handoff would apply that message twice.
         """
         activation = self._activations.get(key)
         if activation is None:
@@ -317,7 +326,10 @@ class StateManager:
         return True
 
     def include(self, key: AgentKey, writes: Sequence[Write]) -> None:
-        """Make these writes with the commit of the lock's holder, and not at all if that is rolled back."""
+        """Add record writes to the commit of the handler that holds the agent's lock.
+
+        They are dropped if the activation is discarded.
+        """
         activation = self._activations.get(key)
         if activation is not None and not activation.ended:  # else nothing of the holder is committed
             for write in writes:
@@ -328,18 +340,18 @@ class StateManager:
         self._attached.setdefault(key, {})[record_key] = write
 
     def detach(self, key: AgentKey, record_key: str) -> None:
-        """Undo ``attach``, if the record is still attached."""
+        """Stop including a record in the agent's commits. Does nothing if the record is not attached."""
         attached = self._attached.get(key)
         if attached is not None and attached.pop(record_key, None) is not None and not attached:
             del self._attached[key]
 
     def is_committing(self, key: AgentKey, record_key: str) -> bool:
-        """Whether a commit of the agent that is under way writes the record."""
+        """Return whether the agent has a commit in progress that writes the record."""
         activation = self._activations.get(key)
         return activation is not None and activation.saving is not None and record_key in activation.saving.writes
 
     async def commit_attached(self, key: AgentKey) -> None:
-        """Write the attached records now, without the agent's state. Raises StoreError."""
+        """Write the records that ``attach`` has queued for the agent now, without its state. Raises StoreError."""
         if attached := dict(self._attached.get(key, ())):
             await self.store.transact([Transaction([write()]) for write in attached.values()])
             for record_key in attached:
@@ -348,9 +360,10 @@ class StateManager:
     async def watch_others(
         self, activation: Activation, position: Callable[[], int | None], contender_id: int | None = None
     ) -> OtherChanges:
-        """A handler that may be rolled back alone takes the agent's lock; see ``OtherChanges``.
+        """Start tracking other handlers' changes, so that the handler taking the lock can be rolled back alone.
 
-        This takes a snapshot only if the store may lack the state that the handler starts from.
+        This takes a snapshot only if the store may lack the state that the handler starts from. ``OtherChanges``
+        describes the arguments.
         """
         is_stored = activation.is_stored
         read_base = partial(self._read_base, activation.key, is_stored=is_stored)
@@ -362,6 +375,7 @@ class StateManager:
         return others
 
     async def _read_base(self, key: AgentKey, *, is_stored: bool) -> bytes | None:
+        """Read the agent's stored state; return None if there is none, or if it may be outdated (not ``is_stored``)."""
         rows = await self.store.rows(key, "", 1) if is_stored else []
         return next((row.value for row in rows if row.key == key), None)
 
@@ -373,7 +387,7 @@ class StateManager:
 
     @contextmanager
     def snapshots_held(self, activation: Activation) -> Iterator[None]:
-        """Take no snapshot in the block, as if one were under way. None may be."""
+        """Postpone the agent's snapshots until the block ends. No snapshot may be in progress on entry."""
         held = activation.saving = SnapshotRequest()
         try:
             yield
@@ -381,7 +395,10 @@ class StateManager:
             self._end_snapshot(activation, held)
 
     def commit_state(self, activation: Activation, state: bytes, writes: Sequence[Write] = ()) -> asyncio.Future[None]:
-        """Commit ``state`` with all that waits for the next snapshot, despite the lock. None may be under way."""
+        """Start committing ``state`` with the pending outcomes and writes, and return a future for the commit.
+
+        This ignores the agent's lock. No snapshot may be in progress.
+        """
         request = activation.begin_snapshot()
         for write in writes:
             request.add(write)
@@ -391,7 +408,7 @@ class StateManager:
         return committed
 
     async def roll_back(self, activation: Activation, state: bytes, reason: str) -> None:
-        """As ``discard``, but commit ``state`` with all that waits for the agent's next snapshot. Raises StateError.
+        """Drop the instance, and commit ``state`` with the pending outcomes and writes. Raises StateError.
 
         No snapshot may be under way. The instance is dropped at once, so that no handler responds from it meanwhile.
         """
@@ -407,20 +424,26 @@ class StateManager:
             restored.set()
 
     async def discard_holder(self, activation: Activation, reason: str) -> None:
-        """As ``discard``, but first commit what other handlers have changed beside the job. Raises StoreError."""
+        """Roll back the job that holds the agent's lock: commit only other handlers' changes, and drop the instance.
+
+        If the changes can't be separated, the instance stays and all of them are committed. Raises StoreError.
+        """
         others, committed = activation.other_changes, None
+        # Another handler may end during each write, so repeat until the store has the latest changes.
         while others is not None and not others.is_mixed and others.state != committed:
             committed = others.state
             request = activation.request or activation.deferred or SnapshotRequest()
             change = Change(activation.key, activation.version, committed, dict(request.outcomes))
             await self.store.transact([self._transaction(activation, request, change)])
-        if others is not None and others.is_mixed:  # only just now: repeating the job's changes is the lesser harm
+        # The changes became inseparable after the job chose to pause. Repeating its changes is better than losing
+        # others.
+        if others is not None and others.is_mixed:
             self.touch(activation)
         else:
             self.discard(activation, reason)
 
     def touch(self, activation: Activation) -> None:
-        """Commit the agent's state soon: a handler has ended, and no response waits for that."""
+        """Schedule a commit of the agent's state without waiting for it: at once, or after its ``every_s``."""
         if activation.ended or activation.timer is not None:
             return
         if activation.every_s:
@@ -430,7 +453,7 @@ class StateManager:
             self._request(activation)
 
     async def settle(self, key: AgentKey) -> None:
-        """Wait for a snapshot of the agent that is under way, so that it includes nothing of the next holder."""
+        """Wait for the agent's pending commits, so that they include no change of the next handler to take its lock."""
         if key in self._restoring:
             await self._restoring[key].wait()
         activation = self._activations.get(key)
@@ -439,7 +462,7 @@ class StateManager:
                 await self.commit(activation, at_once=True)
 
     async def begin_lock(self, activation: Activation) -> None:
-        """Take no snapshot until ``end_lock``."""
+        """Mark the agent as locked by a handler, which postpones its snapshots until ``end_lock``."""
         request = activation.request
         # Interleaved handlers have ended since ``settle``, and await a snapshot. They must not await the holder too.
         if request is not None and request.waiters and not activation.ended:
@@ -453,7 +476,10 @@ class StateManager:
 
     @contextmanager
     def lock_extended(self, activation: Activation | None) -> Iterator[None]:
-        """Take no snapshot in the block: a handler has ended, but its outcome is open. An exception rolls it back."""
+        """Postpone snapshots during the block, while the caller decides whether to commit a finished handler.
+
+        An exception in the block discards the activation with its uncommitted changes.
+        """
         if activation is None:
             yield
             return
@@ -467,18 +493,20 @@ class StateManager:
             self.end_lock(activation)
 
     def end_lock(self, activation: Activation) -> None:
-        """Take the snapshot that was requested while ``is_locked`` was set."""
+        """Mark the agent as unlocked, and schedule any snapshot that was requested while it was locked."""
         activation.is_locked = False
         if activation.request is not None:
             self._changed.append(activation)
             self._start_worker()
 
     def _is_due(self, activation: Activation) -> None:
+        """Request the snapshot that ``every_s`` has delayed."""
         activation.timer = None
         if not activation.ended:
             self._request(activation)
 
     def _request(self, activation: Activation) -> SnapshotRequest:
+        """Return the request for the agent's next snapshot, creating and scheduling it if there is none."""
         request = activation.request
         if request is None:
             request = activation.request = SnapshotRequest()
@@ -488,7 +516,7 @@ class StateManager:
         return request
 
     def _start_worker(self) -> None:
-        """Start a task that takes snapshots, unless one is about to."""
+        """Start a task that takes the requested snapshots, unless such a task is about to run."""
         if self._is_starting or not self._changed:
             return
         self._is_starting = True
@@ -512,13 +540,16 @@ class StateManager:
         self._flush()
 
     def _resume(self) -> None:
-        """Continue what a task has left: after SAVES, or because a save_state() waits for something."""
+        """Commit the snapshots taken so far, and start another worker for the remaining agents.
+
+        The previous worker may have reached its limit of SAVES, or be waiting in a ``save_state``.
+        """
         self._is_watching = False
         self._flush()
         self._start_worker()
 
     async def _save(self, activation: Activation) -> None:
-        """Take a snapshot, if one is requested."""
+        """Take the agent's requested snapshot and add it to the next commit. End the activation if saving fails."""
         if activation.is_locked or activation.saving is not None:  # it is queued again afterwards
             return
         if activation.request is None or activation.ended:
@@ -537,7 +568,9 @@ class StateManager:
         self._add_snapshot(activation, request, state)
 
     def _add_snapshot(self, activation: Activation, request: SnapshotRequest, state: bytes) -> None:
-        if activation.ended:  # while save_state() waited
+        """Add an encoded state to the next group commit, or complete its request if there is nothing to write."""
+        # The activation may have been discarded or replaced while save_state() was suspended.
+        if activation.ended:
             self._end(activation, activation.ended, request)
             return
         digest = hash(state)
@@ -560,6 +593,7 @@ class StateManager:
         return Transaction(writes, (change,))
 
     def _flush(self) -> None:
+        """Submit the collected snapshots to the store as one group."""
         snapshots = self._snapshots
         self._snapshots = []
         if snapshots:
@@ -574,6 +608,7 @@ class StateManager:
             result.add_done_callback(partial(self._committed, snapshots, result.get_loop().time()))
 
     def _committed(self, snapshots: list[_Snapshot], sent_s: float, result: asyncio.Future[Sequence[bool]]) -> None:
+        """Handle the store's response to a group commit: wake the waiters, or end the activations that have failed."""
         try:
             applied = result.result()
         except StoreError as error:
@@ -592,6 +627,7 @@ class StateManager:
                 self._replaced(activation, request)
 
     def _failed(self, snapshots: list[_Snapshot], error: StoreError) -> None:
+        """End the activations whose commit has failed, or retry each separately if the store has rejected the group."""
         # One bad or locked row has failed the whole group. Committed separately, only its own agent fails.
         if isinstance(error, RejectedError) and len(snapshots) > 1:
             for snapshot in snapshots:
@@ -616,6 +652,7 @@ class StateManager:
             self._start_worker()
 
     def _replaced(self, activation: Activation, request: SnapshotRequest | None) -> None:
+        """End an activation whose write or version check the store has refused."""
         activation.replaced = True
         # The store reports only that the version differs, not why.
         reason = "its stored state was forgotten or imported meanwhile, or another process has taken the agent over"
@@ -636,7 +673,7 @@ class StateManager:
             self._ended(activation)
 
     def _warn_of_store(self, error: StoreError) -> None:
-        """Log the first failure; the next one only after the store has worked again."""
+        """Log a failure of the store, unless one has been logged since the last successful commit."""
         if not self._is_failing:
             self._is_failing = True
             logger.error("the state store fails, and calls that need it end with StateError: %s", error)

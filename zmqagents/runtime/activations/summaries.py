@@ -19,26 +19,29 @@ from zmqagents.runtime.durable.store.schema import CHANGED_SUMMARIES, summary_ke
 from zmqagents.state.records import MAX_NUMBER, StoredRecord, Write
 
 Summarize: TypeAlias = Callable[[bytes], tuple[str, str]]
-"""Returns ``updated`` and ``title`` of an encoded state."""
+"""A function that returns the last update time and the title of a conversation, given its encoded state."""
 
 
 class StateSummary(Struct, frozen=True, array_like=True):
-    """A persisted agent in a listing."""
+    """The data that a listing shows for one persisted agent."""
 
     agent: AgentKey
     size_bytes: int
     updated: str
-    """An ISO 8601 time; empty if the state has nothing to list."""
+    """The time of the last update, in ISO 8601; empty if the state has nothing to list."""
     title: str
 
 
 def summarizer_of(cls: type | None) -> Summarize | None:
-    """None unless the states of this agent class have summaries."""
+    """Return the function that summarizes an agent class's states for listings, or None if the class has none."""
     return getattr(cls, "_summarize", None)
 
 
 def summary_writes(agent: AgentKey, state: bytes, summarize: Summarize) -> list[Write]:
-    """The writes that belong in the transaction of this state. An empty state deletes its summary."""
+    """Return the writes that update an agent's summary, to commit with its state.
+
+    An empty state deletes the summary.
+    """
     keys = summary_keys_of(agent)
     if not state:
         return [Write(key, None, None) for key in keys.values()]
@@ -52,7 +55,7 @@ def summary_writes(agent: AgentKey, state: bytes, summarize: Summarize) -> list[
 
 
 def place_of(updated: str) -> int:
-    """The due time of a summary in its queue. The latest comes first, and those that have no time come last."""
+    """Return a summary's sort key, which is stored as its due time: newest first, and those without a time last."""
     if not updated:
         return MAX_NUMBER
     try:
