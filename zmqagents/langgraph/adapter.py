@@ -1,4 +1,4 @@
-"""Translates a turn into a run of a compiled graph. The state is its latest checkpoint."""
+"""Runs a compiled graph for each turn of a conversation, whose state is the latest checkpoint."""
 
 from __future__ import annotations
 
@@ -40,14 +40,17 @@ class LangGraphAdapter(Adapter[Graph]):
     can_keep = True
     can_edit_arguments = True
     reviews_as_approvals: ClassVar[bool] = True
-    """If False, a request of ``HumanInTheLoopMiddleware`` is a question, which takes all its kinds of decisions."""
+    """Whether each tool call that ``HumanInTheLoopMiddleware`` reviews becomes a yes-or-no approval.
+
+    If False, the whole review is one question, whose answer may use any of the middleware's decision types.
+    """
     bind_answers: ClassVar[bool] = True
-    """The option of ``host``."""
+    """Whether an answer applies only to an ``interrupt`` with the value that was shown. ``host`` has this option."""
 
     _run: GraphRun | None = None
-    """Of the running turn, or of one that was cancelled."""
+    """The graph run of the current turn, or of the last turn if that did not finish."""
     _long_lists: LongLists | None = None
-    """Of the last turn, until the next one takes them."""
+    """The long lists in the last turn's state, such as its messages, cached so that the next turn needn't load them."""
 
     @classmethod
     def accepts(cls, agent: object) -> bool:
@@ -62,20 +65,24 @@ class LangGraphAdapter(Adapter[Graph]):
         return None if self.agent.name == "LangGraph" else self.agent.name
 
     def input_of(self, turn: TurnContext) -> Any:
-        """Return the graph's input for a message.
+        """Return the graph's input for the turn's message.
 
-        If it takes ``messages``, the members of ``data`` that it takes too are passed as they are, and all else is one
-        ``HumanMessage``. An HTTP client fills only the host's ``input_keys``. Any other graph gets the data or text.
+        If the graph takes ``messages``, the members of ``data`` that match its other input keys are passed as they are,
+        and the rest becomes one ``HumanMessage``. An HTTP client fills only the host's ``input_keys``. Any other graph
+        gets the data or the text.
         """
         return graph_input(self.agent, turn)
 
     def fillable_keys(self) -> Collection[str] | None:
-        """Return the keys of the graph's input, except ``messages``. An ``@entrypoint`` may take any."""
+        """Return the input keys of the graph, except ``messages``; None if they are unknown, as for an ``@entrypoint``."""
         keys = input_keys_of(self.agent)
         return keys - {"messages", internals.ROOT} if keys - {internals.ROOT} else None
 
     def data_schema(self, keys: Collection[str] | None) -> dict[str, Any] | None:
-        """Return that of an input without ``messages``, unless a subclass builds the input itself."""
+        """Return the JSON Schema of a message's ``data``, limited to ``keys`` if they are given.
+
+        Returns None if the graph takes ``messages``, its input keys are unknown, or a subclass overrides ``input_of``.
+        """
         has_own_input = type(self).input_of is not LangGraphAdapter.input_of
         return None if has_own_input else data_schema_of(self.agent, keys)
 
@@ -90,7 +97,8 @@ class LangGraphAdapter(Adapter[Graph]):
         if not isinstance(values, dict) or "messages" not in values:
             return TurnResponse(output=values)
         others = {key: value for key, value in values.items() if key != "messages"}
-        kinds = ("ai",) if STRUCTURED in others else ("ai", "tool")  # a tool may return directly
+        # A tool with ``return_direct`` ends the run with its own message, which is then the response.
+        kinds = ("ai",) if STRUCTURED in others else ("ai", "tool")
         text = "".join(last.text for last in convert_to_messages(values["messages"][-1:]) if last.type in kinds)
         return TurnResponse(text, others.get(STRUCTURED, others or None))
 
@@ -112,6 +120,7 @@ class LangGraphAdapter(Adapter[Graph]):
             given = resumption_of(turn.input, asked)
             if given is not None:
                 run.refusals.take_answers(asked.interrupts, cast("Mapping[str, Any]", given.resume))
+            # Denying a breakpoint rolls the conversation back to the state that was saved below as "before".
             if answers.get(BREAKPOINT) is False:
                 return TurnResult(state["before"], TurnResponse())
         structured_version = _version_of(STRUCTURED, run)
@@ -122,6 +131,7 @@ class LangGraphAdapter(Adapter[Graph]):
         try:
             with context_for(graph, options, turn) as context:
                 options["context"] = context
+                # A retry resumes from its logged checkpoint. Passing the input again would apply it twice.
                 values, is_interrupted = await self._stream(graph, None if run.has_progress else given, run, options)
         except ValueError as error:
             if _is_invalid_resume(error):
@@ -129,7 +139,8 @@ class LangGraphAdapter(Adapter[Graph]):
             raise
         if isinstance(values, dict) and STRUCTURED in values:
             is_stale = _version_of(STRUCTURED, run) == structured_version and not run.has_pending_write(STRUCTURED)
-            if is_stale or values[STRUCTURED] is None:  # it is an earlier turn's, or was cleared
+            # The channel outlives the turn, so it may hold an earlier turn's response, or have been cleared.
+            if is_stale or values[STRUCTURED] is None:
                 values = {key: value for key, value in values.items() if key != STRUCTURED}
         requests = []
         if is_interrupted:
@@ -149,13 +160,16 @@ class LangGraphAdapter(Adapter[Graph]):
         return getattr(self.agent.checkpointer, "serde", None)
 
     def _graph_with(self, saver: TurnSaver) -> Graph:
-        """``Pregel.copy`` would forget which types a strict serializer may load."""
+        """Return a shallow copy of the graph that uses ``saver`` as its checkpointer.
+
+        ``Pregel.copy`` would forget which types a strict serializer may load.
+        """
         graph = copy.copy(self.agent)
         graph.checkpointer = saver
         return graph
 
     async def _stream(self, graph: Graph, given: Any, run: GraphRun, options: dict[str, Any]) -> tuple[Any, bool]:
-        """Returns the output, and whether the graph was interrupted."""
+        """Run the graph on the input ``given``, and return its output and whether it was interrupted."""
         own_config = options.pop("config", None)
         modes = ["values", "updates"]
         if run.turn.is_streaming:
@@ -180,7 +194,7 @@ class LangGraphAdapter(Adapter[Graph]):
         return values, is_interrupted
 
     async def replay(self, turn: TurnContext) -> None:
-        """Recover a stopped turn's checkpoints from its log. One that release 0.3.0 has begun replays its steps."""
+        """Recover a stopped turn's checkpoints from its log, or by replaying its steps if release 0.3.0 began it."""
         run = await GraphRun.restored(turn, self._serde)
         if run.is_legacy:
             await self.run(turn)
@@ -189,13 +203,17 @@ class LangGraphAdapter(Adapter[Graph]):
             self._run = run
 
     async def stopped(self, turn: TurnContext) -> Any:
-        """Return the state with the turn's message and the writes of the finished nodes, and no open tool call."""
+        """Return the conversation's state after a user has stopped the turn.
+
+        The state includes the turn's message and the writes of the finished nodes, and every tool call has a result.
+        """
         run, self._run = self._run, None
         if run is None or run.turn is not turn:
             run = await GraphRun.restored(turn, self._serde)
             run.catch_up()
         saver = run.saver.detached()
         graph = self._graph_with(saver)
+        # The turn may have been stopped before the graph read its message, which the history must still include.
         unread_input = None
         if turn.input.answers is None and not run.has_read_input and isinstance(graph, CompiledStateGraph):
             given, keys = self.input_of(turn), input_keys_of(graph)
@@ -207,13 +225,16 @@ class LangGraphAdapter(Adapter[Graph]):
         return run.state(is_waiting=False)
 
     async def recover(self) -> bool:
-        """The graph holds no history: each turn has its own checkpointer."""
+        """Drop the cached data of a failed turn, and return True: the graph holds no history, so it can be reused."""
         self._run = None
         self._long_lists = None
         return True
 
     async def migrated(self, state: Any, convert: Callable[[Any], Awaitable[Any]]) -> Any:
-        """Show ``migrate`` the keys of the graph's state with their values, except those of a ``DeltaChannel``."""
+        """Return the stored state after passing the graph's values through the migration ``convert``.
+
+        The values of ``DeltaChannel``s are not passed, and stay as they are.
+        """
         if not state:
             return state
         saver: TurnSaver = internals.with_state_types(self.agent, TurnSaver(serde=self._serde))
@@ -233,11 +254,11 @@ class LangGraphAdapter(Adapter[Graph]):
         return result
 
     def why_unguarded(self, tool: str) -> str | None:
-        """Return why ``HumanInTheLoopMiddleware`` would not make an approval of each of its calls."""
+        """Return why a call of the tool might run without an approval request; None if every call makes one."""
         return why_unguarded(self.agent, tool) if self.reviews_as_approvals else "reviews_as_approvals is False"
 
     def unsupported(self) -> Iterator[str]:
-        """Name the channels that need a checkpointer of their own kind."""
+        """Yield a message for each channel that can't be hosted, because it needs a special checkpointer."""
         for graph in graphs_in(self.agent):
             for name, channel in graph.channels.items():
                 if type(channel).__name__ == "TranscriptChannel":
@@ -245,7 +266,11 @@ class LangGraphAdapter(Adapter[Graph]):
 
 
 def _note_failed_tool(turn: TurnContext, values: Any) -> None:
-    """A tool that returns directly may have failed without a part: in an earlier attempt, or with a hidden result."""
+    """Add the output's last message to the turn's tool errors, if it is the result of a failed tool.
+
+    A tool that returns directly may have failed without streaming its error: in an earlier attempt, or with a hidden
+    result.
+    """
     messages = values.get("messages") if isinstance(values, dict) else None
     last = messages[-1] if isinstance(messages, list) and messages else None
     if isinstance(last, ToolMessage) and last.status == "error":
@@ -253,6 +278,6 @@ def _note_failed_tool(turn: TurnContext, values: Any) -> None:
 
 
 def _version_of(channel: str, run: GraphRun) -> Any:
-    """It changes with each write."""
+    """Return a channel's version in the latest checkpoint, which changes with each write; None if it has none."""
     latest = run.saver.latest(run.root)
     return None if latest is None else run.saver.loaded(latest.checkpoint)["channel_versions"].get(channel)

@@ -1,4 +1,4 @@
-"""Whether every call of a tool, in a graph and its subagents, makes a request that names the tool."""
+"""Checks that ``approvers=`` can be enforced: every call of a listed tool must ask for approval, also in subagents."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _DEPTH = 3  # of the closures and containers between a tool and its subagent
 
 
 def why_unguarded(root: Graph, tool: str) -> str | None:
-    """See ``Adapter.why_unguarded``."""
+    """Return why the graph or a subagent might call the tool without an approval request; None if neither can."""
     is_found = False
     for graph in _agents_in(root):
         reviews = _reviews_of(graph)
@@ -27,7 +27,7 @@ def why_unguarded(root: Graph, tool: str) -> str | None:
         where = "the graph" if graph is root else f"its subagent {graph.name!r}"
         if tool not in reviews:
             return f"in {where}, no {_MIDDLEWARE} has it in interrupt_on"
-        # One such tool makes a single question of all calls in its batch.
+        # One tool that lacks either decision turns its whole batch into a question, which names no tool.
         if not all({"approve", "reject"} <= set(one["allowed_decisions"]) for one in reviews.values()):
             return f"in {where}, each tool in interrupt_on has to allow both 'approve' and 'reject'"
         is_found = is_found or tool in _tools_of(graph)
@@ -35,9 +35,13 @@ def why_unguarded(root: Graph, tool: str) -> str | None:
 
 
 def check_reviews(requests: list[InputRequest], approvers: Mapping[str, str]) -> None:
-    """Raises ConfigError if a subagent that ``host`` could not see lets the requester review a tool with approvers."""
+    """Raise ConfigError if a tool that needs an approver is reviewed in a plain question, which the user could answer.
+
+    This catches the subagents that ``host`` could not find when it checked the graph.
+    """
     for request in requests:
         value = request.arguments if request.tool is None and isinstance(request.arguments, dict) else {}
+        # A question with a response schema nests the interrupt's value. Other questions may hold any data.
         value = value["value"] if isinstance(value.get("value"), dict) else value
         actions = value.get("action_requests")
         for action in actions if isinstance(actions, list) else ():
@@ -49,7 +53,7 @@ def check_reviews(requests: list[InputRequest], approvers: Mapping[str, str]) ->
 
 
 def _agents_in(root: Graph) -> list[Graph]:
-    """The graph, its subgraphs, and the graphs that their tools refer to."""
+    """Return the graph, its subgraphs, and the graphs that their tools refer to."""
     found: dict[int, Graph] = {}
     pending = [root]
     while pending:
@@ -62,6 +66,8 @@ def _agents_in(root: Graph) -> list[Graph]:
 
 
 def _graphs_behind(value: Any, depth: int) -> Iterator[Graph]:
+    """Yield the graphs that a value refers to, through at most ``depth`` levels of closures and containers."""
+    # A subagent may be hidden in a RunnableBinding, as ``bind`` returns it.
     value = getattr(value, "bound", value) if type(value).__name__ == "RunnableBinding" else value
     if isinstance(value, Pregel):
         yield value
@@ -79,7 +85,7 @@ def _tools_of(graph: Graph) -> dict[str, Any]:
 
 
 def _reviews_of(graph: Graph) -> dict[str, Any]:
-    """The ``interrupt_on`` of its middleware, whose hook is one of its nodes."""
+    """Return the ``interrupt_on`` settings of the graph's ``HumanInTheLoopMiddleware``, by tool name."""
     reviews: dict[str, Any] = {}
     for node in graph.nodes.values():
         for hook in (getattr(node.bound, "func", None), getattr(node.bound, "afunc", None)):

@@ -1,4 +1,4 @@
-"""Serialized values of a graph, and their stored form, which refers to what is stored already.
+"""Serializes a graph's values, and stores the bytes that they share with earlier values as references.
 
 A list, a dictionary or a string that has grown contains its earlier serialization, except for a header. So does a
 ``Send`` or a subgraph's input that passes it on. Searching for those bytes needs no knowledge of reducers, and can't be
@@ -23,37 +23,40 @@ MIN_SHARED_BYTES = 256  # a reference takes about 100
 MAX_SEARCHES = 16  # per value; a superstep can have thousands of writes
 
 Stored: TypeAlias = str | list[Any]
-"""``"kind:base64"``; or a list of the kind and then the pieces, each Base64 or ``[key of a blob, offset]``."""
+"""The JSON form of a blob: ``"kind:base64"``, or a list of the kind followed by the pieces of the content.
+
+Each piece is Base64, or a reference ``[key, offset]`` to the rest of another blob.
+"""
 
 
 @dataclass(eq=False)
 class Blob:
-    """A value in the form of the graph's serializer."""
+    """A value as the graph's serializer has encoded it: a format name (``kind``) and bytes."""
 
     kind: str
     content: bytes = field(repr=False)
     key: str = ""
-    """Set once stored forms may refer to it."""
+    """The name by which other stored blobs refer to this blob; empty until they may do so."""
     error: Exception | None = None
-    """Why the value can't be serialized. A graph may hold such a value, as long as no turn ends with it."""
+    """The exception from serializing the value, if any. A graph may hold such a value, unless a turn ends with it."""
     value: Any = None
     blocks: lists.Blocks = field(default=(), repr=False)
-    """Those of a long list in a channel, with the objects that the graph has."""
+    """The separately serialized slices of a long list, with the item objects that the running graph uses."""
     spare_blocks: lists.Blocks = field(default=(), repr=False)
-    """Those that the previous turn has left, whose objects no graph has."""
+    """The list slices cached by the previous turn, whose item objects the next ``load_channel`` may reuse."""
 
     @classmethod
     def of_channel(cls, value: Any, serde: SerializerProtocol, earlier: Blob | None) -> Blob:
-        """As ``of``, but of a long list only what has changed since the channel's ``earlier`` value is serialized."""
+        """Serialize a channel's value. A long list reuses the bytes of the slices unchanged since ``earlier``."""
         if lists.is_long_list(value, serde):
-            with suppress(Exception):  # ``of`` deals with it
+            with suppress(Exception):  # fall back to serializing the whole list
                 blocks = lists.packed(value, () if earlier is None else earlier.blocks, serde)
                 return cls(lists.KIND, lists.content_of(blocks), blocks=blocks)
         return cls.of(value, serde)
 
     @classmethod
     def of(cls, value: Any, serde: SerializerProtocol) -> Blob:
-        """Serialize a value, or else hold on to it."""
+        """Serialize a value. If that fails, return a blob that holds the value itself and the error."""
         try:
             return cls(*serde.dumps_typed(value))
         except Exception as error:  # noqa: BLE001 - `stored` raises it
@@ -61,13 +64,13 @@ class Blob:
 
     @classmethod
     def of_file(cls, encoded: str) -> Blob:
-        """The Base64 of a file, as it appears within a serialized message."""
+        """Return a blob of a file's Base64 text, keyed by its hash, to which stored messages can refer."""
         content = encoded.encode()
         return cls("file", content, hashlib.sha256(content).hexdigest()[:32])
 
     @classmethod
     def restored(cls, stored: Stored, known: Mapping[str, Blob]) -> Blob:
-        """The inverse of ``stored``. ``known`` has the blobs by key."""
+        """Rebuild a blob from its JSON form. ``known`` has the blobs that it may refer to, by key."""
         if isinstance(stored, str):
             kind, _, encoded = stored.rpartition(":")
             return cls(kind, base64.b64decode(encoded))
@@ -79,14 +82,17 @@ class Blob:
         return cls(kind, b"".join(contents))
 
     def load(self, serde: SerializerProtocol) -> Any:
-        """The inverse of ``of``."""
+        """Return the deserialized value, or the original object if it could not be serialized."""
         return self.value if self.error is not None else serde.loads_typed((self.kind, self.content))
 
     def load_channel(self, serde: SerializerProtocol) -> Any:
-        """The inverse of ``of_channel``. No two calls return the same objects."""
+        """Deserialize a channel's value, reusing the previous turn's list items if they are unchanged.
+
+        The cached items are handed out only once, so that no two callers share them.
+        """
         spare = self.spare_blocks
         self.spare_blocks = ()
-        if spare and lists.content_of(spare) == self.content:  # else that turn was rolled back, for example
+        if spare and lists.content_of(spare) == self.content:  # they differ if that turn was rolled back
             self.blocks = lists.reloaded(spare, serde)
             return [item for block in self.blocks for item in block.items]
         value = self.load(serde)
@@ -95,10 +101,14 @@ class Blob:
         return value
 
     def stored(self, known: Iterable[Blob] = ()) -> Stored:
-        """As JSON data, with references to those of the ``known`` blobs that it contains."""
+        """Return the blob as JSON data, with references in place of the ``known`` blobs that it contains.
+
+        Raises the serializer's error if the value could not be serialized.
+        """
         if self.error is not None:
             raise self.error
         fitting = [blob for blob in known if blob.key and MIN_SHARED_BYTES <= len(blob.content) <= len(self.content)]
+        # Large values go first, and files last: cutting a file out would break the match of a value that contains it.
         fitting.sort(key=lambda blob: (blob.kind == "file", -len(blob.content)))
         files = [blob for blob in fitting[MAX_SEARCHES:] if blob.kind == "file"]
         pieces: list[bytes | list[Any]] = [self.content]
@@ -110,11 +120,12 @@ class Blob:
 
 
 def keys_in(stored: Stored) -> list[str]:
-    """The keys of the blobs to which a stored form refers."""
+    """Return the keys of the blobs to which a stored blob refers."""
     return [] if isinstance(stored, str) else [piece[0] for piece in stored if isinstance(piece, list)]
 
 
 def _with_references(pieces: list[bytes | list[Any]], blob: Blob) -> list[bytes | list[Any]]:
+    """Return the pieces with each occurrence of the blob's content replaced by a reference to the blob."""
     offset = 0 if blob.kind == "file" else HEADER_BYTES
     shared = blob.content[offset:]
     result: list[bytes | list[Any]] = []
@@ -130,7 +141,7 @@ def _with_references(pieces: list[bytes | list[Any]], blob: Blob) -> list[bytes 
 
 
 def _split(content: bytes, shared: bytes) -> list[bytes]:
-    """As ``bytes.split``, which takes milliseconds to prepare the search for a megabyte."""
+    """Return ``content.split(shared)``, but look for a prefix first: preparing a 1 MB search takes milliseconds."""
     start = content.find(shared[:MIN_SHARED_BYTES])
     if start < 0:
         return [content]

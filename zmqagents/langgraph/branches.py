@@ -1,4 +1,4 @@
-"""Tells code on the main path of a task from code in one of several concurrent branches.
+"""Detects whether code runs sequentially in its graph task (on the *main path*), or in a concurrent branch.
 
 A branch is an asyncio task or a thread that the application has started, or a chain or tool that overlaps a sibling.
 """
@@ -23,28 +23,31 @@ class _Run:
 
 
 class RunTree:
-    """The running chains and tools."""
+    """The tree of the running LangChain chains and tools, which marks those that run concurrently."""
 
     def __init__(self) -> None:
         self._runs: dict[UUID, _Run] = {}
         self._siblings: dict[tuple[Hashable, UUID | None], set[_Run]] = {}
 
     def start(self, run_id: UUID, parent_id: UUID | None, scope: Hashable) -> None:
-        """Runs in different scopes, such as the calls of a ``ToolNode``, are no siblings."""
+        """Add a run, and mark it and its running siblings as concurrent if it has any.
+
+        Runs in different scopes, such as the calls of a ``ToolNode``, don't count as siblings.
+        """
         siblings = self._siblings.setdefault((scope, parent_id), set())
         run = self._runs[run_id] = _Run(parent_id, siblings, is_spawned_by_application())
         siblings.add(run)
         if len(siblings) > 1:
-            for sibling in list(siblings) if len(siblings) == 2 else [run]:  # of more, the others are marked already
+            for sibling in list(siblings) if len(siblings) == 2 else [run]:  # any others are marked already
                 sibling.is_branch = True
 
     def end(self, run_id: UUID) -> None:
-        """A run has returned or raised."""
+        """Remove a run that has returned or raised."""
         if (run := self._runs.pop(run_id, None)) is not None:
             run.siblings.discard(run)
 
     def is_on_main_path(self, run_id: UUID | None, root_id: UUID | None) -> bool:
-        """Whether no branch lies between the root and the caller, which is in this run."""
+        """Return whether the calling code, in run ``run_id``, was reached from ``root_id`` without any concurrency."""
         while run_id != root_id:
             run = None if run_id is None else self._runs.get(run_id)
             if run is None or run.is_branch:
@@ -54,7 +57,7 @@ class RunTree:
 
 
 def is_spawned_by_application() -> bool:
-    """Whether the caller's asyncio task or thread began in the application's code, as with ``asyncio.gather``."""
+    """Return whether the current asyncio task or thread began in the application's code, as with ``asyncio.gather``."""
     frame: FrameType | None = sys._getframe()  # noqa: SLF001
     entry = ""
     while frame is not None and not (module := f"{frame.f_globals.get('__name__')}.").startswith(_SCHEDULERS):

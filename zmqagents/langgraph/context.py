@@ -28,11 +28,14 @@ add_run_contexts(Runtime, ToolRuntime)
 
 @contextmanager
 def context_for(graph: Graph, options: Mapping[str, Any], turn: TurnContext) -> Iterator[Any]:
-    """Surrounds a run, and yields the object that its tasks get: that in the options, or else the schema's defaults."""
+    """Yield the ``runtime.context`` for a graph's run: the one in ``options``, or else the schema's defaults.
+
+    If the schema has required fields, this yields None, and adds advice to any error that None causes in the block.
+    """
     schema = graph.context_schema
     if schema is None or "context" in options:
         given = options.get("context")
-        # LangGraph would convert a dictionary out of sight.
+        # LangGraph would convert a dictionary to an object of its own, whose changes could not be logged.
         yield schema(**given) if schema is not None and _is_record(schema) and isinstance(given, dict) else given
         return
     remedy = "pass host(..., options=lambda turn: {'context': ...})"
@@ -57,7 +60,7 @@ def _is_record(schema: Any) -> bool:
 
 
 def _defaults_of(schema: Any) -> Any:
-    """Raises an error that names the required fields, if it has any."""
+    """Return an instance of a context schema with its default values. Raises an error if it has required fields."""
     if _is_record(schema):
         return schema()
     if not is_typeddict(schema):
@@ -68,24 +71,27 @@ def _defaults_of(schema: Any) -> Any:
 
 
 def paths_in(logged: Mapping[str, Any]) -> str:
-    """Lists what a task has changed."""
+    """Return the dotted paths of the context fields that a task has changed, separated by commas."""
     return ", ".join(".".join(change["path"]) for change in logged["changes"])
 
 
 class ContextLog:
-    """For one attempt. Tasks start and end in any thread."""
+    """Records the changes that tasks make to ``runtime.context``, and reapplies them in a retry.
+
+    Each attempt has its own. Tasks may start and end in any thread.
+    """
 
     def __init__(self, context: Any) -> None:
         self._watcher = DepsWatcher({"context": context})
         self._lock = threading.Lock()
         self._running: set[Task] = set()
         self._suspects: set[Task] = set()
-        """The tasks that have run since the changes were last taken."""
+        """The tasks that may have made the context changes which are not yet logged."""
         self.replayed: set[str] = set()
         """The names of the tasks that had finished in earlier attempts."""
 
     def task_started(self, task: Task) -> None:
-        """Its first try is about to run."""
+        """Start watching the context for the changes of a task that is about to run."""
         with self._lock:
             if not self._running:
                 self._suspects.clear()
@@ -94,7 +100,7 @@ class ContextLog:
             self._watcher.begin()
 
     def task_ended(self, task: Task, *, is_logged: bool) -> dict[str, Any]:
-        """The members for its entry."""
+        """Stop watching a task, and return the context changes to add to its log entry; empty unless ``is_logged``."""
         with self._lock:
             try:
                 return self._take_changes(task) if is_logged else {}
@@ -109,7 +115,10 @@ class ContextLog:
         return {"context": {"changes": changes, "or_by": others}} if changes else {}
 
     def replay(self, entries: Iterable[Entry]) -> None:
-        """Make the changes of the finished tasks. LangGraph can't run one of them again without all later ones."""
+        """Reapply the logged context changes of the tasks that finished in earlier attempts.
+
+        Running those tasks again is no option, since LangGraph would also repeat all later ones.
+        """
         finished = [entry for entry in entries if "task_id" in entry and "task" in entry]
         self.replayed = {entry["task"] for entry in finished}
         for entry in (one for one in finished if "context" in one):
@@ -120,6 +129,8 @@ class ContextLog:
                 )
                 continue
             self._watcher.apply([{**change, "is_uncertain": False} for change in logged["changes"]])
+            # A concurrent task may have made the change instead. If that task had not finished, it makes the change
+            # again.
             if unfinished := [name for name in logged["or_by"] if name not in self.replayed]:
                 warn_of_tool_change(
                     f"{unfinished[0]!r} runs again, and may change {paths_in(logged)} twice: move that into the state"

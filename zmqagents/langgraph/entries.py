@@ -26,7 +26,11 @@ _PARSE_ERRORS = (json.JSONDecodeError, OutputParserException, ValidationError)
 
 
 def in_force(log: Sequence[Entry], state: Mapping[str, Any]) -> list[Entry]:
-    """The finished tasks whose checkpoints are in the log or the state, and no checkpoints but those that they need."""
+    """Return the log entries that a retry should apply.
+
+    This omits voided tasks, tasks whose checkpoints are in neither the log nor the state, and checkpoints that no
+    finished task needs.
+    """
     entries: list[Entry] = []
     for entry in log:
         if "void" in entry:
@@ -37,6 +41,7 @@ def in_force(log: Sequence[Entry], state: Mapping[str, Any]) -> list[Entry]:
     known = {*checkpoints, *(record["id"] for records in state.get("checkpoints", {}).values() for record in records)}
     entries = [entry for entry in entries if "task_id" not in entry or known.issuperset(_needs_of(entry))]
 
+    # Resuming passes a breakpoint, so a retry must not resume from a checkpoint from which no task has finished.
     needed: set[str] = set()
     unvisited = [checkpoint_id for entry in entries if "task_id" in entry for checkpoint_id in _needs_of(entry)]
     while unvisited:
@@ -48,18 +53,21 @@ def in_force(log: Sequence[Entry], state: Mapping[str, Any]) -> list[Entry]:
 
 
 def _needs_of(entry: Entry) -> list[str]:
+    """Return the ids of the checkpoints that a log entry depends on."""
     own = entry["record"]["id"] if "task_id" in entry else entry["record"]["parent"]
     return [own, *entry["enclosing"].values(), *entry.get("memories", ())]
 
 
 def invalid_answers(entries: Sequence[Entry], turn_id: str, error: Exception) -> list[Entry]:
-    """The tasks to run again, if a task without calls of its own has failed on what the last ones got from a model.
+    """Return the entries of the tasks whose model output has evidently caused ``error``, for a retry to run again.
 
-    A node may have effects that no callback shows. So this takes evidence, an error of parsing or one that quotes the
-    answer, and never goes back further than the last superstep.
+    The error must come from a task that called no model or tool itself. A node may have effects that no callback shows,
+    so this requires evidence: a parsing error, or an error that quotes the output. It never goes back further than the
+    last superstep.
     """
     finished = [entry for entry in reversed(entries) if "task_id" in entry]
-    finished = list(takewhile(lambda entry: entry.get("turn") == turn_id, finished))  # a person has seen earlier ones
+    # A person has already seen the output of earlier turns, so it must not be generated again.
+    finished = list(takewhile(lambda entry: entry.get("turn") == turn_id, finished))
     callers: list[Entry] = []  # they have only passed on the answer of the graph or task that they called
     while len(finished) > 1 and not finished[0]["calls"] and finished[1]["outer"] == finished[0]["task"]:
         callers.append(finished.pop(0))

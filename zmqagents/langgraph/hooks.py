@@ -34,25 +34,28 @@ from zmqagents.langgraph.tool_calls import ToolCalls
 
 @dataclass(frozen=True)
 class Hooks:
-    """What the wrappers consult during one attempt at a turn."""
+    """The objects to which the patched LangGraph functions delegate during one attempt at a turn."""
 
     tracker: TaskTracker
     questions: Questions
     refusals: Refusals
     subgraphs: Subgraphs
     tool_calls: ToolCalls | None
-    """None in a turn that release 0.4.0 has begun: the steps and questions in its tools are named after the node."""
+    """The recorder of individual ``ToolNode`` calls.
+
+    It is None in a turn that release 0.4.0 began, where the steps and questions in tools are named after the node.
+    """
 
 
 current_hooks: ContextVar[Hooks | None] = ContextVar("zmqagents_langgraph_hooks", default=None)
 is_in_turn: ContextVar[bool] = ContextVar("zmqagents_langgraph_turn", default=False)
-"""Also in one that is recorded as release 0.3.0 does, which has no hooks."""
+"""Whether the current code runs in a hosted turn, including a turn in the 0.3.0 format, which has no ``Hooks``."""
 
 
 def _wrapping(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
-    """Call the decorated function in place of this one, but only in a turn.
+    """Return a decorator that patches ``owner.name``, so that calls during a hosted turn go to the decorated function.
 
-    It gets ``proceed``, which makes the original call with all its arguments, and then those arguments.
+    That function receives ``proceed``, which makes the original call, followed by the call's arguments.
     """
 
     def install(wrapper: Callable[..., Any]) -> None:
@@ -72,14 +75,20 @@ def _wrapping(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
 
 
 def _hosted_task() -> tuple[Hooks, Task] | None:
-    """A graph with a thread of its own is resumed by the application."""
+    """Return the turn's hooks and the running task; None outside a task that the host is responsible for.
+
+    A graph that is called with its own ``thread_id`` is resumed by the application instead.
+    """
     hooks, task = current_hooks.get(), current_task()
     return None if hooks is None or task is None or task.is_foreign else (hooks, task)
 
 
 @_wrapping(langgraph.config, "get_config")
 def _get_config(proceed: partial[Any], /, *args: Any, **kwargs: Any) -> Any:
-    """``interrupt`` passes its value to nothing before it returns an answer, but it looks this up in each call."""
+    """Return LangGraph's config; if the caller is ``interrupt``, adjust it to supply the answer to that question.
+
+    ``interrupt`` has no hook that sees its value before it returns an answer, but it calls ``get_config`` each time.
+    """
     config = proceed()
     if (hosted := _hosted_task()) is None:
         return config
@@ -100,6 +109,7 @@ def _get_config(proceed: partial[Any], /, *args: Any, **kwargs: Any) -> Any:
 
 @_wrapping(internals.PregelLoop, "__init__")
 def _start_graph(proceed: partial[None], loop: Any, /, input: Any, *args: Any, config: Any, **kwargs: Any) -> None:
+    """Initialize a graph's run: take the root graph's answers, or point a subgraph at its earlier checkpoints."""
     configurable, hooks = config["configurable"], current_hooks.get()
     if hooks is not None and not hooks.questions.has_answers:  # the first graph is the hosted one
         hooks.questions.take_answers(input.resume if isinstance(input, Command) and input.resume else {})
@@ -118,6 +128,7 @@ def _start_graph(proceed: partial[None], loop: Any, /, input: Any, *args: Any, c
 def _start_task(
     proceed: partial[Any], loop: Any, /, task: Any, write_idx: int, call: Any = None, *args: Any, **kwargs: Any
 ) -> Any:
+    """Schedule a ``@task`` call under the index that it had in its caller's earlier run, if any."""
     if call is None or (hosted := _hosted_task()) is None:
         return proceed()
 
@@ -165,7 +176,10 @@ async def _run_call_async(
 
 
 def _refusal_of(request: Any) -> Any:
-    """The ``ToolNode`` is past its middleware, which may have asked about the call."""
+    """Return the error message that replaces a tool call which a reviewer has rejected; None if the call may run.
+
+    This runs inside the ``ToolNode``'s middleware, which has had its chance to ask about the call.
+    """
     hosted = _hosted_task()
     return None if hosted is None else hosted[0].refusals.result_of(request.tool_call)
 
@@ -181,14 +195,14 @@ async def _execute_async(proceed: partial[Any], node: ToolNode, /, request: Any,
 
 
 def _serde_of(runtime: Any) -> Any:
-    """If it is strict, only the serializer of the tool's own graph loads the types of that graph's state."""
+    """Return the serializer of the tool's own graph. In strict mode, no other can load that graph's state types."""
     return runtime.config["configurable"][internals.CHECKPOINTER].serde
 
 
 async def _pass_config(
     proceed: partial[Any], runnable: Any, /, input: Any, config: Any = None, *args: Any, **kwargs: Any
 ) -> Any:
-    """In an asynchronous run on Python 3.10, LangGraph gives no node the config that ``interrupt`` looks up."""
+    """Run an async node with its config in the variable that ``interrupt`` reads, which Python 3.10 would lack."""
     if config is None:
         return await proceed()
     with setting(var_child_runnable_config, config):

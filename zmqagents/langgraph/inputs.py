@@ -21,14 +21,17 @@ from zmqagents.langgraph.tasks import Graph
 
 
 def input_keys_of(graph: Graph) -> set[str]:
-    """Those of its input schema. Any other graph is known to take only ``messages``."""
+    """Return the keys of a ``StateGraph``'s input schema; for any other graph, only ``messages`` if it has that."""
     if isinstance(graph, CompiledStateGraph):
         return set(graph.builder.schemas[graph.builder.input_schema])
     return graph.channels.keys() & {"messages"}
 
 
 def data_schema_of(graph: Graph, allowed_keys: Collection[str] | None) -> dict[str, Any] | None:
-    """See ``Adapter.data_schema``. No key is required, since the input is often the whole state, with the results."""
+    """Return the JSON Schema of the graph's allowed input keys; None if it takes ``messages`` or has no named keys.
+
+    No key is required, since the input schema is often the whole state, including the results.
+    """
     keys = input_keys_of(graph)
     if not isinstance(graph, CompiledStateGraph) or keys & {"messages", ROOT}:
         return None
@@ -42,7 +45,10 @@ def data_schema_of(graph: Graph, allowed_keys: Collection[str] | None) -> dict[s
 
 
 def _schema_of(annotation: Any) -> dict[str, Any]:
-    """Each key has its own, since Pydantic refuses a whole state for one class that it doesn't know."""
+    """Return the JSON Schema of one state key's type, or an empty schema if Pydantic can't describe it.
+
+    Keys are converted separately, because one unknown class would make Pydantic refuse the whole state.
+    """
     try:
         return TypeAdapter(annotation).json_schema()
     except (PydanticUserError, PydanticUndefinedAnnotation):
@@ -50,7 +56,10 @@ def _schema_of(annotation: Any) -> dict[str, Any]:
 
 
 def graph_input(graph: Graph, turn: TurnContext) -> Any:
-    """See ``LangGraphAdapter.input_of``."""
+    """Convert the turn's text, data and files into the graph's input.
+
+    Raises ValueError if the graph can't take them.
+    """
     given = turn.input
     keys = input_keys_of(graph)
     if "messages" in keys:
@@ -63,17 +72,20 @@ def graph_input(graph: Graph, turn: TurnContext) -> Any:
         return given.text
     if turn.input_keys is not None:
         names = set(given.data) if isinstance(given.data, dict) else {ROOT}
-        if _withheld(turn, names):  # there is no message that could take them
+        # A chat graph gets forbidden keys as message text. This graph has no messages, so they would be lost silently.
+        if _withheld(turn, names):
             raise ValueError(f"the data of an HTTP client may have only the keys in input_keys={list(turn.input_keys)}")
     return given.data
 
 
 def _chat_input(turn: TurnContext, keys: set[str]) -> dict[str, Any]:
+    """Return the input of a graph with ``messages``: the state keys that the sender may set, and a ``HumanMessage``."""
     given = turn.input
     values = {}
     rest = given.data
     if isinstance(rest, dict):
-        names = (rest.keys() & keys) - {"messages"}  # no caller may forge the messages of other roles
+        # A caller that could set ``messages`` could forge the messages of other roles.
+        names = (rest.keys() & keys) - {"messages"}
         if withheld := _withheld(turn, names):
             turn.warn_once(
                 "withheld input keys",
@@ -91,7 +103,7 @@ def _chat_input(turn: TurnContext, keys: set[str]) -> dict[str, Any]:
 
 
 def _withheld(turn: TurnContext, names: set[str]) -> set[str]:
-    """Those of these keys that the turn's sender must not fill."""
+    """Return the state keys among ``names`` that the turn's sender is not allowed to set."""
     unlisted = names.difference(turn.input_keys or ())
     if turn.is_trusted or not unlisted:
         return set()
@@ -107,6 +119,7 @@ def _withheld(turn: TurnContext, names: set[str]) -> set[str]:
 
 
 def _block_of(file: File) -> dict[str, Any]:
+    """Convert an attached file into a LangChain content block."""
     kind = file.media_type.partition("/")[0]
     block = {"type": kind if kind in ("audio", "image", "video") else "file", "mime_type": file.media_type}
     source = {"url": file.url} if file.content is None else {"base64": base64.b64encode(file.content).decode()}

@@ -1,4 +1,4 @@
-"""All that the adapter relies on beyond LangGraph's public API.
+"""The private names and undocumented behaviours of LangGraph that the adapter relies on.
 
 A release that lacks one of the required names fails here, at import, before anything is wrapped. No import can check
 the string constants below, or these behaviours; ``zmqagents doctor`` runs graphs that use the main ones.
@@ -86,4 +86,4 @@ ERROR_HANDLER = "node_error_handler"  # in the path of its task
 NO_TASK = _constants.NULL_TASK_ID  # its pending writes are applied when their checkpoint is loaded
 
 with_state_types = Pregel._apply_checkpointer_allowlist  # noqa: SLF001
-"""Takes a graph and a checkpointer, and lets a strict serializer load the types in the graph's schemas."""
+"""A function of a graph and a checkpointer, returning a checkpointer that may load the types in the graph's schemas."""

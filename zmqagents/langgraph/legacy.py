@@ -1,4 +1,4 @@
-"""Records a turn as release 0.3.0 does, for a turn that it has begun or that one of its hosts may continue.
+"""Records a turn in the format of release 0.3.0, if a host of that release began the turn or may continue it.
 
 Each node is wrapped, and is a step whose record is what it wrote to the graph's channels. A retry runs the graph again
 from the conversation's state, and finished nodes only repeat their writes. The graphs that tools, ``@task``s and sync
@@ -35,7 +35,7 @@ _TASK_ID = re.compile(r":[^|]*")  # in a namespace, such as "outer:<id>|1|inner:
 
 @dataclass(frozen=True)
 class NodeScope:
-    """The running node that is a step, or the turn around all nodes."""
+    """The context of the node that is being recorded, or of the whole turn outside any node."""
 
     turn: TurnContext
     saver: TurnSaver
@@ -44,12 +44,12 @@ class NodeScope:
     parts: asyncio.Queue[TurnPart | None] = field(default_factory=asyncio.Queue)
 
     async def emit_parts(self) -> None:
-        """Until None. The queue decouples callbacks, which are sync and may run in any thread."""
+        """Stream the queued response parts until None arrives. Callbacks can't do so: they are sync, in any thread."""
         while (part := await self.parts.get()) is not None:
             await self.turn.emit(part)
 
     def put(self, part: TurnPart | None) -> None:
-        """From any thread."""
+        """Queue a response part for streaming, or None to end the stream. Safe to call from any thread."""
         self.loop.call_soon_threadsafe(self.parts.put_nowait, part)
 
 
@@ -58,7 +58,10 @@ current_scope: ContextVar[NodeScope | None] = ContextVar("zmqagents_langgraph_no
 
 @contextmanager
 def recording(root: Graph, turn: TurnContext, saver: TurnSaver) -> Iterator[None]:
-    """Surrounds a graph's run. Its nodes are wrapped in place, since a node that calls a subgraph can't get a copy."""
+    """Record each node that runs within the block as a durable step of the turn.
+
+    The nodes are wrapped in place, since a node that calls a subgraph can't be given a copy of it.
+    """
     for graph in graphs_in(root):
         for node in graph.nodes.values():
             if node.node is not None and not isinstance(node.node, _RecordedNode):
@@ -68,23 +71,23 @@ def recording(root: Graph, turn: TurnContext, saver: TurnSaver) -> Iterator[None
 
 
 def put(part: TurnPart, _model_call: object = None) -> None:
-    """Stream a part within the step of the running node."""
+    """Stream a part of the response on behalf of the running node."""
     if (scope := current_scope.get()) is not None:
         scope.put(part)
 
 
 @dataclass
 class _Outcome:
-    """How a node has ended."""
+    """The channel writes of one run of a node, and its result or exception."""
 
     writes: list[tuple[str, Any]] = field(default_factory=list)
     result: Any = None
     error: Exception | None = None
-    """A ``ParentCommand``, or a failure that a retry policy may follow up. Other exceptions leave no record."""
+    """The node's ``ParentCommand``, or a failure that its retry policy may retry. No other exception is recorded."""
 
 
 class _RecordedNode(Runnable[Any, Any]):
-    """A node's function with its edges. Outside a turn it only delegates."""
+    """A wrapper that runs a node and its outgoing edges as a durable step. Outside a turn it only delegates."""
 
     # ruff: noqa: A002
 
@@ -155,7 +158,10 @@ class _RecordedNode(Runnable[Any, Any]):
 
 
 def _step_name(outer: NodeScope, given: Any, config: RunnableConfig) -> str | None:
-    """None for a graph that a ``@task`` runs, or that is no subgraph: nothing identifies its run in a retry."""
+    """Return a step name that identifies this run of a node in every attempt, or None if there is no such name.
+
+    Nothing identifies the nodes of a graph that a ``@task`` runs, or that is not a subgraph.
+    """
     namespace, metadata = config["configurable"]["checkpoint_ns"], config["metadata"]
     if not namespace.startswith(outer.namespace) or config["configurable"].get("thread_id") != _thread_of(outer):
         return None
@@ -172,8 +178,12 @@ def _thread_of(scope: NodeScope) -> str:
 
 
 def _with_ids(value: Any, holds_messages: bool) -> Any:  # noqa: FBT001
-    """Otherwise the reducer draws new ids in a replay, and later records refer to messages that don't exist."""
+    """Return a channel write in which every message has an id.
+
+    Otherwise the reducer would draw new ids in a replay, and later records would refer to messages that don't exist.
+    """
     items = value if isinstance(value, list) else [value]
+    # The reducer would convert dictionaries, tuples and strings to messages later, with ids that aren't recorded.
     if holds_messages and all(isinstance(item, BaseMessage | dict | tuple | str) for item in items):
         try:
             value = items = convert_to_messages(items)
@@ -186,9 +196,11 @@ def _with_ids(value: Any, holds_messages: bool) -> Any:  # noqa: FBT001
 
 
 def _dump(scope: NodeScope, outcome: _Outcome | None) -> dict[str, Any] | None:
+    """Return the JSON record of a node's outcome, or None if the node has failed."""
     if outcome is None or not isinstance(outcome.error, ParentCommand | None):
         return None
     saver, own = scope.saver, _TASK_ID.sub("", scope.namespace) + "|"
+    # A replay skips the node, so the checkpoints of its subgraphs with ``checkpointer=True`` would be lost.
     stateful = [
         one for one in saver.places(_thread_of(scope)) if one.has_memory and f"{one.namespace}|".startswith(own)
     ]
@@ -202,6 +214,7 @@ def _dump(scope: NodeScope, outcome: _Outcome | None) -> dict[str, Any] | None:
 
 
 def _load(scope: NodeScope, record: dict[str, Any] | None, config: RunnableConfig) -> _Outcome | None:
+    """Repeat a recorded node's writes, and return its outcome; None if the record is that of a failure."""
     if record is None:
         return None
     saver = config["configurable"][CHECKPOINTER] or scope.saver  # a copy that knows the types of this graph

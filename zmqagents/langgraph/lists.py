@@ -25,23 +25,29 @@ _FIXED_ARRAY = 0x90  # plus the length, up to 15
 
 
 class PackedItems(NamedTuple):
-    """The items of a block as MessagePack, without a header."""
+    """A slice of a list, serialized as MessagePack without the array header."""
 
     content: bytes
     is_loaded: bool
-    """Whether the items were loaded from it, rather than it was made from them."""
+    """Whether the block's items were deserialized from ``content``, rather than returned by nodes."""
 
 
 Blocks: TypeAlias = Sequence[Block[PackedItems]]
 
 
 def is_long_list(value: Any, serde: SerializerProtocol) -> bool:
-    """Whether blocks apply. Another serializer may encrypt or compress the whole."""
+    """Return whether a value is a list that should be serialized in blocks.
+
+    That requires LangGraph's default serializer, since another may encrypt or compress the whole list.
+    """
     return type(value) is list and len(value) >= BLOCK_ITEMS and type(serde) is JsonPlusSerializer
 
 
 def packed(items: list[Any], earlier: Blocks, serde: SerializerProtocol) -> Blocks:
-    """Raises what the serializer does, or ValueError if it falls back to another format."""
+    """Serialize a list in blocks, reusing the unchanged blocks of ``earlier``.
+
+    Raises whatever the serializer raises, or ValueError if it falls back to a format other than MessagePack.
+    """
 
     def serialize(own: list[Any]) -> PackedItems:
         kind, content = serde.dumps_typed(own)
@@ -53,18 +59,18 @@ def packed(items: list[Any], earlier: Blocks, serde: SerializerProtocol) -> Bloc
 
 
 def content_of(blocks: Blocks) -> bytes:
-    """The whole list, serialized."""
+    """Join the blocks into the MessagePack encoding of the whole list."""
     count = sum(len(block.items) for block in blocks)
     return b"".join([_header(count), *(block.form.content for block in blocks)])
 
 
 def as_loaded(items: list[Any], content: bytes) -> Block[PackedItems]:
-    """The block of a list that has just been loaded from this content."""
+    """Return a single block for a list that has just been deserialized from ``content``."""
     return Block(list(items), lambda _: PackedItems(content[len(_header(len(items))) :], is_loaded=True))
 
 
 def reloaded(blocks: Iterable[Block[PackedItems]], serde: SerializerProtocol) -> Blocks:
-    """The blocks of an earlier turn, with the items that loading them would give."""
+    """Return an earlier turn's blocks with deserialized items, reusing those that were loaded and haven't changed."""
     result = []
     for block in blocks:
         if block.form.is_loaded and block.is_unchanged():

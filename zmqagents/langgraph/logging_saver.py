@@ -38,20 +38,21 @@ _WHOLE_OUTPUTS = frozenset([END, internals.ROOT, internals.RETURN])  # a task th
 
 @dataclass
 class _Resumption:
-    """What an earlier attempt has left of a graph's run, besides its checkpoint."""
+    """The data besides a checkpoint that a retry needs to resume a graph: its step limit and its untracked values."""
 
     checkpoint_id: str
     last_step: int | None = None
-    """Where the recursion limit ends the run; None if the checkpoint is from the conversation's state."""
+    """The superstep at which the recursion limit ends the run; None if the checkpoint is from an earlier turn."""
     untracked: dict[str, Blob | None] = field(default_factory=dict)
-    """By channel; None if the value could not be serialized."""
+    """The values of the ``UntrackedValue`` channels, by name; None for a value that could not be serialized."""
     untracked_writes: list[tuple[str, str, Blob | None]] = field(default_factory=list)
 
 
 class _RecursionLimit(int):
-    """LangGraph adds the limit to the step at which a run starts or resumes. This one yields at most ``last_step``.
+    """A recursion limit that doesn't start counting again when a retry resumes the graph.
 
-    A smaller number would not do, since subgraphs inherit the limit.
+    LangGraph adds the limit to the step at which a run starts or resumes, and this class caps the sum at ``last_step``.
+    A smaller plain number would not do, since subgraphs inherit the limit.
     """
 
     last_step: int
@@ -61,7 +62,10 @@ class _RecursionLimit(int):
 
 
 class LoggingSaver(TurnSaver):
-    """Retains only what the next superstep needs, and logs the rest."""
+    """A checkpointer that logs checkpoints and finished tasks, so that a retry of the turn can resume from them.
+
+    It keeps in memory only what the next superstep needs.
+    """
 
     def __init__(self, recorder: Recorder, *, serde: SerializerProtocol | None = None) -> None:
         super().__init__(serde=serde, memos=recorder.memos)
@@ -70,15 +74,21 @@ class LoggingSaver(TurnSaver):
         self._replayed: set[str] = set()
         """The ids of the checkpoints that come from the log."""
         self._unlogged: set[str] = set()
-        """The ids of those from which a retry could not go on faithfully."""
+        """The ids of the checkpoints that could not be logged completely. No later entry may depend on them."""
         self._last_steps: dict[Place, int] = {}
         self._undecided: dict[str, list[tuple[str, Any]]] = {}
-        """The inputs and objects that may have untracked values, with their tasks' ids, by the checkpoint's."""
+        """The updates that may contain untracked values, as (task id, update) pairs by checkpoint id.
+
+        The next checkpoint shows which of their keys are ``UntrackedValue`` channels.
+        """
 
     # -- replaying ---------------------------------------------------------------------------------------------
 
     def replay(self, entries: Sequence[Entry]) -> None:
-        """Add the progress of earlier attempts to the restored state. The entries must be in force."""
+        """Apply the checkpoints and writes that earlier attempts have logged.
+
+        ``entries`` must come from ``in_force``.
+        """
         for records in self._places.values():
             for record in records.values():
                 _assign_keys(record)
@@ -107,13 +117,17 @@ class LoggingSaver(TurnSaver):
         self._resumptions[place] = _Resumption(record.id, entry["last_step"], {} if is_new_run else untracked)
 
     def has_progress(self, place: Place) -> bool:
-        """Whether an earlier attempt has taken a graph past the checkpoint in the conversation's state."""
+        """Return whether the graph's latest checkpoint comes from an earlier attempt at this turn."""
         latest = self.latest(place)
         return latest is not None and latest.id in self._replayed
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        """Return a checkpoint. A graph that starts passes its own config, which this adjusts to a retry."""
+        """Return the requested or latest checkpoint, with what a retry needs to resume from it.
+
+        A starting graph passes its own config, whose recursion limit and resume flag this adjusts in place.
+        """
         found, given, place = super().get_tuple(config), config["configurable"], Place.of(config)
+        # A lookup, as by ``get_state``, starts no run.
         if given.get("checkpoint_id") or internals.RUNTIME not in given:
             return found
         if given.get(internals.DURABILITY) != "exit":
@@ -123,7 +137,9 @@ class LoggingSaver(TurnSaver):
         if found is None:
             return None
         enclosing = _enclosing(config)
-        if found.metadata.get("parents", {}) != enclosing:  # it is from an earlier call of the subgraph
+        # The checkpoint is from an earlier call of a subgraph with its own memory. A retry must not resume that call,
+        # or the subgraph would ignore its new input.
+        if found.metadata.get("parents", {}) != enclosing:
             if self._replayed.intersection(enclosing.values()):
                 given.pop(internals.RESUMING, None)
             return found
@@ -139,7 +155,8 @@ class LoggingSaver(TurnSaver):
         )
 
     def _untracked_writes(self, resumption: _Resumption, found: CheckpointTuple) -> Iterator[tuple[str, str, Any]]:
-        """A channel has a version once it was written. Keys without one were no channels at all."""
+        """Yield the (task id, channel, value) writes that restore the ``UntrackedValue`` channels in a retry."""
+        # Every channel that was written has a version, so a logged key without one is not a channel.
         versions = found.checkpoint["channel_versions"]
         settled = [(internals.NO_TASK, name, blob) for name, blob in resumption.untracked.items() if name in versions]
         for task_id, channel, blob in [*settled, *resumption.untracked_writes]:
@@ -181,6 +198,7 @@ class LoggingSaver(TurnSaver):
         has_output = bool(channels - {internals.INTERRUPT, internals.RESUME})
         with self._lock:
             super().put_writes(config, writes, task_id, task_path)
+            # A task that has failed or only interrupted must run again. Logging its answers would apply them twice.
             if has_failed or not has_output or task_id == internals.NO_TASK:
                 self._recorder.commit(task_id, None)
                 return
@@ -197,7 +215,10 @@ class LoggingSaver(TurnSaver):
     def _entry_of(
         self, config: RunnableConfig, record: CheckpointRecord, needs: Iterable[str | None]
     ) -> dict[str, Any] | None:
-        """None if it can't be logged, or if one of the checkpoints that it needs wasn't."""
+        """Return the log entry for a checkpoint or a task's writes, or None if they can't be logged.
+
+        That is the case if a value can't be serialized, or if a checkpoint that the entry needs was not logged.
+        """
         place, enclosing = Place.of(config), _enclosing(config)
         named = [*record.values.items(), *((write.channel, write.value) for write in record.writes)]
         if self._unlogged.intersection([*needs, *enclosing.values()]):
@@ -215,7 +236,10 @@ class LoggingSaver(TurnSaver):
         return entry
 
     def _sources(self, place: Place, checkpoint_id: str, enclosing: Mapping[str, str]) -> list[Blob]:
-        """What a value that derives from this checkpoint may contain. A replay has at least the same at that point."""
+        """Return the blobs that a log entry may refer to: files, and the values of this and enclosing checkpoints.
+
+        A replay has at least the same blobs when it reaches the entry.
+        """
         blobs = list(self.files.values())
         for namespace, record_id in [(place.namespace, checkpoint_id), *enclosing.items()]:
             if (record := self._places.get(Place(place.thread_id, namespace), {}).get(record_id)) is not None:
@@ -223,9 +247,10 @@ class LoggingSaver(TurnSaver):
         return blobs
 
     def _memories_of(self, place: Place, task_id: str) -> list[str]:
-        """The ids of the checkpoints that a task has left in subgraphs with their own memory."""
+        """Return the ids of the latest checkpoints of the task's subgraphs that have ``checkpointer=True``."""
         if (task := self._recorder.task_with(task_id)) is None:
             return []
+        # The namespace of such a subgraph has only node names, so it would not match one with task ids.
         own = "|".join([*(part.partition(":")[0] for part in place.namespace.split("|") if part), task.node, ""])
         inner = [one for one in self.places(place.thread_id) if one.has_memory and f"{one.namespace}|".startswith(own)]
         return [latest.id for latest in map(self.latest, inner) if latest is not None]
@@ -233,14 +258,15 @@ class LoggingSaver(TurnSaver):
     # -- untracked values --------------------------------------------------------------------------------------
 
     def _dropped_by(self, record: CheckpointRecord, task_id: str, task_path: str, written: set[str]) -> dict[str, Any]:
-        """What a task has returned, but LangGraph has not passed to the checkpointer.
+        """Return the values in a task's output that LangGraph has not passed to the checkpointer, by key.
 
-        LangGraph writes each key of a dictionary that is a channel, so these are untracked or no channels at all. Of an
-        input or an object it omits other keys too: those wait for the next checkpoint to tell.
+        A dictionary's omitted keys are untracked channels, or not channels at all. LangGraph also omits other keys of
+        the graph's input or of an object, so these updates are left to ``_log_undecided``.
         """
         task = self._recorder.task_with(task_id)
         if written & _WHOLE_OUTPUTS:
             return {}
+        # The task that copies the graph's input has no callbacks, so its output is known only from the checkpoint.
         if task_path.endswith(START):
             self._undecided.setdefault(record.id, []).append((task_id, record.values.get(START)))
             return {}
@@ -253,11 +279,12 @@ class LoggingSaver(TurnSaver):
         return dropped
 
     def _log_undecided(self, config: RunnableConfig, record: CheckpointRecord, changed: Iterable[str]) -> None:
-        """A channel is untracked if it has changed without a write or a value that the checkpointer has seen."""
+        """Log the previous superstep's writes to ``UntrackedValue`` channels, which the new checkpoint reveals."""
         updates = self._undecided.pop(record.parent or "", [])
         if not updates or record.parent is None:
             return
         parent = self._places[Place.of(config)][record.parent]
+        # A channel is untracked if it has changed without a write or a value that the checkpointer has seen.
         untracked = set(changed).difference(record.values, parent.values, (write.channel for write in parent.writes))
         for task_id, update in updates if untracked else ():
             given = self.loaded(update) if isinstance(update, Blob) else update
@@ -269,7 +296,7 @@ class LoggingSaver(TurnSaver):
     # -- pruning -----------------------------------------------------------------------------------------------
 
     def _prune(self, place: Place, record: CheckpointRecord) -> None:
-        """Of a new checkpoint's parent, only the history of a ``DeltaChannel`` is ever read again."""
+        """Free the values and writes of a new checkpoint's parent, except the history that ``DeltaChannel``s need."""
         records = self._places[place]
         if record.parent in records:
             deltas = self.loaded(record.metadata).get(internals.DELTA_CHANNELS, ())
@@ -282,8 +309,10 @@ class LoggingSaver(TurnSaver):
 
 
 def _with_handlers_merged(writes: list[tuple[str, str, Any]], record: CheckpointRecord) -> list[tuple[str, str, Any]]:
-    """Make the writes of each finished error handler those of its failed task, whose path starts the handler's."""
+    """Return the writes, crediting those of a finished error handler to its failed task, so that neither reruns."""
     failed = {write.path: write.task for write in record.writes if write.channel == internals.HANDLED_ERROR}
+    # A handler's path starts with its failed task's. It has finished if it has a regular write: errors and interrupts
+    # have negative positions.
     owners = {
         write.task: task_id
         for path, task_id in failed.items()
@@ -298,10 +327,12 @@ def _with_handlers_merged(writes: list[tuple[str, str, Any]], record: Checkpoint
 
 
 def _enclosing(config: RunnableConfig) -> dict[str, str]:
+    """Return the checkpoint ids of the graphs around this graph, by namespace."""
     return dict(config["configurable"].get(internals.CHECKPOINT_MAP, {}))
 
 
 def _assign_keys(record: CheckpointRecord) -> None:
+    """Give each of the record's blobs the key by which later log entries refer to it."""
     for channel, blob in record.values.items():
         blob.key = f"{record.id} {channel}"
     for write in record.writes:
@@ -314,7 +345,7 @@ def _stored_values(values: Mapping[str, Any], serde: SerializerProtocol) -> dict
 
 
 def _updates_in(output: Any) -> Iterator[Any]:
-    """The dictionaries and objects with which a node's result updates the state of its graph."""
+    """Yield the dictionaries and objects in a node's output that update the state of the node's own graph."""
     if isinstance(output, Command):
         if output.graph is None and output.update is not None:
             yield output.update

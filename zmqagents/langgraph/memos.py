@@ -1,4 +1,4 @@
-"""What an unfinished task has done, beside its writes. LangGraph runs such a task again from its start.
+"""Memos: records of what an unfinished task has already done, for when LangGraph runs it again from its start.
 
 LangGraph matches a task's answers, subgraphs and ``@task``s by their order, which concurrent code doesn't repeat. Memos
 say what each of them was for. They are logged for a retry, and are part of the state while the graph waits.
@@ -31,56 +31,57 @@ from zmqagents.langgraph.timestamps import have_aged, split_times
 Kind: TypeAlias = Literal["questions", "subgraphs", "tasks", "calls", "tools", "refusals"]
 Memo: TypeAlias = dict[str, Any]
 Occurrence: TypeAlias = Memo
-"""A value that a task has passed on. See ``occurrence_of``."""
+"""A memo that identifies one call of ``interrupt`` or of a subgraph by its value and position in its task."""
 
 REMEDY = "compute what varies in an earlier node or in a @task"
 
-ROUNDING_S = 1.0  # of a timestamp without fractions
-DRIFT_S = 120.0  # of one from another machine's clock, where the position in the task identifies a value too
+ROUNDING_S = 1.0  # the tolerance for a timestamp in whole seconds
+# The tolerance for a timestamp from another machine's clock. It applies only if the position in the task matches too.
+DRIFT_S = 120.0
 
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 
 
 class Memos:
-    """By the name of the task, and then by kind. Tasks use them in any thread."""
+    """The records of what unfinished tasks have already done, by task name and kind. Any thread may use them."""
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
         self._by_task: dict[str, dict[str, list[Memo]]] = {}
 
     def of(self, task: str, kind: Kind) -> list[Memo]:
-        """The list to read, and to add to."""
+        """Return a task's memos of one kind, as a list to which the caller may append."""
         with self.lock:
             return self._by_task.setdefault(task, {}).setdefault(kind, [])
 
     def lists(self, kind: Kind) -> list[list[Memo]]:
-        """Those of all tasks."""
+        """Return the memos of one kind, as one list for each task."""
         with self.lock:
             return [memos[kind] for memos in self._by_task.values() if kind in memos]
 
     def forget(self, task: str) -> None:
-        """A task has finished, and so have those within it."""
+        """Delete the memos of a finished task, and of the tasks nested in it."""
         with self.lock:
             for name in [name for name in self._by_task if name == task or name.startswith(f"{task}/")]:
                 del self._by_task[name]
 
     def restore(self, stored: Mapping[str, Any]) -> None:
-        """The inverse of ``stored``."""
+        """Load memos from the JSON data that ``stored`` has returned."""
         self._by_task.update(copy.deepcopy(stored))
 
     def stored(self) -> dict[str, Any]:
-        """As JSON data."""
+        """Return a copy of all memos as JSON data."""
         with self.lock:
             return copy.deepcopy({name: memos for name, memos in self._by_task.items() if any(memos.values())})
 
 
 def occurrence_of(value: Any, *, scope: str, position: int, is_alone: bool, since_s: float) -> Occurrence:
-    """Describe a question, or the input of a subgraph.
+    """Return a memo by which a later run of the task can recognize an ``interrupt`` value or a subgraph's input.
 
     Args:
-        value: Only digests of it are retained, and its timestamps.
+        value: The question or input. Only its digests and timestamps are retained.
         scope: The name of the task, or of the call of a ``ToolNode`` within it.
-        position: How many of its kind have preceded it in that scope.
+        position: The number of earlier calls of the same kind in that scope.
         is_alone: Whether it is on the scope's main path, rather than in one of several concurrent branches.
         since_s: The Unix time at which the attempt began.
     """
@@ -91,10 +92,10 @@ def occurrence_of(value: Any, *, scope: str, position: int, is_alone: bool, sinc
 
 
 def counterpart_of(new: Occurrence, unused: Sequence[Occurrence]) -> Occurrence | None:
-    """The earlier occurrence that this one repeats.
+    """Return the call from a task's earlier run that has the same value as ``new``, or None if ``unused`` has none.
 
-    That is one with an equal value. But a value with the time in it would never be matched, and its graph would never
-    finish. So one counts too whose timestamps have only advanced with the clock. The caller has to warn of that.
+    A value that contains the current time would never match, and its graph would never finish. So values also match if
+    their timestamps have only advanced with the clock. The caller has to warn of such a match.
 
     *Rejected:* the same for any question that changes in every run. A live price does, and must not be paid unseen.
     """
@@ -106,7 +107,8 @@ def counterpart_of(new: Occurrence, unused: Sequence[Occurrence]) -> Occurrence 
     for earlier in candidates:
         if earlier["timeless"] != new["timeless"]:
             continue
-        if earlier["times"] is None:  # an earlier release has asked it, and nothing says when
+        # An earlier release has asked this question without recording when, so only its position can confirm the match.
+        if earlier["times"] is None:
             is_same = earlier is predecessor
         else:
             is_same = have_aged(earlier["times"], new["times"], DRIFT_S if earlier is predecessor else ROUNDING_S)
@@ -116,9 +118,9 @@ def counterpart_of(new: Occurrence, unused: Sequence[Occurrence]) -> Occurrence 
 
 
 def predecessor_of(new: Occurrence, unused: Sequence[Occurrence], *, is_placed: bool = False) -> Occurrence | None:
-    """The latest occurrence in the same place. In concurrent branches a position identifies nothing.
+    """Return the call from a task's earlier run that had the same position as ``new``, or None.
 
-    For the exception, see ``TaskTracker.is_placed``.
+    Concurrent calls have no reliable order, so they never match, unless ``is_placed`` (see ``TaskTracker.is_placed``).
     """
     for earlier in reversed(unused):
         if (earlier["scope"], earlier["position"]) == (new["scope"], new["position"]):
@@ -127,17 +129,18 @@ def predecessor_of(new: Occurrence, unused: Sequence[Occurrence], *, is_placed: 
 
 
 def without(memos: Iterable[Memo], used: Iterable[Memo]) -> list[Memo]:
-    """By identity, since a task may ask the same question twice."""
+    """Return the memos that are not in ``used``. They are compared by identity, since a task may repeat a question."""
     used_ids = set(map(id, used))
     return [memo for memo in memos if id(memo) not in used_ids]
 
 
 def text_of(value: Any, enclosing: tuple[int, ...] = ()) -> str:
-    """The same for equal values in any process, and for a value and its deserialized copy."""
+    """Return a canonical text for hashing a value: the same in every process, and for the value's deserialized copy."""
     if id(value) in enclosing:
         return "..."
     enclosing = (*enclosing, id(value))
-    if isinstance(value, BaseMessage):  # LangGraph assigns random ids
+    # LangGraph gives messages random ids, which would differ in the task's next run.
+    if isinstance(value, BaseMessage):
         value = {name: field for name, field in vars(value).items() if name != "id"}
     elif isinstance(value, BaseModel):
         value = dict(value)

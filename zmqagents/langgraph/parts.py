@@ -1,4 +1,4 @@
-"""Turns the model calls and tool calls in a graph into parts and usage."""
+"""LangChain callbacks that stream a graph's model and tool calls as response parts, and count their tokens."""
 
 # ruff: noqa: ARG002, D102
 
@@ -26,7 +26,7 @@ from zmqagents.langgraph.tasks import Task, current_task
 
 
 class PutPart(Protocol):
-    """As ``Recorder.put``."""
+    """A function that streams a part of the response. For a token, ``model_call`` is the id of the model's run."""
 
     def __call__(self, part: TurnPart, model_call: UUID | None = None, /) -> None: ...
 
@@ -39,7 +39,10 @@ class _ModelCall:
 
 
 class PartCollector(BaseCallbackHandler):
-    """Calls ``put`` in the thread and context in which a part occurs."""
+    """Converts model tokens, tool calls and custom events into response parts, and passes them to ``put``.
+
+    It calls ``put`` in the thread and context of the event.
+    """
 
     run_inline = True
     ignore_chain = True
@@ -50,7 +53,7 @@ class PartCollector(BaseCallbackHandler):
         self._tools: dict[UUID, tuple[ToolCall, bool]] = {}
 
     def write(self, data: Any) -> None:
-        """The graph's stream writer."""
+        """Stream data as a ``CustomEvent``. Nodes get this method from ``get_stream_writer()``."""
         self._put(CustomEvent(to_json(data), _source_of(None)))
 
     def on_custom_event(self, name: str, data: Any, **kwargs: Any) -> None:
@@ -83,7 +86,10 @@ class PartCollector(BaseCallbackHandler):
             self._put(TextDelta(str(text), call.source))
 
     def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
-        """The source of a broken stream stays busy, so that a fallback's text doesn't continue it."""
+        """Forget a failed model call.
+
+        If it has streamed text, its source name stays reserved, so that a fallback model's text is not appended to it.
+        """
         call = self._models.pop(run_id, None)
         if call is not None and not call.has_streamed:
             call.busy_sources.remove(call.source)
@@ -112,16 +118,16 @@ class PartCollector(BaseCallbackHandler):
 
 
 class WrittenMessages(BaseCallbackHandler):
-    """Adds to the dialogue what nodes write to ``messages`` without a model."""
+    """Streams the agent messages that nodes write to ``messages`` directly, and that no model has streamed."""
 
     run_inline = True
 
     def __init__(self, put: PutPart) -> None:
         self._put = put
         self._inputs: dict[UUID, list[Any]] = {}
-        """The messages that each run has got. It may return them again, as a subgraph does."""
+        """The input messages of each run, by run id. They aren't new if the run returns them, as a subgraph does."""
         self._silent: set[Task] = set()
-        """Those within which a model has the tag ``nostream``."""
+        """The tasks whose messages stay hidden, because they have called a model with the tag ``nostream``."""
 
     def on_chain_start(self, serialized: Any, inputs: Any, *, run_id: UUID, **kwargs: Any) -> None:
         self._inputs[run_id] = _messages_in(inputs)
@@ -131,7 +137,11 @@ class WrittenMessages(BaseCallbackHandler):
             self._silent.update(task.and_outer())
 
     def task_returned(self, task: Task, run_id: UUID, outputs: Any) -> None:
-        """The ``TaskTracker`` calls it while the task still runs. In a subgraph, handlers have no fixed order."""
+        """Stream the new agent messages in a task's output that have not been streamed yet.
+
+        The ``TaskTracker`` calls this before it ends the task. An ``on_chain_end`` here could come too late, since
+        callback handlers have no fixed order in a subgraph.
+        """
         earlier = self._inputs.pop(run_id, [])
         if task in self._silent:
             return
@@ -144,12 +154,13 @@ class WrittenMessages(BaseCallbackHandler):
                 streamed[part.source] += part.text
         for text in filter(None, texts):
             said = unstreamed_message(text, task.source)
+            # A nested task or a model may have streamed this text already, and it must not appear twice.
             if said not in parts and not any(text in one for one in streamed.values()):
                 self._put(said)
 
 
 def _messages_in(values: Any) -> list[Any]:
-    """Those of a node's input or update, in whichever form it has them."""
+    """Return the ``messages`` of a node's input or update as a list; ``[None]`` if it has no such key."""
     if isinstance(values, Command):
         values = values.update
     given = values.get("messages") if isinstance(values, dict) else getattr(values, "messages", None)
@@ -157,12 +168,15 @@ def _messages_in(values: Any) -> list[Any]:
 
 
 def _identity_of(message: Any) -> object:
-    """Only ``add_messages`` gives each message an id."""
+    """Return a message's id, or else its object identity: only ``add_messages`` gives every message an id."""
     return getattr(message, "id", None) or id(message)
 
 
 def _speech_of(given: Any) -> str:
-    """The text of an agent's message. Supervisors pass those on as a ``HumanMessage`` with a name."""
+    """Return a message's text if an agent wrote it, or else an empty string.
+
+    A ``HumanMessage`` with a name counts, since supervisors pass on their agents' messages in that form.
+    """
     try:
         [message] = convert_to_messages([given])
     except (NotImplementedError, ValueError, TypeError, KeyError):  # the key may hold anything
@@ -171,12 +185,13 @@ def _speech_of(given: Any) -> str:
 
 
 def _source_of(metadata: Mapping[str, Any] | None) -> str:
+    """Return the label that tells clients which node a streamed part comes from."""
     task = current_task()
     return (metadata or {}).get(internals.TASK_NODE, "") if task is None else task.source
 
 
 class UsageCounter(BaseCallbackHandler):
-    """Calls ``add``, in any thread, with the tokens of each paid call of a chat model."""
+    """Reports the token usage of each uncached chat model call to ``add``, in any thread."""
 
     run_inline = True
     ignore_chain = True
@@ -192,7 +207,7 @@ class UsageCounter(BaseCallbackHandler):
                 self._add(Usage(tokens["input_tokens"], tokens["output_tokens"]))
 
     def on_llm_error(self, error: BaseException, *, response: LLMResult | None = None, **kwargs: Any) -> None:
-        """A broken stream may have reported tokens."""
+        """Count the tokens that a failed model call has reported, and add advice on streaming if the error needs it."""
         hint_at_stream(error, "create the model with streaming=True")
         if response is not None:
             self.on_llm_end(response)

@@ -1,4 +1,4 @@
-"""Gives each call of ``interrupt`` the answer to the value that it passes, and to no other.
+"""Matches answers to ``interrupt`` calls by the question's value, so that no answer goes to a different question.
 
 LangGraph keeps a list of answers for each task, and hands them out in the order of the calls. That list is still
 maintained, for hosts of earlier releases, but it is read only for a question that one of them has asked.
@@ -34,7 +34,7 @@ MAX_CONCURRENT_MISSES = 5
 
 
 class Questions:
-    """For one attempt at a turn."""
+    """Matches a person's answers to the graph's ``interrupt`` calls, during one attempt at a turn."""
 
     def __init__(self, saver: TurnSaver, recorder: Recorder, refusals: Refusals, *, bind_answers: bool) -> None:
         self.bind_answers = bind_answers
@@ -50,10 +50,10 @@ class Questions:
         """The questions that this turn answers."""
         self._taken: list[Memo] = []
         self._changed_scope: str | None = None
-        """Names a task that has passed another value in the place of an answered one."""
+        """The name of a task that has asked a different question in place of an answered one, if any."""
 
     def take_answers(self, answers: Mapping[str, Any]) -> None:
-        """The turn begins. Of concurrent questions in one task, LangGraph has shown only one: the others ask again."""
+        """Attach the turn's answers, given by interrupt id, to the recorded questions, and drop the unanswered ones."""
         self.has_answers = True
         self._shown = {interrupt.id: interrupt.value for _, interrupt in self._saver.interrupts()} if answers else {}
         for questions in self._memos.lists("questions"):
@@ -61,10 +61,14 @@ class Questions:
                 if "answer" not in question and question["id"] in answers:
                     question["answer"] = answers[question["id"]]
                     self._newest.append(question)
+            # LangGraph shows only one of a task's concurrent questions. The others will be asked again.
             questions[:] = [question for question in questions if "answer" in question]
 
     def count_misses(self, turn: TurnContext) -> int:
-        """After the run, return how many turns in a row have missed an answer. Raises QuestionChangedError."""
+        """Return the number of consecutive turns in which a task has asked again instead of using its answer.
+
+        Call this after the run. Raises QuestionChangedError when the number reaches its limit.
+        """
         # A task that has finished without asking has no memos left.
         unfinished = [one for questions in self._memos.lists("questions") for one in questions]
         missed = [one for one in without(self._newest, self._taken) if one in unfinished]
@@ -90,9 +94,9 @@ class Questions:
     def configurable_for(
         self, task: Task, value: Any, given: Mapping[str, Any], *, is_alone: bool, is_placed: bool
     ) -> dict[str, Any]:
-        """The "configurable" with which this call of ``interrupt`` returns its answer, or else asks.
+        """Return the ``configurable`` that makes an ``interrupt`` call return the answer to ``value``, or else ask.
 
-        The flags are those of the ``TaskTracker``.
+        ``given`` is the original. The flags are the results of the ``TaskTracker`` methods with the same names.
         """
         with self._memos.lock:
             questions, used = self._memos.of(task.owner.name, "questions"), task.owner.used_answers
@@ -128,6 +132,7 @@ class Questions:
         return {**given, internals.SCRATCHPAD: scratchpad, internals.NAMESPACE: namespace, internals.SEND: send}
 
     def _answered(self, task: Task, new: Memo, unused: list[Memo], *, is_placed: bool) -> Memo | None:
+        """Return the answered question that ``new`` repeats, or None if it has to be asked. Warn if it has changed."""
         predecessor = predecessor_of(new, unused, is_placed=is_placed)
         # Without a digest, an earlier release has asked it, and has not kept its value.
         if predecessor is not None and (predecessor["digest"] is None or not self.bind_answers):
@@ -149,7 +154,10 @@ class Questions:
         return found
 
     def _inherited(self, task: Task, given: Mapping[str, Any], *, is_sequential: bool) -> list[Memo]:
-        """The questions that an earlier release has asked. Only the value of the last one is known."""
+        """Build memos for the answered questions of an earlier release, which recorded none.
+
+        Only the last question's value is known.
+        """
         answers, namespace = given[internals.SCRATCHPAD].resume, given[internals.NAMESPACE]
         inherited = []
         for position, answer in enumerate(answers):
@@ -158,9 +166,11 @@ class Questions:
             value = shown[0] if shown else None
             question = occurrence_of(value, scope=task.name, position=position, is_alone=True, since_s=self._since_s)
             question["times"] = None
+            # An answer with neither a known value nor a reliable position is dropped, or it could go to the wrong
+            # question.
             if is_sequential and shown:
                 inherited.append(question | {"answer": answer})
-            elif is_sequential:  # its position has to do
+            elif is_sequential:  # the value is unknown, so match by position alone
                 inherited.append(question | {"answer": answer, "digest": None})
             elif shown:  # any branch may have asked it
                 inherited.append(question | {"answer": answer, "scope": None})

@@ -1,4 +1,4 @@
-"""Connects a running graph to its turn: the steps of its tasks, its parts, and the log of its checkpointer.
+"""Records a running graph in its turn: opens a durable step for each task, streams its output, and logs its progress.
 
 A task's step holds no result, and is never replayed: LangGraph skips a task whose writes are in the log. The step runs
 beside the task, so that the job is neither paused nor handed over meanwhile, and its end persists the log.
@@ -39,12 +39,12 @@ MAX_THREAD_WAIT_S = 1.0  # for the event loop, which may itself be waiting for t
 class _OpenStep:
     has_begun: asyncio.Event
     is_logged: asyncio.Future[bool]
-    """Resolved when the task has ended."""
+    """A future that resolves when the task ends, to whether its result was logged."""
     holder: asyncio.Task[None]
 
 
 class Recorder:
-    """For one attempt at a turn."""
+    """Records a graph's tasks as durable steps and log entries, and streams their output, for one attempt at a turn."""
 
     def __init__(self, turn: TurnContext) -> None:
         self._turn = turn
@@ -52,12 +52,12 @@ class Recorder:
         self._queue: asyncio.Queue[Callable[[], Awaitable[None] | None]] = asyncio.Queue()
         self._runner: asyncio.Task[Any] | None = None
         self._has_ended: asyncio.Future[None] = self._loop.create_future()
-        """A graph that a node has started in the background may go on."""
+        """A future that resolves when the hosted graph's run ends. Graphs started in the background may outlive it."""
         self._error: BaseException | None = None
         self._namespaces: set[str] = set()
-        """Those of the graphs whose tasks the checkpointer records."""
+        """The checkpoint namespaces of the graphs whose tasks are recorded."""
         self._tasks: dict[str, Task] = {}
-        """The recorded ones that have not been committed, by id."""
+        """The recorded tasks that have started and are not yet committed, by id."""
         self._steps: dict[Task, _OpenStep] = {}
         self._ending: set[asyncio.Task[None]] = set()
         self._earlier_parts: dict[tuple[str, str | None], list[TurnPart]] = {}
@@ -65,16 +65,16 @@ class Recorder:
         self._is_log_full = False
         self._is_loop_blocked = False
         self._earlier_tools: Counter[tuple[str, str]] = Counter()
-        """Those that had finished within unfinished tasks before this attempt, by scope and digest."""
+        """The number of tool calls that unfinished tasks had completed before this attempt, by task name and digest."""
         self.memos = Memos()
         self.context: ContextLog | None = None
-        """None if the run has no context."""
+        """The tracker of changes to ``runtime.context``; None if the run has no context."""
         self.finished_tools: dict[str, dict[str, tuple[ToolCall, ToolResult]]] = {}
         """The tool calls that have finished within unfinished tasks, by the task's name and then by their id."""
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Surrounds the graph's run."""
+        """Process queued actions while the graph runs in the block, and end all open steps on exit."""
         self._runner = asyncio.current_task()
         worker = create_task(self._work())
         try:
@@ -99,6 +99,7 @@ class Recorder:
     # -- the queue ---------------------------------------------------------------------------------------------
 
     def _submit(self, action: Callable[[], Awaitable[None] | None]) -> None:
+        """Queue an action to run on the event loop, after all earlier ones. Safe to call from any thread."""
         # Both keep the order, but waking the loop would cost each token a system call.
         schedule = self._loop.call_soon if self.is_on_loop() else self._loop.call_soon_threadsafe
         with suppress(RuntimeError):  # a sync node has outlived its turn and the event loop
@@ -116,19 +117,25 @@ class Recorder:
                 self._abort(error)
 
     def _abort(self, error: BaseException) -> None:
-        """End the run from outside, since a node could catch the error, or be retried for it."""
+        """Cancel the graph's run, and make it raise ``error``.
+
+        If it were raised in a node, the node could catch it or be retried.
+        """
         if self._error is None and self._runner is not None and not self._turn.token.is_cancelled():
             self._error = error
             self._runner.cancel()
 
     async def _settled(self) -> None:
-        """Wait for all that has been submitted."""
+        """Wait until all actions queued so far have run."""
         reached = asyncio.Event()
         self._submit(reached.set)
         await reached.wait()
 
     async def wait_until_ready(self, task: Task) -> None:
-        """Wait until the earlier tasks are persisted, and the step of this one has begun; or else the run's end."""
+        """Wait until a task may run: finished tasks are persisted, and its durable step has begun.
+
+        This also returns if the graph's run ends.
+        """
         ready = create_task(self._until_ready(task))
         try:
             await asyncio.wait([ready, self._has_ended], return_when=asyncio.FIRST_COMPLETED)
@@ -144,6 +151,7 @@ class Recorder:
             await self._steps[task].has_begun.wait()
 
     def _block_until_ready(self, task: Task) -> None:
+        """Block a worker thread until its task may run, unless the event loop is itself blocked."""
         for other in list(self._tasks.values()):
             if other.outer is task.outer and other.run_id is None and other.superstep < task.superstep:
                 other.is_committed.wait(MAX_THREAD_WAIT_S)  # by another thread of the subgraph
@@ -157,23 +165,27 @@ class Recorder:
             concurrent.futures.wait([ready], MAX_THREAD_WAIT_S)
 
     def note_blocked_loop(self) -> None:
-        """A node runs a sync graph without leaving the event loop: its threads must not wait for the loop."""
+        """Note that a sync call is blocking the event loop, so that its threads don't deadlock waiting for the loop."""
         self._is_loop_blocked = True
         self._submit(partial(setattr, self, "_is_loop_blocked", False))
 
     def is_on_loop(self) -> bool:
-        """Whether the caller runs in the turn's event loop."""
+        """Return whether the caller runs in the turn's event loop."""
         return _running_loop() is self._loop
 
     # -- steps -------------------------------------------------------------------------------------------------
 
     def graph_started(self, namespace: str) -> None:
-        """The checkpointer records the tasks of this graph."""
+        """Start recording the tasks of the graph in this namespace, and replay its output from earlier attempts."""
         self._namespaces.add(namespace)
         self._replay_parts(namespace)
 
     def task_started(self, task: Task) -> None:
-        """See ``TaskListener``."""
+        """Open a durable step for a task that is about to run, or report that the task can't be recorded.
+
+        In a worker thread, this blocks until the task may run. Raises CancelledError if the turn is cancelled.
+        """
+        # A graph that a node has started in the background may outlive the turn, and is no longer recorded.
         if self._has_ended.done() and not self._turn.token.is_cancelled():
             return
         if task.outer is not None and not self._is_recorded(task):
@@ -188,7 +200,8 @@ class Recorder:
         self._replay_parts(None)
         if _running_loop() is None and not self._is_loop_blocked and not self._has_ended.done():
             self._block_until_ready(task)
-        if self._turn.token.is_cancelled():  # nothing else stops a sync subgraph, whose nodes a retry would repeat
+        # Cancellation doesn't reach a sync subgraph's thread, which would go on to run nodes that a retry repeats.
+        if self._turn.token.is_cancelled():
             raise asyncio.CancelledError
 
     def _is_recorded(self, task: Task) -> bool:
@@ -197,11 +210,14 @@ class Recorder:
         return task.namespace in self._namespaces and not task.is_foreign
 
     def task_with(self, task_id: str) -> Task | None:
-        """None if it has had no callbacks, as when it only copies the graph's input."""
+        """Return the recorded, uncommitted task with this id, or None.
+
+        A task without callbacks, such as the one that copies the graph's input, is never found.
+        """
         return self._tasks.get(task_id)
 
     def uncommitted_tasks(self) -> list[Task]:
-        """Those of all recorded graphs."""
+        """Return the recorded tasks that have started and are not yet committed, including those of subgraphs."""
         return list(self._tasks.values())
 
     @property
@@ -210,7 +226,11 @@ class Recorder:
         return self._has_ended.done()
 
     def commit(self, task_id: str, entry: dict[str, Any] | None, memo: Memo | None = None) -> None:
-        """A task has ended. ``entry`` has its writes, unless it must run again. ``memo`` is that of a call."""
+        """Log a task's result, and end its durable step.
+
+        ``entry`` is the log entry with its writes, or None if the task must run again. ``memo`` is the record of its
+        output, if the task is a ``ToolNode`` call.
+        """
         task = self._tasks.pop(task_id, None)
         changes = {}
         if task is not None and self.context is not None:
@@ -224,13 +244,18 @@ class Recorder:
                 self._warn_of_unread_refusal(task)
                 self.finished_tools.pop(task.name, None)
                 self.memos.forget(task.name)
+            # ``tool_finished`` has left its memo for this step to persist, which the step won't do if the task isn't
+            # logged.
             if task.is_one_call:
                 self._submit(partial(self._persist_unlogged_tools, task, is_logged=entry is not None))
             self._submit(partial(self._end_step, task, is_logged=entry is not None))
             task.is_committed.set()
 
     def _warn_of_unread_refusal(self, task: Task) -> None:
-        """The task has finished. A later question in the same place has superseded an earlier one."""
+        """Warn if a task has finished without reading an answer of False to one of its questions.
+
+        Only the latest question at each position counts.
+        """
         with self.memos.lock:
             own = [one for one in self.memos.of(task.owner.name, "questions") if one["scope"] == task.name]
             latest = {one["position"]: one for one in own}
@@ -239,13 +264,19 @@ class Recorder:
             self._submit(partial(warn_of_unread_refusal, task.name))
 
     def commit_call(self, call: Task, memo: Memo | None) -> None:
-        """A call of a ``ToolNode`` has ended. The memo has its output, unless it must run again."""
+        """Log a ``ToolNode`` call's result and end its step.
+
+        ``memo`` has the output, or is None if it must run again.
+        """
         if memo is not None:
             self.memos.of(call.owner.name, "calls").append(memo)
         self.commit(call.id, None if memo is None else {"memo": [call.owner.name, "calls", memo]}, memo)
 
     def skip_call(self, call: Task, memo: Memo) -> None:
-        """It has finished in an earlier run. A retry gets its changes of the context back, but an answer doesn't."""
+        """Warn if skipping an already finished tool call loses the changes that it made to ``runtime.context``.
+
+        A retry restores those changes, but the new turn that an answer starts does not.
+        """
         if "changed" in memo and not (self.context is not None and call.name in self.context.replayed):
             self.warn(
                 f"{call.name!r} is not repeated, so the answer's context may lack its change of {memo['changed']}:"
@@ -253,12 +284,16 @@ class Recorder:
             )
 
     def run_ended(self, run_id: UUID) -> None:
-        """A graph ends without the writes of a task that hands over to its parent, or that is cancelled."""
+        """End the steps of the tasks that a finished graph has left uncommitted.
+
+        LangGraph saves no writes for a task that is cancelled, or that hands over to the parent graph.
+        """
         for task in list(self._tasks.values()):
             if task.caller_run_id == run_id and task.namespace is not None:
                 self.commit(task.id, None)
 
     def _begin_step(self, task: Task) -> None:
+        """Start a durable step in the background, which stays open until the task ends."""
         has_begun, is_logged = asyncio.Event(), self._loop.create_future()
 
         async def wait_for_task() -> None:
@@ -295,7 +330,7 @@ class Recorder:
     # -- the log -----------------------------------------------------------------------------------------------
 
     def log(self, entry: dict[str, Any]) -> None:
-        """Add an entry, which the end of the next step persists."""
+        """Append an entry to the turn's log. It is persisted when the next durable step ends."""
         self._submit(partial(self._log, entry))
 
     def _log(self, entry: dict[str, Any]) -> None:
@@ -308,7 +343,7 @@ class Recorder:
             self.report("the nodes after one with large writes", str(error))
 
     def restore(self, entries: Iterable[Mapping[str, Any]]) -> None:
-        """Take the entries of earlier attempts that are in force."""
+        """Rebuild the memos, finished tool calls and streamed output from the log entries of earlier attempts."""
         for entry in entries:
             if "memo" in entry:
                 owner, kind, memo = entry["memo"]
@@ -320,7 +355,8 @@ class Recorder:
             elif "task" in entry:
                 self.finished_tools.pop(entry["task"], None)
                 self.memos.forget(entry["task"])
-                if entry["turn"] == self._turn.log_id:  # else a turn that has called ask() has streamed them
+                # The log may include an earlier turn that ended in ask(). Its parts must not be streamed a second time.
+                if entry["turn"] == self._turn.log_id:
                     parts = self._earlier_parts.setdefault((entry["outer"], entry["graph"]), [])
                     parts += map(_part_of, entry["parts"])
         tools = (memo for memos in self.memos.lists("tools") for memo in memos)
@@ -332,16 +368,16 @@ class Recorder:
         )
 
     def add_memo(self, owner: str, kind: Kind, memo: Memo) -> None:
-        """Remember something for the next run of the task with this name, in a retry or after an answer."""
+        """Store and log a memo for the next run of the task named ``owner``, in a retry or after an answer."""
         self.memos.of(owner, kind).append(memo)
         self.log({"memo": [owner, kind, memo]})
 
     def warn(self, text: str) -> None:
-        """Give the turn a warning."""
+        """Attach a warning to the job that runs the turn, or log it if there is none. Safe to call from any thread."""
         self._submit(partial(warn_of_tool_change, text))
 
     def tool_started(self, task: Task, tool: str, digest: str) -> None:
-        """See ``TaskListener``."""
+        """Warn if a starting tool call had already finished in an earlier run of its task."""
         if self._earlier_tools[task.name, digest] > 0:
             self._earlier_tools[task.name, digest] -= 1
             self.warn(
@@ -350,7 +386,7 @@ class Recorder:
             )
 
     def tool_finished(self, task: Task, tool: str, digest: str) -> None:
-        """See ``TaskListener``."""
+        """Record that a tool call has finished, so that a later run of its task can warn if it repeats the call."""
         task.last_tool = f"{tool} {digest[:8]}"
         self.add_memo(task.owner.name, "tools", {"scope": task.name, "digest": digest})
         is_about_to_commit = task.is_one_call and task.id in self._tasks
@@ -358,30 +394,34 @@ class Recorder:
             self._submit(partial(self._persist, task, task.last_tool))
 
     def _persist_unlogged_tools(self, task: Task, *, is_logged: bool) -> Awaitable[None] | None:
-        """The step of a task that is not logged persists nothing."""
+        """Persist the record of a task's finished tools, if the task's own step won't because it was not logged.
+
+        Returns the work to await, or None if there is none.
+        """
         is_persisted = is_logged and not self._is_log_full
         if is_persisted or task.last_tool is None or not self._turn.may_be_continued:
             return None
         return self._persist(task, task.last_tool)
 
     async def _persist(self, task: Task, name: str) -> None:
-        """Take a step that only persists the log."""
+        """Persist the turn's log now, by running an empty durable step."""
         await _within(f"{task.name}/", self._step, name, partial(asyncio.sleep, 0))
 
     def report(self, what: str, why: str) -> None:
-        """Say that something will be repeated if this attempt fails."""
+        """Report once that the work named by ``what`` can't be recorded, so that a retry would repeat it."""
         if self._turn.may_be_continued and what not in self._reported:
             self._reported.add(what)
             self._submit(partial(_within, current_prefix() or "graph/", self._turn.unrecorded, what, why))
 
     def calls_overlap(self, task: Task) -> None:
-        """See ``TaskListener``. A turn that is stopped must not forget the tools that have finished."""
+        """Report that a retry may repeat calls of a task that makes several, and log its finished tool calls."""
         if task.id not in self._tasks:
             return
         self.report(f"the finished calls of {task.node!r}", "LangGraph persists a node or a task only as a whole")
         parts = task.parts.joined()
         calls = {part.id: part for part in parts if isinstance(part, ToolCall) and part.source == task.source}
         known = self.finished_tools.setdefault(task.name, {})
+        # If the user stops the turn before this task ends, the history must still show the tools that have run.
         for result in parts:
             if isinstance(result, ToolResult) and result.id in calls and result.id not in known:
                 known[result.id] = calls[result.id], result
@@ -391,17 +431,24 @@ class Recorder:
     # -- parts -------------------------------------------------------------------------------------------------
 
     def put(self, part: TurnPart, model_call: UUID | None = None) -> None:
-        """Stream a part of the running task. A token comes with the id of its model call."""
+        """Stream a part of the response, and record it in the running tasks.
+
+        ``model_call`` is the run id for a token.
+        """
         for task in running_tasks():
             task.parts.add(part, model_call)
         self._submit(partial(self._turn.emit, part))
 
     def _replay_parts(self, namespace: str | None) -> None:
-        """Stream the parts of the finished tasks of a graph that starts, or else those of the caller's ``@task``s."""
+        """Stream again the output of the tasks that finished in earlier attempts.
+
+        ``namespace`` selects the tasks of a graph; None selects the ``@task``s and tool calls of the current task.
+        """
         for part in self._earlier_parts.pop((_name_of(current_task()), namespace), ()):
             self.put(part)
 
     def _description_of(self, task: Task) -> dict[str, Any]:
+        """Return the log fields that describe a finished task, and clear its recorded parts."""
         parts = [_stored_part(part) for part in task.parts.joined()]
         task.parts = TaskParts()
         where = {"task": task.name, "node": task.node, "outer": _name_of(task.outer), "graph": task.namespace}
@@ -409,7 +456,10 @@ class Recorder:
 
 
 class TaskGate(AsyncCallbackHandler):
-    """Makes each task in the turn's event loop wait until it may run. It follows the ``TaskTracker``."""
+    """A callback handler that delays each async task until the finished tasks are persisted and its step has begun.
+
+    It must come after the ``TaskTracker`` in the list of handlers.
+    """
 
     run_inline = True
 
@@ -418,13 +468,16 @@ class TaskGate(AsyncCallbackHandler):
 
     @property
     def ignore_chain(self) -> bool:
-        """Elsewhere LangChain would start an event loop for each callback."""
+        """Whether to skip chain callbacks: True off the turn's event loop, where LangChain would start one for each."""
         return not self._recorder.is_on_loop()
 
     ignore_agent = ignore_chat_model = ignore_custom_event = ignore_llm = ignore_retriever = ignore_retry = True
 
     async def on_chain_start(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:  # noqa: ARG002
-        """For a sync graph that blocks the event loop, LangChain runs this in another."""
+        """Wait until the starting task may run.
+
+        If a sync graph is blocking the turn's event loop, LangChain calls this in another loop, and it must not wait.
+        """
         task = current_task()
         if task is None or task.run_id != run_id:
             return
@@ -435,7 +488,10 @@ class TaskGate(AsyncCallbackHandler):
 
 
 async def _within(prefix: str, function: Callable[..., Awaitable[None]], *arguments: Any) -> None:
-    """Take a step as a part of a running one. A stopping worker would hold back any other, and wait for that one."""
+    """Call ``function`` so that its durable steps are nested in the running step that ``prefix`` names.
+
+    A stopping worker holds back new top-level steps while it waits for the running ones, which would deadlock.
+    """
     with setting(step_prefix, lambda: prefix):
         await function(*arguments)
 

@@ -21,14 +21,20 @@ _GRAPH = ""  # in place of a task's name: these memos outlast the node that has 
 
 
 class Refusals:
-    """For one attempt at a turn. A call's latest memo has a ``reason`` if it is refused."""
+    """Tracks the tool calls that a reviewer has rejected or edited, and blocks them, during one attempt at a turn.
+
+    A call is blocked if its latest memo has a ``reason``.
+    """
 
     def __init__(self, memos: Memos, recorder: Recorder) -> None:
         self._memos = memos
         self._recorder = recorder
 
     def take_answers(self, interrupts: Iterable[Interrupt], answers: Mapping[str, Any]) -> None:
-        """Precedes the replay of the turn's log, whose memos are later ones."""
+        """Record the tool calls that the turn's answers reject or edit.
+
+        Call this before replaying the turn's log, whose memos are newer.
+        """
         for interrupt in interrupts:
             calls, decisions = _calls_in(interrupt.value), _decisions_in(answers.get(interrupt.id))
             for call, decision in zip(calls, decisions, strict=False):  # the middleware reports a wrong count
@@ -36,13 +42,13 @@ class Refusals:
                     self._memos.of(_GRAPH, "refusals").append({"digest": _digest_of(call), "reason": reason})
 
     def answered(self, value: Any) -> None:
-        """A call of ``interrupt`` with this value returns its answer, which the caller now enforces."""
+        """Unblock the tool calls in an ``interrupt`` value whose answer the middleware now enforces itself."""
         for call in _calls_in(value):
             if self._refusal_of(call) is not None:
                 self._recorder.add_memo(_GRAPH, "refusals", {"digest": _digest_of(call)})
 
     def result_of(self, call: Mapping[str, Any]) -> ToolMessage | None:
-        """What the model gets for a call that is about to run; None if it may."""
+        """Return the error message that the model gets for a rejected tool call; None if the call may run."""
         if (refusal := self._refusal_of(call)) is None:
             return None
         self._recorder.warn(f"a rejected or edited call of {call['name']!r} is no longer reviewed, and has not run")
@@ -59,7 +65,7 @@ class Refusals:
 
 
 def _calls_in(value: Any) -> list[Mapping[str, Any]]:
-    """Those that the middleware asks about with this value, which may also be any other question."""
+    """Return the tool calls that an ``interrupt`` value asks a person to review; empty for any other question."""
     if not isinstance(value, Mapping):
         return []
     calls = [value] if value.get("type") == "tool_approval" else value.get("action_requests")
@@ -69,13 +75,13 @@ def _calls_in(value: Any) -> list[Mapping[str, Any]]:
 
 
 def _decisions_in(answer: Any) -> list[Any]:
-    """There is one for each call, or just one if the middleware asks per call."""
+    """Return the reviewer's decisions in an answer, one for each reviewed tool call."""
     decisions = answer.get("decisions") if isinstance(answer, Mapping) else None
     return decisions if isinstance(decisions, list) else [answer]
 
 
 def _why_refused(call: Mapping[str, Any], decision: Any) -> str | None:
-    """A text for the model, which may be empty. None if the decision lets the call run as it is."""
+    """Return the reason to give the model for a rejected or edited call, possibly empty; None if it may run."""
     kind = decision.get("type") if isinstance(decision, Mapping) else None
     if kind in ("reject", "respond"):
         return str(decision.get("message") or "")

@@ -19,7 +19,7 @@ BREAKPOINT = "breakpoint"  # the id of the request at interrupt_before or interr
 
 
 def requests_of(waiting: StateSnapshot, *, reviews_as_approvals: bool) -> list[InputRequest]:
-    """What an interrupted graph waits for."""
+    """Return the questions and approval requests that an interrupted graph is waiting on."""
     requests: list[InputRequest] = []
     for interrupt in waiting.interrupts:
         reviews = list(_reviews_in(interrupt)) if reviews_as_approvals else []
@@ -40,6 +40,7 @@ def _request_of(interrupt: Interrupt) -> InputRequest:
 
 
 def _breakpoint_before(nodes: Sequence[str], values: Any) -> InputRequest:
+    """Return the request for approval to continue with these nodes, showing any pending tool calls."""
     messages = values.get("messages", ()) if isinstance(values, dict) else ()
     calls = [call for last in messages[-1:] for call in getattr(last, "tool_calls", ())]
     arguments = {"tool_calls": [{"name": call["name"], "args": to_json(call["args"])} for call in calls]}
@@ -48,6 +49,7 @@ def _breakpoint_before(nodes: Sequence[str], values: Any) -> InputRequest:
 
 
 def _reviews_in(interrupt: Interrupt) -> Iterator[InputRequest]:
+    """Yield an approval request for each tool call that ``HumanInTheLoopMiddleware`` asks about in an interrupt."""
     value = interrupt.value
     if _is_review(value):
         for index, action in enumerate(value["action_requests"]):
@@ -59,7 +61,7 @@ def _reviews_in(interrupt: Interrupt) -> Iterator[InputRequest]:
 
 
 def _is_review(value: Any) -> bool:
-    """Whether it is a request of LangChain's ``HumanInTheLoopMiddleware`` that yes and no can answer."""
+    """Return whether a value is a ``HumanInTheLoopMiddleware`` request in which each call allows approve and reject."""
     if not isinstance(value, dict) or not value.get("action_requests"):
         return False
     reviews: Sequence[Any] = value.get("review_configs", ())
@@ -67,11 +69,15 @@ def _is_review(value: Any) -> bool:
 
 
 def resumption_of(given: TurnInput, waiting: StateSnapshot) -> Command[Any] | None:
-    """The graph's input for the answers. Raises InvalidAnswerError."""
+    """Return the ``Command`` that resumes the graph with the turn's answers; None to continue from a breakpoint.
+
+    Raises InvalidAnswerError if an answer doesn't fit what the graph is waiting on.
+    """
     answers: Mapping[str, Any] = given.answers or {}
     interrupts = {interrupt.id: interrupt for interrupt in waiting.interrupts}
     known = {*interrupts, BREAKPOINT} if waiting.next else set(interrupts)
     resume: dict[str, Any] = {}
+    # The middleware matches decisions to calls by order. A plain sort would put index 10 before index 2.
     for request_id in sorted(answers, key=lambda request_id: (len(request_id), request_id)):
         interrupt_id, _, index = request_id.partition(" ")
         decision = given.decisions.get(request_id, Decision())
@@ -91,7 +97,7 @@ def resumption_of(given: TurnInput, waiting: StateSnapshot) -> Command[Any] | No
 
 
 def _review_of(request: Mapping[str, Any], index: str, decision: Decision, *, is_approved: bool) -> dict[str, Any]:
-    """The middleware's form of a decision."""
+    """Convert a person's decision on one tool call into the format of ``HumanInTheLoopMiddleware``."""
     if not is_approved:
         return {"type": "reject", "message": decision.reason} if decision.reason else {"type": "reject"}
     if decision.arguments is None:

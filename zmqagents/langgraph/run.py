@@ -1,4 +1,4 @@
-"""One attempt's run of a graph: its checkpointer, its callbacks, and what it has from earlier attempts.
+"""Sets up a graph's run for one attempt at a turn: its checkpointer, its callbacks, and earlier attempts' progress.
 
 A retry doesn't replay the graph. The checkpointer's log brings back its last checkpoint with the writes of the finished
 tasks, and LangGraph resumes from there as it would from a database, with all its subgraphs and ``@task``s.
@@ -51,7 +51,7 @@ register_configure_hook(_counter, inheritable=True)
 
 
 class GraphRun:
-    """Starts at the conversation's state."""
+    """The checkpointer and callbacks for one attempt at a turn, initialized from the conversation's state."""
 
     def __init__(
         self, turn: TurnContext, serde: SerializerProtocol | None, log: Sequence[Entry] | None, *, bind_answers: bool
@@ -60,7 +60,7 @@ class GraphRun:
         self.root = Place(turn.identity.conversation, "")
         self.config: RunnableConfig = {"configurable": {"thread_id": self.root.thread_id}}
         self.is_legacy = log is None
-        """Whether release 0.3.0 has begun the turn, or may continue it."""
+        """Whether the turn is recorded in the 0.3.0 format, because a host of that release began or may continue it."""
         self._log = log or ()
         self._recorder = Recorder(turn)
         self.saver = TurnSaver(serde=serde) if self.is_legacy else LoggingSaver(self._recorder, serde=serde)
@@ -76,11 +76,11 @@ class GraphRun:
     async def restored(
         cls, turn: TurnContext, serde: SerializerProtocol | None, *, bind_answers: bool = True
     ) -> GraphRun:
-        """With the turn's log, which ``catch_up`` applies."""
+        """Create a run from the conversation's state, and read the turn's log for ``catch_up`` to apply."""
         return cls(turn, serde, await turn.read_log(), bind_answers=bind_answers)
 
     def catch_up(self) -> None:
-        """Go on to where the earlier attempts have ended."""
+        """Apply the turn's log, so that the graph resumes where earlier attempts ended."""
         if isinstance(self.saver, LoggingSaver):
             entries = in_force(self._log, self.turn.state or {})
             self.saver.replay(entries)
@@ -92,12 +92,16 @@ class GraphRun:
         return self._was_replayed(self.root)
 
     def check_nodes(self, root: Graph) -> None:
-        """Raises RuntimeError if a deploy has removed a node that is due. LangGraph would end the run without it."""
+        """Raise RuntimeError if a retry would resume at a node that a deploy has removed.
+
+        LangGraph would silently end the run without that node.
+        """
         for place in self.saver.places(self.root.thread_id):
             graph, latest = _graph_at(root, place.namespace), self.saver.latest(place)
             if graph is None or latest is None or not self._was_replayed(place):
                 continue
             for channel, blob in [*latest.values.items(), *((one.channel, one.value) for one in latest.writes)]:
+                # A node is due through an edge's channel or a ``Send``, either of which may still be a pending write.
                 due = [channel.removeprefix(internals.EDGE)] if channel.startswith(internals.EDGE) else []
                 if channel == internals.TASKS:
                     sends = self.saver.loaded(blob)
@@ -113,12 +117,15 @@ class GraphRun:
 
     @property
     def durability(self) -> Literal["async", "exit"]:
-        """With ``"sync"``, LangGraph fails in a subgraph without a checkpointer. The ``TaskGate`` waits instead."""
+        """The ``durability`` argument for LangGraph, which says when it saves checkpoints.
+
+        It is never ``"sync"``, which fails in a subgraph without a checkpointer. The ``TaskGate`` waits instead.
+        """
         return "exit" if self.is_legacy else "async"
 
     @asynccontextmanager
     async def recording(self, graph: Graph, context: Any) -> AsyncIterator[RunnableConfig]:
-        """Surrounds the graph's run, and yields its config."""
+        """Record and stream the graph that runs within the block, and yield the config to run it with."""
         leave_tasks()
         written = WrittenMessages(self._recorder.put) if shows_dialogue() else None
         returned = None if written is None else written.task_returned
@@ -156,7 +163,8 @@ class GraphRun:
             try:
                 with setting(step_prefix, current_prefix):
                     async with self._recorder.running():
-                        # A tool's result is a part before it is logged.
+                        # These follow the collector, since a tool's result must be among the task's parts before it is
+                        # logged.
                         handlers += [Settler(tracker, self._recorder), tracker, TaskGate(self._recorder)]
                         yield {"configurable": configurable, "callbacks": handlers}
             except Exception as error:
@@ -184,7 +192,7 @@ class GraphRun:
         )
 
     async def _void_invalid_answers(self, error: Exception) -> None:
-        """Otherwise every retry would fail on the same answer."""
+        """Make a retry rerun the tasks whose model output caused ``error``, or it would fail on the same output."""
         entries = in_force(await self.turn.read_log() or (), self.turn.state or {})
         if tasks := invalid_answers(entries, self.turn.log_id, error):
             self.turn.log({"void": [task["task_id"] for task in tasks]})
@@ -193,24 +201,24 @@ class GraphRun:
 
     @property
     def has_read_input(self) -> bool:
-        """Whether a message's values are in the latest checkpoint, or in its pending writes."""
+        """Whether the turn's input has reached the graph's state, in the latest checkpoint or its pending writes."""
         latest = self.saver.latest(self.root)
         if latest is None or (self._first is not None and latest.id == self._first.id):
             return False
         return START not in latest.values or any(write.position >= 0 for write in latest.writes)
 
     def has_pending_write(self, channel: str) -> bool:
-        """Whether a task has written to a channel beside one that has interrupted."""
+        """Return whether the channel has a write that is not yet applied, as when a parallel task has interrupted."""
         latest = self.saver.latest(self.root)
         return latest is not None and any(write.channel == channel for write in latest.writes)
 
     def finished_tools(self) -> list[tuple[ToolCall, ToolResult]]:
-        """Those that have finished within unfinished tasks."""
+        """Return the tool calls that have finished within unfinished tasks, each with its result."""
         others = [one for by_id in self._recorder.finished_tools.values() for one in by_id.values()]
         return [*others, *finished_calls(self.saver)]
 
     def state(self, *, is_waiting: bool) -> dict[str, Any]:
-        """The conversation's next state. A graph that waits for answers also needs its running subgraphs.
+        """Return the conversation's state after this run. If ``is_waiting``, it includes the interrupted subgraphs.
 
         Raises QuestionChangedError if the graph would keep asking.
         """
@@ -224,7 +232,7 @@ class GraphRun:
 
 
 def _graph_at(root: Graph, namespace: str) -> Graph | None:
-    """None unless the namespace is that of the root, or of a subgraph that is a node."""
+    """Return the graph with this checkpoint namespace; None unless it is the root or a subgraph added as a node."""
     graph: Any = root
     for part in filter(None, namespace.split("|")):
         graph = getattr(graph.nodes.get(part.partition(":")[0]), "bound", None)

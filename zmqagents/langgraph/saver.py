@@ -1,4 +1,4 @@
-"""The checkpointer of one turn: it starts from the conversation's state, and yields the next one."""
+"""The in-memory checkpointer of one turn, which is loaded from the conversation's state and exported back to it."""
 
 from __future__ import annotations
 
@@ -27,34 +27,37 @@ from zmqagents.langgraph.lists import Blocks
 from zmqagents.langgraph.memos import Memos
 
 LongLists: TypeAlias = Mapping[tuple[str, str], Blocks]
-"""By namespace and channel."""
+"""The cached blocks of the long lists in a graph's state, by checkpoint namespace and channel."""
 
 
 class Place(NamedTuple):
-    """Where the checkpoints of a graph or subgraph are."""
+    """The thread id and namespace under which the checkpoints of a graph or subgraph are stored."""
 
     thread_id: str
     namespace: str
-    """The root's is empty."""
+    """LangGraph's checkpoint namespace; empty for the root graph."""
 
     @classmethod
     def of(cls, config: RunnableConfig) -> Place:
-        """That of the graph with this config."""
+        """Return the thread id and checkpoint namespace that a config addresses."""
         return cls(config["configurable"]["thread_id"], config["configurable"].get("checkpoint_ns", ""))
 
     @property
     def has_memory(self) -> bool:
-        """Whether it outlives the calling task, as with ``checkpointer=True``. Other namespaces contain its id."""
+        """Whether these checkpoints last across turns: those of the root, or a subgraph with ``checkpointer=True``.
+
+        Any other namespace contains the id of the calling task, after a colon.
+        """
         return ":" not in self.namespace
 
     def config(self, checkpoint_id: str) -> RunnableConfig:
-        """Addresses one of its checkpoints."""
+        """Return the config that addresses a checkpoint in this thread and namespace."""
         location = {"thread_id": self.thread_id, "checkpoint_ns": self.namespace, "checkpoint_id": checkpoint_id}
         return {"configurable": location}
 
 
 class TaskWrite(NamedTuple):
-    """A pending write of a task."""
+    """A value that a task has written to a channel, and that the next checkpoint will apply."""
 
     path: str
     task: str
@@ -70,14 +73,14 @@ class CheckpointRecord:
     id: str
     parent: str | None = None
     checkpoint: Blob | None = None
-    """Without its values."""
+    """The serialized checkpoint without its channel values; None if only its writes have arrived."""
     metadata: Blob | None = None
     values: dict[str, Blob] = field(default_factory=dict)
     writes: list[TaskWrite] = field(default_factory=list)
 
     @classmethod
     def restored(cls, stored: Mapping[str, Any], known: Mapping[str, Blob]) -> CheckpointRecord:
-        """The inverse of ``stored``."""
+        """Rebuild a record from its JSON form. ``known`` has the blobs that its values may refer to, by key."""
         record = cls(stored["id"], stored.get("parent"))
         if "checkpoint" in stored:
             record.checkpoint = Blob.restored(stored["checkpoint"], known)
@@ -89,7 +92,7 @@ class CheckpointRecord:
         return record
 
     def stored(self, store: Callable[[Blob], Stored]) -> dict[str, Any]:
-        """As JSON data."""
+        """Return the record as JSON data, using ``store`` to encode each channel value and write."""
         writes = [
             {"task": task, "path": path, "index": position, "channel": channel, "value": store(value)}
             for path, task, position, channel, value in self.writes
@@ -103,17 +106,17 @@ class CheckpointRecord:
         return stored
 
     def blobs(self) -> list[Blob]:
-        """Its values, and those of its writes."""
+        """Return the serialized values of the checkpoint's channels and pending writes."""
         return [*self.values.values(), *(write.value for write in self.writes)]
 
     def reduced_to(self, channels: Iterable[str]) -> CheckpointRecord:
-        """A copy with the values and writes of only these channels."""
+        """Return a copy of the record with the values and writes of only these channels."""
         values = {channel: value for channel, value in self.values.items() if channel in channels}
         return replace(self, values=values, writes=[write for write in self.writes if write.channel in channels])
 
 
 class TurnSaver(BaseCheckpointSaver[int]):
-    """Holds checkpoints in memory.
+    """A LangGraph checkpointer that holds one turn's checkpoints in memory.
 
     Sync subgraphs call it from other threads. With a strict serializer each graph uses a shallow copy of it, so no
     attribute is ever assigned again.
@@ -131,7 +134,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
     # -- the conversation's state ------------------------------------------------------------------------------
 
     def detached(self) -> TurnSaver:
-        """A plain checkpointer on the same checkpoints."""
+        """Return a checkpointer that shares this one's checkpoints and files, but logs nothing."""
         saver = TurnSaver(serde=self.serde)
         saver.files = self.files
         saver._places = self._places
@@ -139,12 +142,12 @@ class TurnSaver(BaseCheckpointSaver[int]):
         return saver
 
     def add_file(self, encoded: str) -> None:
-        """Take the Base64 of a file that messages may contain."""
+        """Register an attached file's Base64 text, so that it is stored once however many messages contain it."""
         blob = Blob.of_file(encoded)
         self.files[blob.key] = blob
 
     def restore(self, thread_id: str, state: Mapping[str, Any]) -> None:
-        """Replace the namespaces that are in a state."""
+        """Load the checkpoints, files and memos of a conversation's state, replacing the namespaces in it."""
         self.memos.restore(state.get("memos", {}))
         for key, encoded in state.get("files", {}).items():
             self.files[key] = Blob("file", encoded.encode(), key)
@@ -153,11 +156,11 @@ class TurnSaver(BaseCheckpointSaver[int]):
             self._places[Place(thread_id, namespace)] = {record.id: record for record in records}
 
     def long_lists(self, thread_id: str) -> LongLists:
-        """At the end of a turn: what the next one can ``reuse``."""
+        """Return the blocks of the long lists in the latest checkpoints, for the next turn to pass to ``reuse``."""
         return {key: blob.blocks for key, blob in self._lasting_values(thread_id) if blob.blocks}
 
     def reuse(self, thread_id: str, long_lists: LongLists) -> None:
-        """After ``restore``: take over the previous turn's objects, in place of loading equal ones."""
+        """Offer the previous turn's list items to the restored checkpoints, to avoid deserializing them again."""
         for key, blob in self._lasting_values(thread_id):
             blob.spare_blocks = long_lists.get(key, ())
 
@@ -167,11 +170,11 @@ class TurnSaver(BaseCheckpointSaver[int]):
                 yield from (((place.namespace, channel), blob) for channel, blob in latest.values.items())
 
     def places(self, thread_id: str) -> builtins.list[Place]:
-        """Those of the root and its subgraphs."""
+        """Return the checkpoint locations of the root graph and its subgraphs in this thread."""
         return [place for place in list(self._places) if place.thread_id == thread_id]
 
     def state_of(self, places: Iterable[Place]) -> dict[str, Any]:
-        """What is needed to continue from the latest checkpoints in these places."""
+        """Return the JSON state from which a later turn can resume the latest checkpoints in these places."""
         used: dict[str, None] = {}
 
         def store(blob: Blob) -> Stored:
@@ -185,7 +188,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
         return {"checkpoints": snapshot, **{name: value for name, value in optional.items() if value}}
 
     def interrupts(self) -> Iterator[tuple[str, Interrupt]]:
-        """Those in the latest checkpoints, each after the id of its task."""
+        """Yield a (task id, interrupt) pair for each interrupt in the latest checkpoints."""
         for latest in filter(None, map(self.latest, list(self._places))):
             for write in latest.writes:
                 if write.channel == internals.INTERRUPT:
@@ -193,12 +196,18 @@ class TurnSaver(BaseCheckpointSaver[int]):
                     yield from ((write.task, one) for one in (found if isinstance(found, list | tuple) else [found]))
 
     def latest(self, place: Place) -> CheckpointRecord | None:
-        """By position. Ids are timestamps, and the previous turn may have run on a host whose clock is ahead."""
+        """Return the checkpoint that was added to a place last, or None if it has none.
+
+        Ids can't decide this: they are timestamps, and the previous turn may have run on a host whose clock is ahead.
+        """
         with self._lock:
             return next((one for one in reversed(self._places.get(place, {}).values()) if one.checkpoint), None)
 
     def needed(self, place: Place) -> builtins.list[CheckpointRecord]:
-        """The latest record, after the ancestors whose writes make up the values of its ``DeltaChannel``s."""
+        """Return the records needed to resume a graph, oldest first.
+
+        These are the latest checkpoint, and the ancestors whose writes make up the values of its ``DeltaChannel``s.
+        """
         if (latest := self.latest(place)) is None:
             return []
         versioned = self.loaded(latest.checkpoint)["channel_versions"].keys()
@@ -213,11 +222,14 @@ class TurnSaver(BaseCheckpointSaver[int]):
         return needed[::-1]
 
     def loaded(self, blob: Blob | None) -> Any:
-        """The value of a blob."""
+        """Deserialize a blob with this checkpointer's serializer; return None for None."""
         return None if blob is None else blob.load(self.serde)
 
     def replace_values(self, record: CheckpointRecord, removed: Iterable[str], added: Mapping[str, Any]) -> None:
-        """Change a checkpoint. LangGraph saves only the channels that have a version."""
+        """Remove and set channel values in a checkpoint, in place.
+
+        New channels get a version, because LangGraph saves only the channels that have one.
+        """
         checkpoint, gone = self.loaded(record.checkpoint), set(removed) - added.keys()
         versions = dict.fromkeys(added, 1) | checkpoint["channel_versions"]
         checkpoint["channel_versions"] = {name: version for name, version in versions.items() if name not in gone}
@@ -255,6 +267,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
     ) -> Iterator[CheckpointTuple]:
         """Iterate over the matching checkpoints, newest first."""
         given = config["configurable"] if config else {}
+        # Iterate over copies, since a sync subgraph may add checkpoints from another thread.
         found = [
             self._tuple(place, record)
             for place, records in list(self._places.items())
@@ -274,7 +287,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,  # noqa: ARG002
     ) -> RunnableConfig:
-        """Store a checkpoint. It looks at all values, since a node may have changed one in place."""
+        """Store a checkpoint with all its values, not only the new versions: a node may have changed one in place."""
         parent_id = config["configurable"].get("checkpoint_id")
         parent = self._places.get(Place.of(config), {}).get(parent_id)
         earlier = {} if parent is None else parent.values
@@ -317,11 +330,11 @@ class TurnSaver(BaseCheckpointSaver[int]):
             del self._places[place]
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        """See ``get_tuple``."""
+        """Return the checkpoint with the id in ``config``, or else the latest."""
         return self.get_tuple(config)
 
     async def alist(self, config: RunnableConfig | None, **options: Any) -> AsyncIterator[CheckpointTuple]:
-        """See ``list``."""
+        """Iterate over the matching checkpoints, newest first."""
         for found in self.list(config, **options):
             yield found
 
@@ -332,15 +345,15 @@ class TurnSaver(BaseCheckpointSaver[int]):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
-        """See ``put``."""
+        """Store a checkpoint, and return the config that addresses it."""
         return self.put(config, checkpoint, metadata, new_versions)
 
     async def aput_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
-        """See ``put_writes``."""
+        """Store a task's writes."""
         self.put_writes(config, writes, task_id, task_path)
 
     async def adelete_thread(self, thread_id: str) -> None:
-        """See ``delete_thread``."""
+        """Delete all checkpoints of a thread."""
         self.delete_thread(thread_id)

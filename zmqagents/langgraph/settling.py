@@ -1,4 +1,4 @@
-"""Holds back a task's exception until the work that it would cut off is recorded, or a rerun would repeat that work.
+"""Delays a task's exception until concurrent work has finished and is recorded, so that a rerun doesn't repeat it.
 
 A failure makes LangGraph cancel the other tasks of the superstep, but a tool in a thread goes on. And any exception,
 also an interrupt, leaves behind the task's own concurrent branches: the other calls of a ``ToolNode``, or the other
@@ -27,11 +27,18 @@ POLL_S = 0.02  # for other tasks, which are committed in any thread
 
 
 class _PausedWithItsCallerError(GraphInterrupt):
-    """The subgraph resumes here when its caller runs again. LangChain logs the name of this class."""
+    """Interrupts a subgraph whose calling task has already raised, so that it resumes when the caller runs again.
+
+    LangChain logs the name of this class.
+    """
 
 
 class Settler(AsyncCallbackHandler):
-    """For the event loop; a sync graph waits for its threads. It precedes the ``TaskTracker``, which ends the task."""
+    """A callback handler that delays a task's exception until the concurrent tools and subgraphs have finished.
+
+    It acts only on the event loop, since a sync graph waits for its threads anyway. It must come before the
+    ``TaskTracker``, which ends the task.
+    """
 
     # ruff: noqa: ARG002, D102
 
@@ -46,13 +53,16 @@ class Settler(AsyncCallbackHandler):
         self._left: set[str] = set()
         """The namespaces of the tasks that have raised. Nothing that begins within them is recorded any more."""
         self._tools: dict[UUID, tuple[Task, asyncio.Task[Any]]] = {}
-        """The running ones, with their asyncio task, since a tool that is cancelled has no callback."""
+        """The running tools by run id, each with its graph task and its asyncio task.
+
+        Only the asyncio task shows that a tool was cancelled, since LangChain has no callback for that.
+        """
 
     @property
     def ignore_chain(self) -> bool:
         return not self._recorder.is_on_loop()
 
-    ignore_agent = ignore_chain  # which stands for tools
+    ignore_agent = ignore_chain  # LangChain uses this flag for tool callbacks
 
     async def on_chain_start(self, *args: Any, metadata: Mapping[str, Any] | None = None, **kwargs: Any) -> None:
         if not self._left or not metadata or kwargs.get("name") != metadata.get(internals.TASK_NODE):
@@ -72,7 +82,9 @@ class Settler(AsyncCallbackHandler):
         self._raising.add(task)
         try:
             for _ in range(round(MAX_SETTLE_S / POLL_S)):
-                if self._recorder.has_ended:  # as by ``ask`` or a stop, whose cancellation no longer reaches them
+                # ``ask`` or a stop has ended the run. Its cancellation no longer reaches the tools that this task left
+                # behind.
+                if self._recorder.has_ended:
                     for runner in self._tools_within(task):
                         runner.cancel()
                     break
@@ -104,20 +116,23 @@ class Settler(AsyncCallbackHandler):
     on_tool_error = on_tool_end
 
     def _is_left_behind(self, metadata: Mapping[str, Any]) -> bool:
+        """Return whether the run with this metadata is nested in a task that has already raised."""
         namespace = f"{metadata.get(internals.TASK_NAMESPACE)}|"
         return any(namespace.startswith(f"{one}|") for one in self._left)
 
     def _open_tasks(self) -> list[Task]:
-        """Tasks that raise don't wait for each other."""
+        """Return the uncommitted tasks to wait for. Those that are raising are left out, or they would deadlock."""
         return [one for one in self._recorder.uncommitted_tasks() if one not in self._raising]
 
     def _has_branches(self, task: Task) -> bool:
+        """Return whether a tool or a nested task is still running within the task."""
         return bool(self._tools_within(task)) or any(task in one.and_outer() for one in self._open_tasks())
 
     def _tools_within(self, task: Task) -> list[asyncio.Task[Any]]:
         return [runner for owner, runner in self._tools.values() if task in owner.and_outer() and not runner.done()]
 
     def _has_tools_beside(self, task: Task) -> bool:
+        """Return whether another task of the same superstep has a tool call that is not yet committed."""
         place = task.namespace, task.superstep
         with_tools = (one for one in self._open_tasks() if one.has_call_as_input or "tool" in one.running_calls)
         return any((outer.namespace, outer.superstep) == place for one in with_tools for outer in one.and_outer())

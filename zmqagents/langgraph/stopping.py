@@ -1,4 +1,4 @@
-"""Ends a graph's run where it was stopped, so that the next message can follow what it has done."""
+"""Finalizes the state of a graph that a user has stopped, so that the next turn continues from its finished work."""
 
 from __future__ import annotations
 
@@ -29,20 +29,21 @@ async def end_run(
     """Apply the writes of finished tasks, drop the other tasks, and close their tool calls. No node or edge runs.
 
     Args:
-        graph: It has ``saver`` as its checkpointer.
-        saver: It has the checkpoints of the stopped run.
+        graph: The stopped graph, with ``saver`` as its checkpointer.
+        saver: The checkpointer with the checkpoints of the stopped run.
         config: Addresses the root graph.
-        finished_tools: Those within unfinished tasks, except the ones in the state of a subgraph.
+        finished_tools: The finished tool calls of unfinished tasks, except those in the state of a subgraph.
         unread_input: The turn's input, if it has not reached the state.
     """
     root = Place.of(config)
 
     async def apply(update: Mapping[str, Any]) -> None:
         if update and (latest := saver.latest(root)) is not None:
-            latest.writes = []  # they would take the positions of these
+            latest.writes = []  # a new write is ignored if an old one has its position
             saver.put_writes(root.config(latest.id), list(update.items()), internals.NO_TASK)
         await graph.aupdate_state(config, None, as_node=END)
 
+    # A subagent's messages are lost with its unfinished task, but the model must learn which tools it has run.
     inner = [one for place in saver.places(root.thread_id) if place != root for one in _tools_in(saver, place)]
     await apply({})
     if unread_input:
@@ -50,17 +51,22 @@ async def end_run(
     messages = (await graph.aget_state(config)).values
     messages = messages.get("messages") if isinstance(messages, dict) else None
     if isinstance(messages, list) and (added := _closing(convert_to_messages(messages), [*inner, *finished_tools])):
+        # A channel without a reducer replaces its value, so writing only the new messages would erase the history.
         is_appended = hasattr(graph.channels["messages"], "operator") or hasattr(graph.channels["messages"], "reducer")
         await apply({"messages": added if is_appended else [*messages, *added]})
 
 
 def _closing(messages: list[BaseMessage], finished_tools: list[FinishedTool]) -> list[BaseMessage]:
-    """The results of the open tool calls, and then the finished calls that the model would not know about."""
+    """Return the messages that complete a stopped turn's history.
+
+    These are a result for each open tool call, followed by the finished calls that the history doesn't show.
+    """
     answered = {message.tool_call_id for message in messages if isinstance(message, ToolMessage)}
     unknown = {call.id: (call, result) for call, result in finished_tools if call.id not in answered}
     last = next((message for message in reversed(messages) if not isinstance(message, ToolMessage)), None)
     closed = {one.tool_call_id for one in _after(last, messages) if isinstance(one, ToolMessage)}
     added: list[BaseMessage] = []
+    # Model providers reject a history in which a tool call has no result.
     for open_call in getattr(last, "tool_calls", ()):
         if open_call["id"] not in closed:
             missing = ToolResult(open_call["id"], open_call["name"], NO_RESULT, is_error=True)
@@ -75,6 +81,7 @@ def _closing(messages: list[BaseMessage], finished_tools: list[FinishedTool]) ->
 
 
 def _after(message: BaseMessage | None, messages: list[BaseMessage]) -> Iterator[BaseMessage]:
+    """Yield the messages that follow ``message``, last first."""
     for later in reversed(messages):
         if later is message:
             return
@@ -89,7 +96,7 @@ def _message_of(result: ToolResult) -> ToolMessage:
 
 
 def _tools_in(saver: TurnSaver, place: Place) -> Iterator[FinishedTool]:
-    """The finished tool calls in the messages of a subgraph whose state is lost with its task."""
+    """Yield the finished tool calls in a subgraph's messages, unless the subgraph keeps its state across turns."""
     if place.has_memory:
         return
     calls: dict[str, ToolCall] = {}
@@ -103,7 +110,7 @@ def _tools_in(saver: TurnSaver, place: Place) -> Iterator[FinishedTool]:
 
 
 def _messages_in(value: Any) -> Iterator[BaseMessage]:
-    """Of a channel's value, a write, or the snapshot of a ``DeltaChannel``, which is a tuple."""
+    """Yield the messages in a value, searching nested lists and tuples, such as the snapshot of a ``DeltaChannel``."""
     if isinstance(value, BaseMessage):
         yield value
     elif isinstance(value, list | tuple):

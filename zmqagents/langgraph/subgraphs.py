@@ -15,15 +15,15 @@ from zmqagents.langgraph.tasks import Task
 
 
 class Start(NamedTuple):
-    """How a subgraph starts."""
+    """The checkpoints that a starting subgraph uses, and whether it may resume from them."""
 
     number: int
-    """It selects the namespace of its checkpoints."""
+    """The subgraph's index within the calling task, which selects its checkpoint namespace."""
     may_resume: bool = True
 
 
 class Subgraphs:
-    """For one attempt at a turn."""
+    """Matches a task's subgraph and ``@task`` calls to those of its earlier runs, during one attempt at a turn."""
 
     def __init__(self, saver: TurnSaver, recorder: Recorder, *, is_answer: bool, bind_answers: bool) -> None:
         self._saver = saver
@@ -34,7 +34,11 @@ class Subgraphs:
         self._since_s = time.time()
 
     def start(self, task: Task, nodes: Iterable[str], given: Any, place: Place, *, is_alone: bool) -> Start:
-        """A graph with these nodes starts with this input. ``place`` is that of the task's first subgraph."""
+        """Choose the checkpoints for a subgraph that ``task`` calls: those of a matching earlier call, or new ones.
+
+        Calls are matched by the graph's ``nodes`` and its input, ``given``. ``place`` is where the task's first
+        subgraph has its checkpoints.
+        """
         call = [sorted(nodes), None if task.has_input(given) else [_without_step_counts(given)]]
         with self._memos.lock:
             known, used = self._memos.of(task.owner.name, "subgraphs"), task.owner.used_subgraphs
@@ -58,8 +62,8 @@ class Subgraphs:
 
             start = Start(max((one["number"] + 1 for one in known), default=0))
             if predecessor is not None:
-                new["follows_change"] = self._is_answer  # a retry ends by itself
-                if place.has_memory:  # another number would be another memory
+                new["follows_change"] = self._is_answer  # retries are limited, but answers could restart it forever
+                if place.has_memory:  # a new number would lose its history from earlier turns
                     start = Start(predecessor["number"], may_resume=False)
             if unused:
                 self._warn(task, f"starts anew, since its input has changed, and may repeat finished tools: {REMEDY}")
@@ -71,6 +75,7 @@ class Subgraphs:
             return start
 
     def _is_inherited(self, first: Place, number: int) -> bool:
+        """Return whether a subgraph call without a memo has checkpoints, which an earlier release must have stored."""
         place = Place(first.thread_id, f"{first.namespace}|{number}") if number else first
         return not first.has_memory and self._saver.latest(place) is not None
 
@@ -78,13 +83,19 @@ class Subgraphs:
         self._recorder.warn(f"a graph that {task.name!r} calls {text}")
 
     def start_task(self, caller: Task, function: str, arguments: Any, push: Callable[[int], Any]) -> Any:
-        """Call ``push`` with the index of a ``@task``: the one that its arguments had, or else the next in order."""
+        """Schedule a ``@task`` call by passing its index to ``push``, and return the result of ``push``.
+
+        The index is that of an earlier run's call with equal arguments, else of its next call of this function, else
+        new.
+        """
         new = {"scope": caller.name, "function": function, "digest": digest_of(text_of(arguments))}
         with self._memos.lock:
             if caller.owner.unused_tasks is None:
                 caller.owner.unused_tasks = {one["index"]: one for one in self._memos.of(caller.owner.name, "tasks")}
                 caller.owner.task_count = max(caller.owner.unused_tasks, default=-1) + 1
             unused = caller.owner.unused_tasks
+            # Concurrent calls may start in another order than before, and would then get each other's results by
+            # position.
             earlier = _first_with(unused.values(), new)
             is_equal = earlier is not None
             earlier = earlier or _first_with(unused.values(), {"scope": caller.name, "function": function})
@@ -108,11 +119,12 @@ class Subgraphs:
 
 
 def _without_step_counts(given: Any) -> Any:
-    """The prebuilt agents have these keys in their states. LangGraph counts them anew after each answer."""
+    """Return a graph's input without the step counters of the prebuilt agents, which change after each answer."""
     if not isinstance(given, dict):
         return given
     return {key: value for key, value in given.items() if key not in ("is_last_step", "remaining_steps")}
 
 
 def _first_with(memos: Iterable[Memo], members: Memo) -> Memo | None:
+    """Return the first memo that has all these keys and values, or None."""
     return next((memo for memo in memos if members.items() <= memo.items()), None)

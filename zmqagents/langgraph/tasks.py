@@ -29,7 +29,7 @@ Graph: TypeAlias = Pregel[Any, Any, Any, Any]
 
 
 def graphs_in(graph: Graph) -> Iterator[Graph]:
-    """The graph, and the subgraphs that LangGraph can find in it."""
+    """Yield the graph and, recursively, the subgraphs that LangGraph can find in its nodes."""
     yield graph
     for node in graph.nodes.values():
         for subgraph in node.subgraphs:
@@ -43,7 +43,7 @@ class _Text(NamedTuple):
 
 
 class TaskParts:
-    """What a task has streamed, as its log entry stores it. Any thread may add to it.
+    """The response parts that a task has streamed, collected for its log entry. Any thread may add to them.
 
     The tokens of a model call make one part, also if those of concurrent calls have come in between.
     """
@@ -53,8 +53,8 @@ class TaskParts:
         self._open: dict[UUID, _Text] = {}
 
     def add(self, part: TurnPart, model_call: UUID | None) -> None:
-        """See ``Recorder.put``."""
-        if model_call is None or not isinstance(part, TextDelta):  # no text may overtake it
+        """Append a part, or join a token to the earlier text of the same ``model_call``."""
+        if model_call is None or not isinstance(part, TextDelta):  # later tokens must not join text before this part
             self._open.clear()
             self._parts.append(part)
         elif (text := self._open.get(model_call)) is not None:
@@ -64,83 +64,84 @@ class TaskParts:
             self._parts.append(text)
 
     def joined(self) -> list[TurnPart]:
-        """The parts so far."""
+        """Return the parts so far, with the tokens of each model call joined into one text."""
         return [TextDelta("".join(one.tokens), one.source) if isinstance(one, _Text) else one for one in self._parts]
 
 
 @dataclass(eq=False)
 class Task:
-    """A task, in all tries of its retry policy."""
+    """One execution of a node, a ``@task`` or a ``ToolNode`` call, including all tries of its retry policy."""
 
     id: str
     node: str
     outer: Task | None
     namespace: str | None
-    """That of its graph; None for a ``@task`` or a call, which belongs to the graph of its caller."""
+    """The checkpoint namespace of the task's graph; None for a ``@task`` or a tool call, which uses its caller's."""
     superstep: int
     caller_run_id: UUID | None
     own_namespace: str = ""
-    """What the namespaces of the tasks within it start with."""
+    """The prefix of the checkpoint namespaces of the tasks nested in this task."""
     name: str = ""
-    """Such as ``tools ask_clerk 2.0/model 1``. It is the same in every attempt."""
+    """The name that identifies the task in every attempt, such as ``tools ask_clerk 2.0/model 1``."""
     source: str = ""
-    """For its parts, such as ``ask_clerk/model``."""
+    """The label on the response parts that the task streams, such as ``ask_clerk/model``."""
     inner_source: str = ""
-    """What the sources of the tasks within it start with."""
+    """The prefix of the ``source`` labels of the tasks nested in this task."""
     is_foreign: bool = False
-    """Whether it belongs to a graph that is no subgraph, because it was called with a thread of its own."""
+    """Whether the task belongs to a graph that was called with its own ``thread_id``, and so is not a subgraph."""
     is_call: bool = False
-    """Whether it is a call of a ``ToolNode``, which LangGraph regards as a part of the task around it."""
+    """Whether this is one tool call of a ``ToolNode``, which LangGraph regards as part of the enclosing task."""
     has_call_as_input: bool = False
-    """Whether its input is a single tool call, as ``create_agent`` sends it."""
+    """Whether the task's input is a single tool call, as ``create_agent`` sends it."""
     input: Any = None
     input_items: dict[Any, Any] | None = None
-    """A shallow copy, if the input is a dictionary."""
+    """A shallow copy of the input, to detect changes in place; None unless the input is a dictionary."""
     run_id: UUID | None = None
-    """None unless a try is running."""
+    """LangChain's run id for the current try; None while the task is not running."""
     output: Any = None
     parts: TaskParts = field(default_factory=TaskParts)
-    """Including those of the tasks within it."""
+    """The response parts that this task and its nested tasks have streamed."""
     busy_sources: set[str] = field(default_factory=set)
+    """The source labels that the task's model calls are using, so that concurrent calls get different ones."""
     running_calls: Counter[str] = field(default_factory=Counter)
-    """By ``"model"`` or ``"tool"``. It has a key for each kind of call that the task itself has made."""
+    """The number of the task's own running calls, by ``"model"`` or ``"tool"``. A key stays after its calls end."""
     has_ended_call: bool = False
     is_committed: threading.Event = field(default_factory=threading.Event)
     is_spawned: bool = False
-    """Whether it is a call whose ``ToolNode`` runs in an asyncio task or a thread of the application."""
+    """Whether this is a tool call whose ``ToolNode`` runs in an asyncio task or thread that the application started."""
     last_tool: str | None = None
-    """Names the latest tool that has finished in it."""
+    """The name and short digest of the last tool call that has finished in this task, if any."""
     call_count: int = 0
-    """The calls of its ``ToolNode``s in this try."""
+    """The number of ``ToolNode`` calls that the task has made in its current try."""
     task_count: int = 0
-    """The index for its next new ``@task``."""
+    """The index to give the next ``@task`` call that matches no call of an earlier run."""
     unused_tasks: dict[int, Memo] | None = None
-    """The ``@task``s of its earlier runs, by index; None until it calls one."""
+    """The ``@task`` calls of earlier runs that this run has not repeated yet, by index; None until its first call."""
     repeated_tasks: set[str] = field(default_factory=set)
-    """The ids of those that it has called again with equal arguments."""
+    """The ids of the ``@task``s that this task has called with the same arguments as in an earlier run."""
     used_answers: list[tuple[str, Memo]] = field(default_factory=list)
-    """In this try, each with the name of the task or call that has got it."""
+    """The answered questions that the current try has consumed, as (name of the asking task, memo) pairs."""
     used_subgraphs: list[Memo] = field(default_factory=list)
 
     @property
     def owner(self) -> Task:
-        """The task that LangGraph knows, and that has the memos: this one, unless it is a call."""
+        """The task under whose name memos are stored: this task, or the enclosing one for a ``ToolNode`` call."""
         return next(task for task in self.and_outer() if not task.is_call)
 
     @property
     def is_one_call(self) -> bool:
-        """Whether it ends with its tool."""
+        """Whether the task consists of a single tool call."""
         return self.is_call or self.has_call_as_input
 
     def has_input(self, given: Any) -> bool:
-        """Whether this is its own, unchanged input, which its checkpoint determines."""
+        """Return whether ``given`` is the task's own input dictionary, unchanged, and so is fixed by its checkpoint."""
         items = self.input_items
         if given is not self.input or items is None or given.keys() != items.keys():
             return False
         return all(given[key] is value for key, value in items.items())
 
     def and_outer(self) -> Iterator[Task]:
-        """This task, and those around it."""
+        """Yield this task and then the tasks that enclose it, innermost first."""
         task: Task | None = self
         while task is not None:
             yield task
@@ -151,7 +152,7 @@ _task: ContextVar[Task | None] = ContextVar("zmqagents_langgraph_task", default=
 
 
 def current_task() -> Task | None:
-    """The innermost running task.
+    """Return the innermost running graph task, or None outside any task.
 
     LangGraph runs a superstep's only task in the context of the graph's caller, and reports its end in a copy. So the
     variable can't be reset, and may still have a task that has ended.
@@ -163,13 +164,13 @@ def current_task() -> Task | None:
 
 
 def current_prefix() -> str:
-    """Precedes the names of the steps and questions in the running task."""
+    """Return the prefix for the names of steps and questions in the running task; empty outside any task."""
     task = current_task()
     return "" if task is None else f"{task.name}/"
 
 
 def call_within(outer: Task, tool: str) -> Task:
-    """The task for the next call of a ``ToolNode``. Its parts have the source of the node."""
+    """Create the task for the next tool call of a ``ToolNode`` in ``outer``. It streams under the node's label."""
     position = outer.owner.call_count
     outer.owner.call_count += 1
     outer.running_calls.setdefault("tool", 0)
@@ -184,36 +185,36 @@ def call_within(outer: Task, tool: str) -> Task:
 
 
 def running(call: Task) -> AbstractContextManager[None]:
-    """Surrounds a call of a ``ToolNode``, which has no callbacks of its own."""
+    """Return a context manager that makes a ``ToolNode`` call the current task, since no callback does so."""
     return setting(_task, call)
 
 
 def leave_tasks() -> None:
-    """A turn begins, whose context may stem from a task of another."""
+    """Clear the current task at the start of a turn, which may have inherited it from another turn's context."""
     _task.set(None)
 
 
 class TaskListener(Protocol):
-    """Called in any thread."""
+    """The receiver of a ``TaskTracker``'s events. Its methods may be called in any thread."""
 
     def task_started(self, task: Task) -> None:
-        """Its first try is about to run."""
+        """Handle the start of a task, just before its first try runs."""
 
     def run_ended(self, run_id: UUID) -> None:
-        """A graph, a task or any other runnable has ended."""
+        """Handle the end of a graph, a task or any other runnable."""
 
     def calls_overlap(self, task: Task) -> None:
-        """The task goes on, though one of its model or tool calls has ended or may end first."""
+        """Handle a task that has finished one model or tool call while another is running or starting."""
 
     def tool_started(self, task: Task, tool: str, digest: str) -> None:
-        """The digest covers its name and arguments."""
+        """Handle the start of a tool call. ``digest`` is a hash of the tool's name and arguments."""
 
     def tool_finished(self, task: Task, tool: str, digest: str) -> None:
-        """It has returned."""
+        """Handle a tool call that has returned without raising."""
 
 
 class TaskTracker(BaseCallbackHandler):
-    """Maintains ``current_task``."""
+    """A callback handler that follows a graph's tasks, keeps ``current_task`` up to date, and notifies a listener."""
 
     # ruff: noqa: ARG002, D102
 
@@ -231,13 +232,16 @@ class TaskTracker(BaseCallbackHandler):
         self._runs = RunTree()
 
     def is_alone(self, task: Task, run_id: UUID | None) -> bool:
-        """Whether the caller, in this run, is on the main path of its task, rather than in a concurrent branch."""
+        """Return whether the calling code, in run ``run_id``, is outside any concurrent branch of its task."""
         # A concurrent @task may take the place of another, so the way from its caller counts too.
         root = next((one for one in task.and_outer() if one.is_call or one.namespace is not None), task)
         return not root.is_spawned and self._runs.is_on_main_path(run_id, root.run_id)
 
     def is_placed(self, task: Task, run_id: UUID | None) -> bool:
-        """Whether the caller is on the main path of a ``@task`` that its arguments tell from concurrent ones."""
+        """Return whether the calling code runs sequentially in a ``@task`` that has the same arguments as before.
+
+        The order of its questions is then reliable, even if other ``@task``s run concurrently.
+        """
         is_repeated = task.outer is not None and task.id in task.outer.repeated_tasks
         return is_repeated and self._runs.is_on_main_path(run_id, task.run_id)
 
@@ -261,6 +265,7 @@ class TaskTracker(BaseCallbackHandler):
         known = self._tasks.get(metadata[internals.TASK_NAMESPACE])
         if known is not None and known in running_tasks():
             return  # a runnable within the task has the name of its node
+        # A retry policy starts the same task again under the same parent run, and must not open a second step.
         is_retry = known is not None and known.caller_run_id == parent_run_id
         task = known if known is not None and is_retry else _new_task(metadata, inputs, parent_run_id)
         task.run_id = run_id
@@ -290,11 +295,11 @@ class TaskTracker(BaseCallbackHandler):
         self.on_chain_end(None, run_id=run_id)
 
     def task_of(self, run_id: UUID) -> Task | None:
-        """None unless the run is a try of a task."""
+        """Return the running task with this LangChain run id, or None if the run is not a task."""
         return self._tries.get(run_id)
 
     def origin_of(self, error: BaseException) -> Task | None:
-        """The innermost task that has raised an exception."""
+        """Return the innermost task that has raised this exception, or None if no task has."""
         return next((task for raised, task in self._failures if raised is error), None)
 
     def on_chat_model_start(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:
@@ -343,18 +348,25 @@ class TaskTracker(BaseCallbackHandler):
 
 
 def digest_of_tool(name: str, arguments: Any) -> str:
-    """Identifies a call, although a model that is asked again gives it another id."""
+    """Return a hash of a tool call's name and arguments.
+
+    Unlike the call's id, it is stable if a model is asked again.
+    """
     return digest_of([name, text_of(arguments)])
 
 
 def running_tasks() -> Iterator[Task]:
-    """The innermost running task, and those around it."""
+    """Iterate over the current task and the tasks that enclose it, innermost first."""
     task = current_task()
     return iter(()) if task is None else task.and_outer()
 
 
 def _new_task(metadata: Mapping[str, Any], given: Any, caller_run_id: UUID | None) -> Task:
-    """Its namespace is like ``outer:<id>|1|node:<id>``, where 1 stands for the outer task's second subgraph."""
+    """Create a task from the metadata and the input of its start callback.
+
+    The namespace in the metadata is like ``outer:<id>|1|node:<id>``, where 1 stands for the outer task's second
+    subgraph.
+    """
     namespace, _, own = metadata[internals.TASK_NAMESPACE].rpartition("|")
     node, path, outer = metadata[internals.TASK_NODE], metadata[internals.TASK_PATH], current_task()
     is_function = path[-1] is True
@@ -388,7 +400,7 @@ def _new_task(metadata: Mapping[str, Any], given: Any, caller_run_id: UUID | Non
 
 
 def tools_in(given: Any) -> list[str]:
-    """The name of the tool, if this is the input that a ToolNode gets by ``Send``."""
+    """Return a list with the tool's name if a node's input is a single tool call, or else an empty list."""
     call = given[0] if isinstance(given, list) and len(given) == 1 else given
     call = call.get("tool_call", call) if isinstance(call, dict) else None
     is_call = isinstance(call, dict) and isinstance(call.get("type"), str) and call["type"] == "tool_call"

@@ -1,4 +1,4 @@
-"""Tells whether two texts differ only because each has read the clock.
+"""Detects whether two texts differ only in timestamps that were derived from the current time.
 
 Their form doesn't say so: a duration, a due date and an appointment look like the time. But a reading of the clock has
 advanced by as much as has passed between the two texts, in any time zone, and also if it names a deadline.
@@ -20,11 +20,11 @@ _TIMESTAMP = re.compile(r"(?:(\d{4})-(\d\d)-(\d\d)[T ])?(\d\d?):(\d\d):(\d\d(?:\
 _LONG_NUMBER = re.compile(r"\b(?:\d{10,19}(?:\.\d+)?|\d{1,9}\.\d{4,})\b")
 
 _Reading: TypeAlias = tuple[float, bool]
-"""Its seconds, and whether it has a date."""
+"""A parsed timestamp: its value in seconds, and whether it is absolute rather than a time of day."""
 
 
 class Times(TypedDict):
-    """The timestamps in a text, and the span in which that was made."""
+    """The timestamps found in a text, and the Unix times between which the text was produced."""
 
     readings: list[_Reading]
     since_s: float
@@ -32,7 +32,10 @@ class Times(TypedDict):
 
 
 def split_times(text: str, since_s: float) -> tuple[str, Times]:
-    """The text without its timestamps, and those. It was made between ``since_s`` and now."""
+    """Return the text with placeholders for its timestamps, and the parsed timestamps.
+
+    The text must have been produced between ``since_s`` and now.
+    """
     times = Times(readings=[], since_s=since_s, until_s=time.time())
 
     def take(found: re.Match[str]) -> str:
@@ -46,7 +49,7 @@ def split_times(text: str, since_s: float) -> tuple[str, Times]:
 
 
 def have_aged(earlier: Times, later: Times, slack_s: float) -> bool:
-    """For texts that are otherwise equal: whether each timestamp is unchanged, or has advanced with the clock."""
+    """Return whether each timestamp is unchanged, or has advanced by the time that passed between the two texts."""
     least_s = later["since_s"] - earlier["until_s"] - slack_s
     most_s = later["until_s"] - earlier["since_s"] + slack_s
     for (old_s, has_date), (new_s, _) in zip(earlier["readings"], later["readings"], strict=False):
@@ -69,6 +72,7 @@ def _of_timestamp(found: re.Match[str]) -> _Reading | None:
 
 
 def _of_number(number: float) -> _Reading | None:
+    """Interpret a number as a Unix or monotonic time; return None if it is not near the present on either clock."""
     for per_s in (1, 1e3, 1e6, 1e9):
         if abs(number / per_s - time.time()) < UNIX_SPAN_S:
             return number / per_s, True

@@ -34,11 +34,14 @@ class PendingCall:
     is_announced_on_loop: bool
     digest: str
     outputs: list[Any] = field(default_factory=list)
-    """Empty until it has returned."""
+    """A list that holds the call's output once it has returned, and is empty until then."""
 
 
 class ToolCalls:
-    """For one attempt at a turn."""
+    """Records the output of each ``ToolNode`` call, and reuses it when the node runs again.
+
+    Each attempt has its own.
+    """
 
     def __init__(self, saver: TurnSaver, recorder: Recorder, *, has_memos: bool) -> None:
         self._saver = saver
@@ -48,7 +51,10 @@ class ToolCalls:
         self._announced: dict[tuple[Task, int], PendingCall] = {}
 
     def announce(self, task: Task, requests: Sequence[Mapping[str, Any]]) -> None:
-        """A ``ToolNode`` is about to make these calls. They are numbered here, since threads start in any order."""
+        """Create a task for each call that a ``ToolNode`` is about to make.
+
+        The calls are numbered here, since their threads start in any order.
+        """
         if task.has_call_as_input or not self._recorder.task_with(task.id):
             return
         if task.id in self._inherited and len(requests) > 1:
@@ -62,13 +68,14 @@ class ToolCalls:
                 )
 
     def take(self, task: Task, request: Mapping[str, Any]) -> PendingCall | None:
-        """None if the call is not recorded on its own."""
+        """Remove and return the announced call for a request; None if the call is not recorded separately."""
         return self._announced.pop((task, id(request)), None)
 
     def run(self, call: PendingCall, execute: Callable[[], Any], serde: SerializerProtocol) -> Any:
-        """Return the output of a synchronous call. The ``ToolNode`` waits for all its threads."""
+        """Run and record a synchronous tool call and return its output, or return the output of an earlier run."""
         if (memo := self._memo_of(call)) is not None:
             return _output_of(memo, serde)
+        # A sync ToolNode waits for all its threads, and blocks the event loop if it was called there.
         if call.is_announced_on_loop:
             self._recorder.note_blocked_loop()
         with self._recording(call, serde):
@@ -78,7 +85,7 @@ class ToolCalls:
     async def run_async(
         self, call: PendingCall, execute: Callable[[], Awaitable[Any]], serde: SerializerProtocol
     ) -> Any:
-        """Return the output of an asynchronous call."""
+        """Run and record an asynchronous tool call and return its output, or return the output of an earlier run."""
         if (memo := self._memo_of(call)) is not None:
             return _output_of(memo, serde)
         with self._recording(call, serde):
@@ -88,6 +95,7 @@ class ToolCalls:
         return call.outputs[0]
 
     def _memo_of(self, call: PendingCall) -> Memo | None:
+        """Return the record of this call from an earlier run of its task, or None if the call has to run."""
         memos = self._saver.memos.of(call.task.owner.name, "calls")
         memo = next((one for one in memos if (one["scope"], one["digest"]) == (call.task.name, call.digest)), None)
         if memo is not None:
@@ -113,7 +121,7 @@ class ToolCalls:
 
 
 def finished_calls(saver: TurnSaver) -> Iterator[tuple[ToolCall, ToolResult]]:
-    """Those within unfinished tasks."""
+    """Yield the ``ToolNode`` calls that have finished within unfinished tasks, each with its result."""
     for memos in saver.memos.lists("calls"):
         for memo in memos:
             call, output = ToolCall(*memo["request"]), _output_of(memo, saver.serde)
@@ -129,6 +137,6 @@ def _output_of(memo: Memo, serde: SerializerProtocol) -> Any:
 
 
 def _as_returned(output: Any) -> Any:
-    """A ``ToolNode`` compares ``Command.PARENT`` by identity."""
+    """Restore the ``Command.PARENT`` constant in a deserialized output, since ``ToolNode`` compares it by identity."""
     is_for_parent = isinstance(output, Command) and output.graph == Command.PARENT
     return replace(output, graph=Command.PARENT) if is_for_parent else output
