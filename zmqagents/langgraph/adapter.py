@@ -74,7 +74,7 @@ class LangGraphAdapter(Adapter[Graph]):
         return graph_input(self.agent, turn)
 
     def fillable_keys(self) -> Collection[str] | None:
-        """Return the input keys of the graph, except ``messages``; None if they are unknown, as for an ``@entrypoint``."""
+        """Return the input keys of the graph, except ``messages``; None if unknown, as for an ``@entrypoint``."""
         keys = input_keys_of(self.agent)
         return keys - {"messages", internals.ROOT} if keys - {internals.ROOT} else None
 
@@ -215,7 +215,8 @@ class LangGraphAdapter(Adapter[Graph]):
         graph = self._graph_with(saver)
         # The turn may have been stopped before the graph read its message, which the history must still include.
         unread_input = None
-        if turn.input.answers is None and not run.has_read_input and isinstance(graph, CompiledStateGraph):
+        is_message_unread = turn.input.answers is None and not run.has_read_input
+        if is_message_unread and isinstance(graph, CompiledStateGraph):
             given, keys = self.input_of(turn), input_keys_of(graph)
             if internals.ROOT in keys:
                 unread_input = {internals.ROOT: given}

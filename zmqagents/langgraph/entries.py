@@ -58,6 +58,11 @@ def _needs_of(entry: Entry) -> list[str]:
     return [own, *entry["enclosing"].values(), *entry.get("memories", ())]
 
 
+def _only_delegates(caller: Entry, inner: Entry) -> bool:
+    """Return whether the task ``caller`` has run the task ``inner``, and called no model or tool itself."""
+    return not caller["calls"] and inner["outer"] == caller["task"]
+
+
 def invalid_answers(entries: Sequence[Entry], turn_id: str, error: Exception) -> list[Entry]:
     """Return the entries of the tasks whose model output has evidently caused ``error``, for a retry to run again.
 
@@ -69,7 +74,7 @@ def invalid_answers(entries: Sequence[Entry], turn_id: str, error: Exception) ->
     # A person has already seen the output of earlier turns, so it must not be generated again.
     finished = list(takewhile(lambda entry: entry.get("turn") == turn_id, finished))
     callers: list[Entry] = []  # they have only passed on the answer of the graph or task that they called
-    while len(finished) > 1 and not finished[0]["calls"] and finished[1]["outer"] == finished[0]["task"]:
+    while len(finished) > 1 and _only_delegates(finished[0], finished[1]):
         callers.append(finished.pop(0))
 
     def is_last_answer(entry: Entry) -> bool:

@@ -64,7 +64,8 @@ def graph_input(graph: Graph, turn: TurnContext) -> Any:
     keys = input_keys_of(graph)
     if "messages" in keys:
         return _chat_input(turn, keys)
-    if given.files or (given.data is not None and given.text):
+    needs_messages = given.files or (given.data is not None and given.text)
+    if needs_messages:
         raise ValueError("a graph without 'messages' in its input takes either text or data, and no files")
     if given.data is None:
         if isinstance(graph, CompiledStateGraph) and ROOT not in keys:

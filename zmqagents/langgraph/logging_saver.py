@@ -199,7 +199,8 @@ class LoggingSaver(TurnSaver):
         with self._lock:
             super().put_writes(config, writes, task_id, task_path)
             # A task that has failed or only interrupted must run again. Logging its answers would apply them twice.
-            if has_failed or not has_output or task_id == internals.NO_TASK:
+            must_run_again = has_failed or not has_output
+            if must_run_again or task_id == internals.NO_TASK:
                 self._recorder.commit(task_id, None)
                 return
             stored = self._places[place][checkpoint_id]

@@ -124,7 +124,8 @@ def predecessor_of(new: Occurrence, unused: Sequence[Occurrence], *, is_placed: 
     """
     for earlier in reversed(unused):
         if (earlier["scope"], earlier["position"]) == (new["scope"], new["position"]):
-            return earlier if is_placed or (earlier["is_alone"] and new["is_alone"]) else None
+            is_order_reliable = is_placed or (earlier["is_alone"] and new["is_alone"])
+            return earlier if is_order_reliable else None
     return None
 
 

@@ -181,7 +181,8 @@ def _speech_of(given: Any) -> str:
         [message] = convert_to_messages([given])
     except (NotImplementedError, ValueError, TypeError, KeyError):  # the key may hold anything
         return ""
-    return str(message.text) if message.type == "ai" or (message.type == "human" and message.name) else ""
+    is_from_agent = message.type == "ai" or (message.type == "human" and message.name)
+    return str(message.text) if is_from_agent else ""
 
 
 def _source_of(metadata: Mapping[str, Any] | None) -> str:

@@ -111,7 +111,7 @@ class Questions:
             # "Are you sure?" after one item's question must not get the answer that followed another item's.
             unused = [one for one in unused if not new["follows"] or one.get("follows") in (None, new["follows"])]
             count, namespace = len(used), given[internals.NAMESPACE]
-            if not is_alone and any(scope == task.name and one["digest"] == new["digest"] for scope, one in used):
+            if not is_alone and new["digest"] in earlier:
                 self._recorder.warn(
                     f"concurrent branches of {task.name!r} pass equal values to interrupt(), so their answers may be"
                     " swapped: put the item into the value"
@@ -135,7 +135,8 @@ class Questions:
         """Return the answered question that ``new`` repeats, or None if it has to be asked. Warn if it has changed."""
         predecessor = predecessor_of(new, unused, is_placed=is_placed)
         # Without a digest, an earlier release has asked it, and has not kept its value.
-        if predecessor is not None and (predecessor["digest"] is None or not self.bind_answers):
+        matches_by_position = predecessor is not None and (predecessor["digest"] is None or not self.bind_answers)
+        if matches_by_position:
             return predecessor
         found = counterpart_of(new, unused)
         if found is not None and found["digest"] != new["digest"]:

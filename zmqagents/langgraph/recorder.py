@@ -153,7 +153,8 @@ class Recorder:
     def _block_until_ready(self, task: Task) -> None:
         """Block a worker thread until its task may run, unless the event loop is itself blocked."""
         for other in list(self._tasks.values()):
-            if other.outer is task.outer and other.run_id is None and other.superstep < task.superstep:
+            is_finished_sibling = other.outer is task.outer and other.run_id is None
+            if is_finished_sibling and other.superstep < task.superstep:
                 other.is_committed.wait(MAX_THREAD_WAIT_S)  # by another thread of the subgraph
         is_loop_running = threading.Event()
         self._loop.call_soon_threadsafe(is_loop_running.set)
@@ -198,7 +199,8 @@ class Recorder:
             self.context.task_started(task)
         self._submit(partial(self._begin_step, task))
         self._replay_parts(None)
-        if _running_loop() is None and not self._is_loop_blocked and not self._has_ended.done():
+        may_block_thread = _running_loop() is None and not self._is_loop_blocked
+        if may_block_thread and not self._has_ended.done():
             self._block_until_ready(task)
         # Cancellation doesn't reach a sync subgraph's thread, which would go on to run nodes that a retry repeats.
         if self._turn.token.is_cancelled():
@@ -277,7 +279,8 @@ class Recorder:
 
         A retry restores those changes, but the new turn that an answer starts does not.
         """
-        if "changed" in memo and not (self.context is not None and call.name in self.context.replayed):
+        is_change_lost = "changed" in memo and not (self.context is not None and call.name in self.context.replayed)
+        if is_change_lost:
             self.warn(
                 f"{call.name!r} is not repeated, so the answer's context may lack its change of {memo['changed']}:"
                 " move that into the state"

@@ -169,7 +169,8 @@ class GraphRun:
                         yield {"configurable": configurable, "callbacks": handlers}
             except Exception as error:
                 origin = tracker.origin_of(error)
-                if self.turn.may_be_continued and origin is not None and not origin.running_calls:
+                may_blame_model = self.turn.may_be_continued and origin is not None and not origin.running_calls
+                if may_blame_model:
                     await self._void_invalid_answers(error)
                 raise
 

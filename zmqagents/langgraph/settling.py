@@ -88,7 +88,8 @@ class Settler(AsyncCallbackHandler):
                     for runner in self._tools_within(task):
                         runner.cancel()
                     break
-                if not (self._has_branches(task) or (cancels_siblings and self._has_tools_beside(task))):
+                would_cut_off_work = self._has_branches(task) or (cancels_siblings and self._has_tools_beside(task))
+                if not would_cut_off_work:
                     break
                 await asyncio.sleep(POLL_S)
             else:

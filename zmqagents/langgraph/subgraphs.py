@@ -46,11 +46,12 @@ class Subgraphs:
             new = occurrence_of(call, scope=task.name, position=position, is_alone=is_alone, since_s=self._since_s)
             unused = [one for one in without(known, used) if one["scope"] == task.name]
             found, predecessor = counterpart_of(new, unused), predecessor_of(new, unused)
-            if (
+            resumes_despite_change = (
                 found is None
                 and predecessor is not None
                 and (self._resumes_by_place or predecessor.get("follows_change"))
-            ):
+            )
+            if resumes_despite_change:
                 # If its input differs in every run, each answer would repeat its finished tools. It resumes with the
                 # input that it had, and so with the very question that was answered.
                 found = predecessor
@@ -106,7 +107,8 @@ class Subgraphs:
                 index = unused.pop(earlier["index"])["index"]
             pushed = push(index)
             has_finished = pushed is not None and any(channel == internals.RETURN for channel, _ in pushed.writes)
-            if earlier is not None and not is_equal and has_finished:
+            has_other_arguments = earlier is not None and not is_equal
+            if has_other_arguments and has_finished:
                 self._recorder.warn(
                     f"{caller.name!r} has called the @task {function!r} with other arguments than before, and has got"
                     f" its stored result all the same: {REMEDY}"

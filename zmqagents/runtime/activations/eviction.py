@@ -64,7 +64,8 @@ class Evictor:
         catalog = self._catalog
         for key in list(catalog.vacated):
             is_back = key in catalog.instances or key in catalog.arrived or catalog.is_activating(key)
-            if is_back or self._agents.activations.get(key) is None or self._agents.retire(key):
+            needs_no_retiring = is_back or self._agents.activations.get(key) is None
+            if needs_no_retiring or self._agents.retire(key):
                 catalog.vacated.remove(key)
 
     def _surplus(self) -> list[Activation]:
@@ -114,7 +115,8 @@ class Evictor:
         for activation, is_flushed in zip(unused, flushed, strict=True):
             # A handler may have run during the flush, whose changes are not written yet.
             has_changes = any(one is not None for one in (activation.timer, activation.request, activation.saving))
-            if is_flushed and not activation.ended and not has_changes and self._agents.retire(activation.key):
+            is_safe_to_drop = is_flushed and not activation.ended and not has_changes
+            if is_safe_to_drop and self._agents.retire(activation.key):
                 if isinstance(activation.agent, Evictable):
                     activation.agent.before_eviction()
                 self._drop(activation.key)

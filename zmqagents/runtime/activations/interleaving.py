@@ -131,7 +131,8 @@ class OtherChanges:
         Observing the holder keeps its changes from being attributed to the suspended handlers.
         """
         self._holder_steps = self._holder_steps + 1 if self.running else 0
-        if not self.running or self._stays_mixed or self._holder_steps > MAX_STEPS:
+        skips_snapshots = not self.running or self._stays_mixed or self._holder_steps > MAX_STEPS
+        if skips_snapshots:
             return None
         self._end_suspension()
         return self._compare
@@ -140,7 +141,8 @@ class OtherChanges:
         """Note that a concurrent handler starts or resumes, and return the callback for when it suspends, if any."""
         observed = self._observed.setdefault(handler, _Observed())
         observed.steps += 1
-        if self._stays_mixed or observed.is_in_doubt or observed.steps > MAX_STEPS:
+        skips_snapshots = self._stays_mixed or observed.is_in_doubt or observed.steps > MAX_STEPS
+        if skips_snapshots:
             return None
         self._end_suspension()
         return partial(self._end_step, handler)
@@ -160,7 +162,8 @@ class OtherChanges:
         position = self._last_position
         before, after = self._compare()
         suspended = [self._observed.setdefault(one, _Observed()) for one in self.running if one.has_begun]
-        if not suspended or (before is not None and before == after):
+        has_nothing_to_attribute = not suspended or (before is not None and before == after)
+        if has_nothing_to_attribute:
             return
         # If the holder's code has run since the last comparison, either side may have made the change.
         has_holder_paused = position is not None and position == self._last_position
@@ -196,7 +199,8 @@ class OtherChanges:
     def end(self, handler: OtherHandler) -> None:
         """Merge a finished handler's changes into ``state``. The caller has already removed it from ``running``."""
         observed = self._observed.pop(handler, _Observed())
-        if not (self._stays_mixed or observed.has_changes or observed.is_in_doubt):
+        may_have_changes = self._stays_mixed or observed.has_changes or observed.is_in_doubt
+        if not may_have_changes:
             # This isn't claimed beside a job, whose failure also discards the changes from before it took the lock.
             handler.has_left_no_changes = self._contender_id is not None
             return

@@ -62,7 +62,8 @@ class Handoff:
 
         Each task starts the next, which finds work only if the earlier task has had to wait.
         """
-        if self._to_pack and not self._is_packer_starting and len(self.packers) < PACKERS:
+        needs_packer = self._to_pack and not self._is_packer_starting
+        if needs_packer and len(self.packers) < PACKERS:
             self._is_packer_starting = True
             self.packers.spawn(self._pack_all())
 

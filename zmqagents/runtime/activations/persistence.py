@@ -92,7 +92,8 @@ def persistent(
 
 
 def _check_version(version: object, migrate: object) -> None:
-    if version is not None and (type(version) is not int or not 1 <= version <= MAX_VERSION):
+    is_version_invalid = version is not None and not (type(version) is int and 1 <= version <= MAX_VERSION)
+    if is_version_invalid:
         raise ConfigError(f"version={version!r:.80}: write a whole number, from 1 to 2**63 - 1")
     if migrate is not None and not takes_arguments(migrate, 2):
         raise ConfigError(f"migrate={migrate!r:.80}: write a function that takes a state and its version")

@@ -60,7 +60,8 @@ class Rollbacks:
         await self._states.wait_for_snapshot(activation)  # of an earlier call, whose caller still waits
         if others.base is None:
             current = await _state_of(agent)
-            if current is not None and hash(current) == activation.digest and others.state is None:
+            matches_store = current is not None and hash(current) == activation.digest
+            if matches_store and others.state is None:
                 return
             await others.load_base()
         current = await _state_of(agent)

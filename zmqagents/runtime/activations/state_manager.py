@@ -342,7 +342,8 @@ class StateManager:
     def detach(self, key: AgentKey, record_key: str) -> None:
         """Stop including a record in the agent's commits. Does nothing if the record is not attached."""
         attached = self._attached.get(key)
-        if attached is not None and attached.pop(record_key, None) is not None and not attached:
+        was_attached = attached is not None and attached.pop(record_key, None) is not None
+        if was_attached and not attached:
             del self._attached[key]
 
     def is_committing(self, key: AgentKey, record_key: str) -> bool:
@@ -578,7 +579,8 @@ class StateManager:
         is_new = digest != activation.digest or (engine is not None and engine.needs_rewrite(activation.key))
         for write in self._attached.get(activation.key, {}).values():
             request.add(write())
-        if not (is_new or request.outcomes or request.writes):
+        needs_write = is_new or request.outcomes or request.writes
+        if not needs_write:
             self._succeeded(activation, request)
             return
         change = Change(activation.key, activation.version, state if is_new else None, request.outcomes)
