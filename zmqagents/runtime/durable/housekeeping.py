@@ -203,7 +203,8 @@ class Sweeper:
             is_leader=self._scheduler.is_leader(agent_type),
             interval_ms=int(self._limits.sweep_s * 1_000),
         )
-        if has_backlogs or (first_due_ms is not None and first_due_ms <= now_ms):
+        has_due_messages = first_due_ms is not None and first_due_ms <= now_ms
+        if has_backlogs or has_due_messages:
             backlogs = self._scheduler.backlogs if has_backlogs else None
             self._housekeeper.run_once(f"inspect {agent_type}", partial(self._inspect, queue, backlogs))
         else:
@@ -242,7 +243,7 @@ class Sweeper:
         if backlogs is not None:
             async for agent, due_ms in backlogs.heads(agent_type):
                 names.append(backlog_of(agent))
-                if self._scheduler.may_use_backlogs(agent_type):
+                if self._scheduler.view.may_use_backlogs(agent_type):
                     queue.adopt_backlog(agent, due_ms)
                 elif self._scheduler.is_leader(agent_type):  # a host of release 0.2.0 has joined
                     await backlogs.dissolve(agent)

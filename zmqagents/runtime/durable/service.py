@@ -94,9 +94,8 @@ class StoreWork:
         self._placements = placements
         if self.records is not None:
             self._reschedule(self.records, changed)
-        if unregistered:
-            for scheduler in self._schedulers:
-                scheduler.remove_types(unregistered)
+        for scheduler in self._schedulers:
+            scheduler.remove_types(unregistered)
         self._stale = (self._stale | set(changed)) - unregistered
         if self._stale and (self._taking_over is None or self._taking_over.done()):
             self._taking_over = self._services.tasks.spawn(self._take_over(), self._services.tasks.context)
@@ -145,12 +144,8 @@ class StoreWork:
         running: list[DurableMessage] = []
 
         async def on_deleted(messages: list[DurableMessage]) -> None:
-            for message in messages:
-                self._parts.drop(message.key)
-                if records is not None:
-                    records.scheduler.invalidate(message)
-                if message.is_running and message.key != spared:
-                    running.append(message)
+            self._invalidate(messages)
+            running.extend(one for one in messages if one.is_running and one.key != spared)
 
         storage = None if records is None else records.scheduler.storage
         if records is not None and records.scheduler.backlogs is not None:
@@ -182,15 +177,20 @@ class StoreWork:
 
         async def on_deleted(messages: list[DurableMessage]) -> None:
             if records is not None:
-                for message in messages:
-                    self._parts.drop(message.key)
-                    records.scheduler.invalidate(message)
+                self._invalidate(messages)
                 await records.job_server.interrupt_all([one for one in messages if one.is_running])
 
         try:
             return await UserDeletion(self._store, user_id, on_deleted, drop).run()
         except StoreError as error:
             raise StateError(f"a user's data was not fully deleted: {error}") from error
+
+    def _invalidate(self, deleted: list[DurableMessage]) -> None:
+        """Drop the streamed parts of deleted messages, and remove the messages from the scheduler."""
+        for message in deleted:
+            self._parts.drop(message.key)
+            if self.records is not None:
+                self.records.scheduler.invalidate(message)
 
     def close(self) -> None:
         """Start nothing more; the next homes do."""

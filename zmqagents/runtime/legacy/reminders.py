@@ -240,9 +240,6 @@ class RowScheduler(Scheduler):
         for queue in self.queues():
             queue.reader.sweep(None, is_leader=False, interval_ms=int(self.limits.sweep_s * 1_000))
 
-    async def release_blocked(self, agent_type: str) -> None:
-        """No row is blocked."""
-
     async def announce(self, message: DurableMessage) -> None:
         """No operation tells another home of a row. It reads them all when it takes the type over."""
         self.written(message)

@@ -88,8 +88,7 @@ class HolderAudit:
     def check(self, event: DurableMessage) -> None:
         """The store has this version of an event. A check that fails is repeated when the event is read again."""
         holder = event.runner
-        is_live = holder == self._view.own or self._view.is_member(holder)
-        if not is_live or event.due_ms > self._store.clock.now_ms() - MIN_AGE_MS:
+        if not self._view.is_member(holder) or event.due_ms > self._store.clock.now_ms() - MIN_AGE_MS:
             return
         if holder not in self._unchecked:
             self._unchecked[holder] = {}
@@ -125,7 +124,8 @@ class HolderAudit:
         held_since_us = math.inf
         async for page in self._store.with_prefix(MESSAGE.of(first.agent)):
             for other in page:
-                if other.kind is Kind.EVENT and other.runner == first.runner and other.key not in keys:
+                has_same_holder = other.kind is Kind.EVENT and other.runner == first.runner
+                if has_same_holder and other.key not in keys:
                     held_since_us = min(held_since_us, other.created_us)
         # A scheduler's claim is released at once: the handler of an earlier event may be waiting for it.
         free = [event for event in denied if event.started_ms or event.created_us < held_since_us]

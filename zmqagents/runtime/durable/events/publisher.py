@@ -31,10 +31,7 @@ from zmqagents.runtime.dispatch.failures import Action, Cause, History, Work, de
 from zmqagents.runtime.dispatch.inbox import base_of, is_stored
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import MAX_ERROR_CHARS, DurableMessage
-from zmqagents.runtime.durable.core.transitions import (
-    GivenUp,
-    NoCapableHost,
-)
+from zmqagents.runtime.durable.core.transitions import GivenUp, NoCapableHost
 from zmqagents.runtime.durable.events.outbox import HeldEvent, Outbox
 from zmqagents.runtime.durable.events.records import (
     ABSENT_SUBSCRIBERS,
@@ -152,7 +149,8 @@ class DurableEvents:
                 await asyncio.gather(*map(self._put, stored))
         except BaseException as error:
             # If the write has certainly failed, there is no record to leave to the scheduler.
-            if isinstance(error, MessageTooLargeError) or (isinstance(error, StoreError) and error.committed is False):
+            is_uncommitted = isinstance(error, StoreError) and error.committed is False
+            if isinstance(error, MessageTooLargeError) or is_uncommitted:
                 for held in added:
                     held.is_written = False
             self._withdraw(added)
@@ -315,7 +313,8 @@ class DurableEvents:
                 continue
             self._dead_letters.add_event(replace(event, recipients=[key]), reason)
             # The bound doesn't apply to a held event, whose record would otherwise be delivered again.
-            if can_store and is_agent_key(key) and (held is not None or len(self._unwritten) < MAX_UNWRITTEN):
+            has_room = held is not None or len(self._unwritten) < MAX_UNWRITTEN
+            if can_store and is_agent_key(key) and has_room:
                 writes.append(self._spawn(self._store_dead_letter(event, key, reason)))
         return writes
 
@@ -435,7 +434,8 @@ class DurableEvents:
         has_store = self._records.has_our_store(record)
         self._has_seen_store |= has_store
         self._announcements.member_changed(change.record)
-        if record.phase is Phase.ACTIVE and (is_gone or change.record.phase is Phase.LEAVING):
+        is_departing = is_gone or change.record.phase is Phase.LEAVING
+        if record.phase is Phase.ACTIVE and is_departing:
             self._subscribers.left(record, is_stored=has_store)
             self.has_absent_subscribers |= bool(self._subscribers.known)
         if is_gone and self._upkeep is not None:

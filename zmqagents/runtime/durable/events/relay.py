@@ -24,9 +24,7 @@ from zmqagents.runtime.dispatch.inbox import base_of
 from zmqagents.runtime.dispatch.ordering import Lanes
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import DurableMessage
-from zmqagents.runtime.durable.core.transitions import (
-    GivenUp,
-)
+from zmqagents.runtime.durable.core.transitions import GivenUp
 from zmqagents.runtime.durable.events.holders import HolderAudit, Holdings
 from zmqagents.runtime.durable.events.outbox import Outbox
 from zmqagents.runtime.durable.events.records import RETRY_S, EventRecords, event_of

@@ -16,7 +16,7 @@ import msgspec
 
 from zmqagents.errors import PeerLost, StateError, StateVersionError, StoreError
 from zmqagents.protocol.wire.frames import Operation
-from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
+from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.protocol.wire.records import ANY_MESSAGE, STORES_EVENTS, Record, SubscriptionEntry, SubscriptionKind
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.failures import Cause
@@ -201,16 +201,12 @@ class Announcements:
         if self._store is not None:
             [record] = await self._store.store.get_records([ANNOUNCEMENT.prefix + _name_of(name)])
             return record is not None and record.due_ms > self._clock.now_ms()
-        for member in self._members_with_store():
+        for member in filter(has_store, self._view.members()):
             try:
-                return await self._operations.ask(member, IS_ANNOUNCED, name)
+                return await self._operations.ask(member.node_id, IS_ANNOUNCED, name)
             except UNREACHABLE:  # it is stopping, or of an earlier release
                 continue
         return False
-
-    def _members_with_store(self) -> list[NodeId]:
-        live = self._view.members()
-        return [one.node_id for one in live if any(feature.startswith(STORES_EVENTS) for feature in one.features)]
 
 
 def _classes_of(hosts: Iterable[Record]) -> Iterator[_Class]:
@@ -350,6 +346,11 @@ class Subscribers:
         current = _subscriptions(own, [own, *self._view.members()])
         had_record = self.known.keys() | self._records.saved.keys()
         return {name: entries for name, entries in current.items() if entries or name in had_record}
+
+
+def has_store(record: Record) -> bool:
+    """Return whether a cluster member announces a store that supports records."""
+    return any(feature.startswith(STORES_EVENTS) for feature in record.features)
 
 
 def hosted_types(record: Record) -> set[str]:

@@ -21,7 +21,7 @@ import asyncio
 import logging
 import math
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from contextlib import suppress
 from enum import Enum, auto
 from functools import partial
@@ -37,10 +37,11 @@ from zmqagents.endpoints import parse_address, parse_numeric
 from zmqagents.errors import StateError, StoreError
 from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, short
-from zmqagents.protocol.wire.records import STORES_EVENTS, Phase
+from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.cluster.presence import has_withdrawn
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.core.message import DurableMessage, encode
+from zmqagents.runtime.durable.hosts.absent_types import has_store
 from zmqagents.runtime.durable.hosts.ownership import StoreOwnership, owner_in
 from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.schema import HEARTBEAT, HEARTBEATS
@@ -215,7 +216,8 @@ class Liveness:
 
     def try_reserve(self, agent: AgentKey) -> bool:
         """Reserve the agent for durable work, unless that takes the store. If so, ``release`` must follow."""
-        if self._non_members and self._is_split and agent not in self._reserved and not self._view.is_keyless(agent):
+        may_be_contested = self._non_members and self._is_split and agent not in self._reserved
+        if may_be_contested and not self._view.is_keyless(agent):
             return False
         self._busy[agent] = self._busy.get(agent, 0) + 1
         return True
@@ -272,13 +274,12 @@ class Liveness:
     def member_changed(self, change: MemberChange) -> None:
         """A member that seems dead may be beyond a split, and one that joins may end a split."""
         record = change.record
-        has_store = any(feature.startswith(STORES_EVENTS) for feature in record.features)
-        if change.change is MemberEvent.DIED and has_store and self._store is not None:
+        if change.change is MemberEvent.DIED and has_store(record) and self._store is not None:
             self._unverified.add(record.node_id)
-            self._tasks.spawn(self._verify(), self._tasks.context)
+            self._tasks.spawn(self._try_scan(), self._tasks.context)
         self._publish_split()
 
-    async def _verify(self) -> None:
+    async def _try_scan(self) -> None:
         with suppress(StoreError):  # the next scan does it
             await self._scan(max_age_s=0)
 
@@ -325,8 +326,7 @@ class Liveness:
     async def _exchange(self) -> None:
         """Write a heartbeat now, then read the others: of two clusters that start together, one sees the other."""
         await self._renew()
-        with suppress(StoreError):
-            await self._scan(max_age_s=0)
+        await self._try_scan()
 
     async def _renew(self) -> None:
         with suppress(StoreError):  # a full store must not prevent a start
@@ -440,8 +440,7 @@ class Liveness:
             started_s = self._now_s()
             now_ms = store.now_ms()
             verified = set(self._unverified)
-            pages = by_prefix(store.list_records, HEARTBEAT.prefix, _PAGE, ends_at_short_page=True)
-            records = [record async for page in pages for record in page]
+            records = await _read_records(store)
             self._detect_outage(store.now_ms())
             expired_ms = self._outage_started_ms if now_ms < self._outage_noticed_ms else now_ms
             await self._update(store, records, expired_ms)
@@ -472,24 +471,16 @@ class Liveness:
 
     async def _update(self, store: GroupCommit, records: list[StoredRecord], expired_ms: int) -> None:
         """Replace what is known of the others. A new non-member is probed first, so a killed one never counts."""
-        known = set()
-        stopping = set()
+        heartbeats = list(_heartbeats_in(records))
         non_members = {}
         first_probes = []
-        for record in records:
-            try:
-                heartbeat = msgspec.msgpack.decode(record.header, type=StoreHeartbeat)
-            except msgspec.DecodeError:  # the claim, or one of a later release
-                continue
+        for record, heartbeat in heartbeats:
             node_id = heartbeat.node_id
-            known.add(node_id)
-            if heartbeat.stopping:
-                stopping.add(node_id)
             if record.due_ms < expired_ms:
                 continue
-            is_sibling = heartbeat.cluster == self._cluster and node_id != self._view.own
-            # Before the join, no process of this cluster is a member yet.
-            if self._view.is_member(node_id) or (is_sibling and self._node.record.phase is Phase.JOINING):
+            # Until this process has joined, it knows no other process of its cluster as a member.
+            is_future_member = heartbeat.cluster == self._cluster and self._node.record.phase is Phase.JOINING
+            if self._view.is_member(node_id) or is_future_member:
                 continue
             other = non_members[node_id] = self._non_members.get(node_id) or _NonMember(heartbeat, self._now_s())
             other.update(heartbeat)
@@ -500,8 +491,8 @@ class Liveness:
                     first_probes.append(probe)
         if first_probes:
             await asyncio.wait(first_probes)
-        self._known = known
-        self._stopping = stopping
+        self._known = {heartbeat.node_id for _, heartbeat in heartbeats}
+        self._stopping = {heartbeat.node_id for _, heartbeat in heartbeats if heartbeat.stopping}
         self._non_members = non_members
 
     async def _probe(self, other: _NonMember, store: GroupCommit) -> None:
@@ -515,12 +506,11 @@ class Liveness:
 
     def _report(self) -> None:
         """Log the start and the end of a split. Only a renewal proves that a non-member is alive."""
-        own = self._node.record
         before = self.split_from
         self.split_from = sorted(
             _label(other.heartbeat)
             for other in self._non_members.values()
-            if other.has_renewed and other.is_alive and other.heartbeat.cluster == own.cluster
+            if other.has_renewed and other.is_alive and other.heartbeat.cluster == self._cluster
             if self._now_s() - other.since_s >= REPORT_AFTER_S
         )
         if self.split_from and not before:
@@ -536,37 +526,39 @@ class Liveness:
 
 async def live_clusters(store: GroupCommit) -> list[str]:
     """The names of those that have a heartbeat which has not expired."""
-    clusters = set()
-    async for page in by_prefix(store.list_records, HEARTBEAT.prefix, _PAGE):
-        for record in page:
-            with suppress(msgspec.DecodeError):  # the claim
-                if record.due_ms >= store.now_ms():
-                    clusters.add(msgspec.msgpack.decode(record.header, type=StoreHeartbeat).cluster)
-    return sorted(clusters)
+    heartbeats = _heartbeats_in(await _read_records(store))
+    return sorted({heartbeat.cluster for record, heartbeat in heartbeats if record.due_ms >= store.now_ms()})
 
 
 async def announce_stop_of(store: GroupCommit, cluster: str, instance_id: str) -> None:
     """As ``Liveness.announce_stop``, for a supervisor that has killed a worker whose event loop was blocked."""
-    async for page in by_prefix(store.list_records, HEARTBEAT.prefix, _PAGE):
-        for record in page:
-            with suppress(msgspec.DecodeError):  # the claim
-                heartbeat = msgspec.msgpack.decode(record.header, type=StoreHeartbeat)
-                has_ended = heartbeat.stopping or record.due_ms < heartbeat.written_ms
-                if (heartbeat.cluster, heartbeat.instance_id) == (cluster, instance_id) and not has_ended:
-                    stopping = _record_of(replace(heartbeat, stopping=True), record.due_ms)
-                    await store.transact([Transaction([Write(record.key, record.version, stopping)])])
+    for record, heartbeat in _heartbeats_in(await _read_records(store)):
+        has_ended = heartbeat.stopping or record.due_ms < heartbeat.written_ms
+        if (heartbeat.cluster, heartbeat.instance_id) == (cluster, instance_id) and not has_ended:
+            stopping = _record_of(replace(heartbeat, stopping=True), record.due_ms)
+            await store.transact([Transaction([Write(record.key, record.version, stopping)])])
 
 
 async def may_have_unindexed_writers(store: GroupCommit) -> bool:
     """Whether a process of a release before 0.5.0 has a heartbeat that it has not ended. It may only be frozen."""
-    async for page in by_prefix(store.list_records, HEARTBEAT.prefix, _PAGE, ends_at_short_page=True):
-        for record in page:
-            with suppress(msgspec.DecodeError):  # the claim
-                heartbeat = msgspec.msgpack.decode(record.header, type=StoreHeartbeat)
-                has_ended = record.due_ms < heartbeat.written_ms or record.due_ms < store.now_ms() - RETENTION_MS
-                if not heartbeat.has_user_indexes and not has_ended:
-                    return True
+    for record, heartbeat in _heartbeats_in(await _read_records(store)):
+        has_ended = record.due_ms < heartbeat.written_ms or record.due_ms < store.now_ms() - RETENTION_MS
+        if not heartbeat.has_user_indexes and not has_ended:
+            return True
     return False
+
+
+async def _read_records(store: GroupCommit) -> list[StoredRecord]:
+    """Read all heartbeat records, and the ownership claim that is stored among them. Raises StoreError."""
+    pages = by_prefix(store.list_records, HEARTBEAT.prefix, _PAGE, ends_at_short_page=True)
+    return [record async for page in pages for record in page]
+
+
+def _heartbeats_in(records: list[StoredRecord]) -> Iterator[tuple[StoredRecord, StoreHeartbeat]]:
+    """Yield each record that holds a readable heartbeat, together with the decoded heartbeat."""
+    for record in records:
+        with suppress(msgspec.DecodeError):  # the ownership claim, or a record of a later release
+            yield record, msgspec.msgpack.decode(record.header, type=StoreHeartbeat)
 
 
 def _record_of(heartbeat: StoreHeartbeat, expires_ms: int) -> StoredRecord:

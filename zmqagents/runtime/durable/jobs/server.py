@@ -334,8 +334,8 @@ class JobServer:
 
     def _submit(self, given: Submission, responder: Responder[JobReport | None]) -> None:
         scheduler = self._scheduler
-        if scheduler.is_ceded:
-            responder.defer(partial(self._submit_after, scheduler.require_own, given))
+        if scheduler.view.is_ceded:
+            responder.defer(partial(self._submit_after, scheduler.liveness.require_own, given))
             return
         try:
             if scheduler.is_home(given.agent):

@@ -24,10 +24,11 @@ from typing import Protocol
 
 from zmqagents.errors import StoreError
 from zmqagents.protocol.wire.ids import AgentKey
+from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.dispatch.ordering import Lanes
 from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage, Kind, Rank
 from zmqagents.runtime.durable.scheduler.fair_shares import AgentQueue, FairShares, WaitingMessage
-from zmqagents.runtime.durable.scheduler.reader import Backlogs, DueBatch, QueueReader, SchedulerLimits
+from zmqagents.runtime.durable.scheduler.reader import Backlogs, BlockedWork, DueBatch, QueueReader, SchedulerLimits
 from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import START, MessageStore, Page
@@ -45,6 +46,8 @@ class QueueOwner(Protocol):
     """What a queue needs of the scheduler."""
 
     limits: SchedulerLimits
+    view: ClusterView
+    blocked: BlockedWork
 
     def is_ours(self, message: DurableMessage) -> bool:
         """Whether this process schedules the message."""
@@ -60,18 +63,6 @@ class QueueOwner(Protocol):
 
     def is_leader(self, agent_type: str) -> bool:
         """Whether this process reads the type's queue for the other hosts."""
-
-    def hosts_digest(self, agent_type: str) -> bytes:
-        """Changes with the homes of the type's agents."""
-
-    def is_split(self) -> bool:
-        """Whether processes that can't notify this one may be storing messages."""
-
-    def may_use_backlogs(self, agent_type: str) -> bool:
-        """Whether all hosts of the type read them."""
-
-    def release_blocked(self, agent_type: str) -> Awaitable[None]:
-        """Return those of our blocked messages to the type's queue that a host can now handle."""
 
     def awaiting_store(self) -> int:
         """How many attempts are reading or writing their record."""
@@ -98,8 +89,8 @@ class DueQueue:
         self._tasks = tasks
         self._owner = owner
         self._limits = owner.limits
-        self.reader = QueueReader(agent_type, storage, tasks, self, owner.share, owner.limits)
-        self._hosts_digest = owner.hosts_digest(agent_type)
+        self.reader = QueueReader(agent_type, storage, tasks, self, owner.share, owner.limits, view=owner.view)
+        self._hosts_digest = owner.view.hosts_digest(agent_type)
         """Of the hosts for which the reader's knowledge holds."""
         self._upcoming: list[tuple[int, int, str]] = []
         """A heap of due time, time of creation and key. An entry is stale unless ``_headers`` agrees."""
@@ -122,12 +113,12 @@ class DueQueue:
 
     def rescan(self) -> None:
         """The homes may have changed, or others may have stored messages: read the queue from its start."""
-        self._hosts_digest = self._owner.hosts_digest(self.agent_type)
+        self._hosts_digest = self._owner.view.hosts_digest(self.agent_type)
         self.reader.rescan()
 
     def _has_new_hosts(self) -> bool:
         """Homes change at once, but ``rescan`` follows only at the end of that iteration of the event loop."""
-        return self._owner.hosts_digest(self.agent_type) != self._hosts_digest
+        return self._owner.view.hosts_digest(self.agent_type) != self._hosts_digest
 
     def changed(self, key: str, message: DurableMessage | None, *, in_backlog: bool = False) -> None:
         """A message has been written, or deleted."""
@@ -163,9 +154,8 @@ class DueQueue:
         if due_ms > self._now_ms() or message.key in self._in_flight or self.reader.closed:
             return False
         # An earlier message may be unread, or due with its timer yet to fire.
-        if due_ms > self.reader.complete_ms or (self._upcoming and self._upcoming[0][0] <= due_ms):
-            return False
-        return not self._has_new_hosts() and self._shares.can_start(message.agent)
+        may_overtake = due_ms > self.reader.complete_ms or (self._upcoming and self._upcoming[0][0] <= due_ms)
+        return not may_overtake and not self._has_new_hosts() and self._shares.can_start(message.agent)
 
     def start_new(self, job: DurableMessage, storage: MessageStore) -> None:
         """Start a job that ``can_start``, and that ``storage`` inserts with its first write."""
@@ -180,7 +170,8 @@ class DueQueue:
 
     def expedite(self, message: DurableMessage) -> bool:
         """Start a due message beyond the limits, which its waiter may be filling. Returns whether it is in flight."""
-        if message.key not in self._in_flight and message.is_pending and message.due_ms <= self._now_ms():
+        is_startable = message.key not in self._in_flight and message.is_pending and message.due_ms <= self._now_ms()
+        if is_startable:
             self._headers.pop(message.key, None)
             self._waiting.discard(message.key)
             self._start(self._shares.agent(message.agent), message.key, 0, message)
@@ -229,7 +220,7 @@ class DueQueue:
                 agent.backlog = None
                 self._requeue(agent)
         if self._backlogs is not None:
-            await self._owner.release_blocked(self.agent_type)
+            await self._owner.blocked.release_own(self.agent_type, self._owner.is_ours)
             async for key, due_ms in self._backlogs.heads(self.agent_type):
                 if self._owner.is_home(key):
                     self.adopt_backlog(key, due_ms, (await self._backlogs.read(key, START)).messages)
@@ -237,10 +228,6 @@ class DueQueue:
     def is_leader(self) -> bool:
         """See ``Sink``."""
         return self._backlogs is not None and self._owner.is_leader(self.agent_type)
-
-    def is_split(self) -> bool:
-        """See ``Sink``."""
-        return self._owner.is_split()
 
     def is_ours(self, message: DurableMessage) -> bool:
         """See ``Sink``."""
@@ -255,7 +242,8 @@ class DueQueue:
         key = message.key
         due_ms = message.due_ms
         now_ms = self._now_ms()
-        if key in self._in_flight or key in self._waiting or due_ms > now_ms + self._limits.retain_ms:
+        is_scheduled = key in self._in_flight or key in self._waiting
+        if is_scheduled or due_ms > now_ms + self._limits.retain_ms:
             return
         known = self._headers.get(key)  # of two versions, the earlier is safe: a message is read again when it starts
         if known is not None and known.due_ms <= due_ms:
@@ -265,7 +253,7 @@ class DueQueue:
             return
         is_due = due_ms <= now_ms
         # The reader checks the capacity before each page, and would never advance if its due messages were refused.
-        is_full = not is_scanned and self.is_full() if is_due else len(self._headers) >= self._limits.max_upcoming
+        is_full = (not is_scanned and self.is_full()) if is_due else len(self._headers) >= self._limits.max_upcoming
         if is_full:
             self.reader.rewind(due_ms)
         if is_due or not is_full:  # ``release`` looks up the agent of one that is due
@@ -280,7 +268,8 @@ class DueQueue:
         upcoming = self._upcoming
         now_ms = self._now_ms()
         # A message beyond ``complete_ms`` waits for the reader, unless that may take long.
-        while upcoming and upcoming[0][0] <= now_ms and (upcoming[0][0] <= reader.complete_ms or reader.is_lagging):
+        until_ms = now_ms if reader.is_lagging else min(now_ms, reader.complete_ms)
+        while upcoming and upcoming[0][0] <= until_ms:
             due_ms, _, key = heappop(upcoming)
             message = self._headers.get(key)
             if message is None or message.due_ms != due_ms:  # a stale entry
@@ -292,7 +281,7 @@ class DueQueue:
                 self._look_up(message)
         self._ramp_up()
         # In a split no pass reaches the present, so one starts only for a message that is due, or with a sweep.
-        unread_ms = NEVER_MS if self.is_split() else reader.complete_ms + 1
+        unread_ms = NEVER_MS if self._owner.view.is_split else reader.complete_ms + 1
         next_ms = min(upcoming[0][0], unread_ms) if upcoming else unread_ms
         if next_ms <= now_ms:  # the scan calls this again
             reader.scan()
@@ -325,14 +314,14 @@ class DueQueue:
             self._lookups[key] = max(rank, self._lookups[key] or rank)
         elif not self.storage.is_legacy and len(self._lookups) < MAX_LOOKUPS:
             self._lookups[key] = rank
-            self._tasks.spawn(self._read_agent(self.storage, key), self._tasks.context)
+            self._tasks.spawn(self._read_agent(key), self._tasks.context)
 
-    async def _read_agent(self, records: MessageStore, key: AgentKey) -> None:
+    async def _read_agent(self, key: AgentKey) -> None:
         try:
             while (last := self._lookups[key]) is not None:
                 self._lookups[key] = None
                 found: list[DurableMessage] = []
-                async for page in records.with_prefix(MESSAGE.of(key)):
+                async for page in self.storage.with_prefix(MESSAGE.of(key)):
                     found += page
                     if len(found) > MAX_LOOKUP_RECORDS:
                         return
@@ -373,7 +362,7 @@ class DueQueue:
             return False
         # A job of the same millisecond as the backlog's head may rank before or after it. The refill sorts them.
         is_ahead = agent.backlog is not None and message.due_ms < agent.backlog[0]
-        return not is_ahead and self._backlogs is not None and self._owner.may_use_backlogs(self.agent_type)
+        return not is_ahead and self._backlogs is not None and self._owner.view.may_use_backlogs(self.agent_type)
 
     def _added_to_backlog(self, agent: AgentQueue, job: DurableMessage) -> None:
         if self._spills(agent, job) or job.due_ms > self.reader.complete_ms:
@@ -413,7 +402,8 @@ class DueQueue:
 
     async def _synchronize_once(self, backlogs: Backlogs, agent: AgentQueue, unspilled: list[DurableMessage]) -> bool:
         """Returns False if there was nothing to do."""
-        if self.reader.closed or not (unspilled or self._needs_refill(agent)):
+        has_work = unspilled or self._needs_refill(agent)
+        if self.reader.closed or not has_work:
             return False
         agent.added = None
         try:

@@ -86,11 +86,13 @@ class FairShares:
     def can_start(self, key: AgentKey) -> bool:
         """Whether a new message of the agent has none before it here, and there is capacity."""
         agent = self.agents.get(key)
-        if agent is not None and (agent.waiting or agent.reading or agent.backlog is not None):
+        would_overtake = agent is not None and (agent.waiting or agent.reading or agent.backlog is not None)
+        if would_overtake:
             return False
         limits = self._limits
         group = self._groups.get(self._group_of(key)) if agent is None else agent.group
-        if group is None or not (group.weight or group.ready):  # an idle group may use the reserved half
+        is_group_idle = group is None or not (group.weight or group.ready)
+        if is_group_idle:  # an idle group may use the reserved half
             return self._weight < limits.max_in_flight
         is_below_share = agent is None or agent.weight < limits.max_in_flight_per_agent
         return is_below_share and not self._busy_groups and self._weight < limits.max_in_flight // 2

@@ -34,9 +34,7 @@ from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import HostedType
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
-from zmqagents.runtime.durable.core.transitions import (
-    Unblocked,
-)
+from zmqagents.runtime.durable.core.transitions import Unblocked
 from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.schema import MARKER, MARKER_RENEWAL_MS, backlog_of, blocked_queue_of, markers_of
 from zmqagents.runtime.durable.store.storage import (
@@ -114,9 +112,6 @@ class Sink(Protocol):
     def is_leader(self) -> bool:
         """Whether this host reads the queue for the others."""
 
-    def is_split(self) -> bool:
-        """Whether messages may be stored without this host's knowledge."""
-
     def is_ours(self, message: DurableMessage) -> bool:
         """Whether this host schedules the message."""
 
@@ -141,7 +136,10 @@ class QueueReader:
         sink: Sink,
         share: Callable[[DueBatch], None],
         limits: SchedulerLimits,
+        *,
+        view: ClusterView,
     ) -> None:
+        self._view = view
         self._limits = limits
         self._agent_type = agent_type
         self._storage = storage
@@ -187,7 +185,7 @@ class QueueReader:
         if self._is_scanning:
             return
         now_ms = self._now_ms()
-        if self._sink.is_split():
+        if self._view.is_split:
             if empty_until_ms is None or self._needs_preparation:
                 self.scan()
         elif empty_until_ms is not None and not self._needs_preparation:  # the sweep's query has replaced a pass
@@ -203,7 +201,7 @@ class QueueReader:
     def receive(self, batch: DueBatch) -> None:
         """The leader has read a range. After a gap, or during a scan of its own, this host ignores it."""
         is_adjacent = batch.after_ms <= self.complete_ms and not self._is_scanning and not self._needs_preparation
-        if is_adjacent and batch.is_complete and not self._sink.is_split():
+        if is_adjacent and batch.is_complete and not self._view.is_split:
             if batch.after_ms < START[0]:
                 self._passed.clear()
             if self._passed_before(batch.messages):  # only a scan can check on them
@@ -225,7 +223,7 @@ class QueueReader:
             self._is_leading = is_leading
             # This host was frozen, or without the store. Others may have stored messages that are behind its cursor.
             is_overdue = self._cursor[0] <= self._now_ms() and not self._was_rewound
-            if is_overdue or self._sink.is_split():
+            if is_overdue or self._view.is_split:
                 self._cursor = START
             self._tasks.spawn(self._scan(), self._tasks.context)
 
@@ -299,7 +297,7 @@ class QueueReader:
         self._cursor = end or (horizon_ms + 1, "")
         self._was_rewound = False
         read_ms = horizon_ms if end is None else end[0]
-        if self._sink.is_split():  # the pass may have missed what was stored later in its first millisecond
+        if self._view.is_split:  # the pass may have missed what was stored later in its first millisecond
             read_ms = min(read_ms, self._pass_began_ms - 1)
         self.complete_ms = max(self.complete_ms, read_ms)
         self._note_passed(messages)
@@ -312,7 +310,8 @@ class QueueReader:
 
     def _note_passed(self, messages: Sequence[DurableMessage]) -> None:
         for message in messages:
-            if message.kind is Kind.EVENT and message.runner and not self._sink.is_ours(message):
+            is_held_event = message.kind is Kind.EVENT and message.runner
+            if is_held_event and not self._sink.is_ours(message):
                 self._passed.setdefault(message.agent, {})[message.runner] = message.key
 
     def _passed_before(self, messages: Sequence[DurableMessage]) -> list[str]:

@@ -15,15 +15,9 @@ from zmqagents.runtime.calls.client import Failure, RpcClient
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.attempt.attempt import Dispatch
 from zmqagents.runtime.durable.attempt.dispatch_order import DispatchOrder
-from zmqagents.runtime.durable.attempt.executor import (
-    RUN_MESSAGE,
-    Executor,
-    RunRequest,
-)
+from zmqagents.runtime.durable.attempt.executor import RUN_MESSAGE, Executor, RunRequest
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
-from zmqagents.runtime.durable.core.transitions import (
-    GivenUp,
-)
+from zmqagents.runtime.durable.core.transitions import GivenUp
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.operations.requests import UNREACHABLE, Operations
@@ -99,8 +93,7 @@ class AttemptRouter:
                 latest = await self._await_runner(storage, message)
             elif self._view.node.agents.enter_active(agent, message.type_name):  # the usual case, which needs no route
                 try:
-                    may_go = self._may_go(storage, message, self._view.own)
-                    latest = await self._executor.run(storage, message) if may_go else message
+                    latest = await self._run_here(storage, message)
                 finally:
                     self._client.left(agent)
             else:

@@ -25,11 +25,7 @@ from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import CHILD_NOTICES
 from zmqagents.runtime.cluster.view import ClusterView
-from zmqagents.runtime.durable.attempt.executor import (
-    CHECK_SIGNALS,
-    CHILD_FINISHED,
-    INTERRUPT_JOB,
-)
+from zmqagents.runtime.durable.attempt.executor import CHECK_SIGNALS, CHILD_FINISHED, INTERRUPT_JOB
 from zmqagents.runtime.durable.core.message import DurableMessage, JobPhase, Kind
 from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
@@ -63,11 +59,7 @@ DUE_MESSAGES = OperationSpec[DueBatch, None](
 
 def _notify(operations: Operations, tasks: Tasks, node_id: NodeId, spec: OperationSpec[T, None], argument: T) -> None:
     """Send a notice that may be lost."""
-
-    async def send() -> None:
-        await operations.try_ask(node_id, spec, argument, timeout_s=NOTICE_S)
-
-    tasks.spawn(send(), tasks.context)
+    tasks.spawn(operations.try_ask(node_id, spec, argument, timeout_s=NOTICE_S), tasks.context)
 
 
 def notify_home(view: ClusterView, operations: Operations, tasks: Tasks, message: DurableMessage) -> None:
@@ -109,24 +101,22 @@ class Scheduler:
 
     def __init__(self, services: SchedulerServices, storage: MessageStore, relay: EventDeliverer | None) -> None:
         self.storage = storage
-        self.view = self._view = services.view
-        self.liveness = self._liveness = services.liveness
-        self._node = services.view.node
+        self.view = services.view
+        self.liveness = services.liveness
         self._operations = services.operations
         self._executor = services.executor
         self._relay = relay
-        self.tasks = self._tasks = services.tasks
+        self.tasks = services.tasks
         self._warn = services.warn
         self.group_of = services.group_of
-        self.hosts_digest = services.view.hosts_digest
         self.awaiting_store = services.executor.awaiting_store
         self.limits = LIMITS
         self.backlogs: Backlogs | None = Backlogs(storage, self.limits)
         self.blocked = BlockedWork(services.view, storage, self.announce)
         self._queues: dict[str, DueQueue] = {}
         """By agent type."""
-        self.watchers = Watchers(self._view.own, self._home_of)
-        self.unfinished = UnfinishedJobs(self._view, self._tasks)
+        self.watchers = Watchers(self.view.own, self._home_of)
+        self.unfinished = UnfinishedJobs(self.view, self.tasks)
         self._loop = asyncio.get_running_loop()
         self._starting: list[Insertion] = []
         """The new jobs whose attempts were started in this iteration of the event loop."""
@@ -141,17 +131,17 @@ class Scheduler:
 
     def is_home(self, agent: AgentKey) -> bool:
         """Whether this process schedules the agent's messages."""
-        view = self._view
+        view = self.view
         return not self.closed and view.home(agent) == view.own and not view.is_ceded
 
     def _home_of(self, agent: AgentKey) -> NodeId | None:
-        home = self._view.home(agent)
-        return None if self.closed and home == self._view.own else home
+        home = self.view.home(agent)
+        return None if self.closed and home == self.view.own else home
 
     def is_ours(self, message: DurableMessage) -> bool:
         """Whether this process schedules the message."""
         if message.kind is Kind.EVENT and self._relay is not None:
-            return not self.closed and self._relay.is_ours(message) and not self._view.is_ceded
+            return not self.closed and self._relay.is_ours(message) and not self.view.is_ceded
         return self.is_home(message.agent)
 
     def passed_over(self, message: DurableMessage) -> None:
@@ -163,12 +153,8 @@ class Scheduler:
         """The queue of a type."""
         queue = self._queues.get(agent_type)
         if queue is None:
-            queue = self._queues[agent_type] = DueQueue(agent_type, self.storage, self.backlogs, self._tasks, self)
+            queue = self._queues[agent_type] = DueQueue(agent_type, self.storage, self.backlogs, self.tasks, self)
         return queue
-
-    async def release_blocked(self, agent_type: str) -> None:
-        """See ``QueueOwner``."""
-        await self.blocked.release_own(agent_type, self.is_ours)
 
     def rescan(self, agent_type: str) -> None:
         """Others may have stored messages of the type. Start no new one before its queue has been read again."""
@@ -188,27 +174,19 @@ class Scheduler:
 
     def is_leader(self, agent_type: str) -> bool:
         """Whether this process reads the type's queue for the other hosts, or has to read it for itself."""
-        leader = self._view.leader(agent_type)
-        return leader is None or leader == self._view.own or not self._view.reads_backlogs(leader)
-
-    def is_split(self) -> bool:
-        """See ``ClusterView``."""
-        return self._view.is_split
-
-    def may_use_backlogs(self, agent_type: str) -> bool:
-        """Whether every host that runs the type's jobs reads backlogs."""
-        return self._view.may_use_backlogs(agent_type)
+        leader = self.view.leader(agent_type)
+        return leader is None or leader == self.view.own or not self.view.reads_backlogs(leader)
 
     def share(self, batch: DueBatch) -> None:
         """Send each other host its part of what the leader has read."""
-        view = self._view
-        if view.leader(batch.agent_type) != self._view.own:
+        view = self.view
+        if view.leader(batch.agent_type) != self.view.own:
             return
         by_host: dict[NodeId | None, list[DurableMessage]] = {host: [] for host in view.hosts(batch.agent_type)}
         for message in batch.messages:
             by_host.setdefault(view.home(message.agent), []).append(message)
         for host, messages in by_host.items():
-            if host is not None and host != self._view.own and self._view.reads_backlogs(host):
+            if host is not None and host != self.view.own and self.view.reads_backlogs(host):
                 self._notify_peer(host, DUE_MESSAGES, replace(batch, messages=messages))
 
     async def _receive(self, batch: DueBatch) -> None:
@@ -216,7 +194,7 @@ class Scheduler:
             queue.reader.receive(batch)
 
     def _notify_peer(self, node_id: NodeId, operation: OperationSpec[T, None], argument: T) -> None:
-        _notify(self._operations, self._tasks, node_id, operation, argument)
+        _notify(self._operations, self.tasks, node_id, operation, argument)
 
     # -- writes other than those of attempts --------------------------------------------------------------------
 
@@ -227,7 +205,8 @@ class Scheduler:
         """
         queue = self.queue(agent_type_of(job.agent))
         self.unfinished.note(job.key, job)
-        if job.agent in self._inserting or not (self._is_here(job.agent) and queue.can_start(job)):
+        starts_at_once = job.agent not in self._inserting and self._is_here(job.agent) and queue.can_start(job)
+        if not starts_at_once:
             backlog = queue.backlog_for(job)
             on_written = partial(self._inserted_queued, then, in_backlog=backlog is not None)
             Insertion(self.storage, job, on_written).begin(queue=backlog)
@@ -262,19 +241,10 @@ class Scheduler:
             self.written(insertion.job, in_backlog=in_backlog)
         then(insertion)
 
-    @property
-    def is_ceded(self) -> bool:
-        """See ``ClusterView``."""
-        return self._view.is_ceded
-
-    async def require_own(self) -> None:
-        """See ``Liveness``."""
-        await self._liveness.require_own()
-
     def _is_here(self, agent: AgentKey) -> bool:
         """Whether this process is the agent's home, and probably its host."""
-        host = self._node.agents.known(agent)
-        is_here = host == self._view.own or (host is None and not self._view.is_keyless(agent))
+        host = self.view.node.agents.known(agent)
+        is_here = host == self.view.own or (host is None and not self.view.is_keyless(agent))
         return is_here and self.is_home(agent)
 
     def written(self, message: DurableMessage, *, in_backlog: bool = False) -> None:
@@ -291,7 +261,7 @@ class Scheduler:
 
     def _notify_parent(self, child: DurableMessage) -> None:
         if child.parent is not None:
-            self._tasks.spawn(self._wake_parent(child), self._tasks.context)
+            self.tasks.spawn(self._wake_parent(child), self.tasks.context)
 
     async def _wake_parent(self, child: DurableMessage) -> None:
         with suppress(StoreError):  # a waiting parent also checks its children now and then
@@ -306,7 +276,7 @@ class Scheduler:
     async def _notify_runner_of_parent(self, child: DurableMessage) -> bool:
         """Name the child to its parent's handler, which may be dormant, so that it need not read all the others."""
         parent = None if child.parent is None else await self.storage.get(child.parent.key)
-        if parent is None or not parent.is_pending or not self._view.supports(parent.runner, CHILD_NOTICES):
+        if parent is None or not parent.is_pending or not self.view.supports(parent.runner, CHILD_NOTICES):
             return False
         keys = parent.key, child.key
         return await self._operations.try_ask(parent.runner, CHILD_FINISHED, keys, timeout_s=NOTICE_S) is None
@@ -320,8 +290,8 @@ class Scheduler:
     async def announce(self, message: DurableMessage) -> None:
         """As ``written``, for a request that may have reached a former home. The present one is notified."""
         self.written(message)
-        home = self._view.home(message.agent)
-        if home is None or home == self._view.own or self._view.lacks_jobs(home):
+        home = self.view.home(message.agent)
+        if home is None or home == self.view.own or self.view.lacks_jobs(home):
             return
         # If this is lost, the home's next sweep finds the message.
         await self._operations.try_ask(home, MESSAGE_STORED, message.key, timeout_s=NOTICE_S)
@@ -366,7 +336,7 @@ class Scheduler:
                 message = await storage.get(key)
         self.unfinished.note(key, message)
         self.watchers.notify(key, message)
-        if message is not None and message.parent is not None and message.has_outcome:
+        if message is not None and message.has_outcome:
             self._notify_parent(message)
         return message
 
