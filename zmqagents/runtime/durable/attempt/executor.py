@@ -30,9 +30,7 @@ from zmqagents.runtime.durable.core.handler_life import (
     INTERRUPTIBLE,
 )
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
-from zmqagents.runtime.durable.core.transitions import (
-    Interrupted,
-)
+from zmqagents.runtime.durable.core.transitions import Interrupted
 from zmqagents.runtime.durable.hosts.heartbeats import POLL_S, Liveness, RunnerStatus
 from zmqagents.runtime.durable.parts import JOB_PARTS
 from zmqagents.runtime.durable.retention import gather_all
@@ -151,8 +149,8 @@ class Executor:
             if message.kind is Kind.REMINDER and (under_way := self._attempt_before_detaching(message)) is not None:
                 await asyncio.wait([under_way])
                 return await storage.get(key)
-            is_void = storage.has_rejected and not message.version
-            if self._closed or self._view.is_ceded or is_void or not self._returned.admit(message):
+            is_refusing_all = self._closed or self._view.is_ceded
+            if is_refusing_all or is_void(storage, message) or not self._returned.admit(message):
                 return message
             attempt = Attempt(self._services, storage, message, dispatch)
             self._asked[key] = message
@@ -195,8 +193,7 @@ class Executor:
                 latest = await dormancy.run()
             else:
                 latest = await attempt.run(message) if is_reserved and message is not None else message
-            is_void = storage.has_rejected and latest is not None and not latest.version  # it won't come again
-            if latest is not None and latest.is_pending and latest.rank == asked.rank and not is_void:
+            if latest is not None and latest.is_pending and latest.rank == asked.rank and not is_void(storage, latest):
                 is_retried = message is not None and latest.outages > message.outages
                 if is_retried or self.is_serial(agent):
                     self._hold_back(asked)
@@ -253,7 +250,8 @@ class Executor:
         while True:
             status = await liveness.status_of(message) if message.is_running else None
             # If this process is the runner, the store applied its start, but the response was lost.
-            if status is RunnerStatus.WITHDRAWN or (status and message.runner == self._view.own):
+            is_own_start = status is not None and message.runner == self._view.own
+            if status is RunnerStatus.WITHDRAWN or is_own_start:
                 applied, latest = await storage.apply(message, Interrupted())
                 if not applied or latest is None:
                     return Swap(applied=False, latest=latest)
@@ -422,6 +420,11 @@ class Executor:
             attempt.handler.interrupt(Interruption.STOP)
         if running:
             await asyncio.wait([task for _, task in running], timeout=RELEASE_S)
+
+
+def is_void(storage: MessageStore, message: DurableMessage | None) -> bool:
+    """Return whether the message is the in-memory copy of a new job whose insertion failed, and so must not run."""
+    return storage.has_rejected and message is not None and not message.version
 
 
 def _has_same_place(stored: DurableMessage, asked: DurableMessage) -> bool:

@@ -15,7 +15,7 @@ from zmqagents.runtime.calls.client import Failure, RpcClient
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.durable.attempt.attempt import Dispatch
 from zmqagents.runtime.durable.attempt.dispatch_order import DispatchOrder
-from zmqagents.runtime.durable.attempt.executor import RUN_MESSAGE, Executor, RunRequest
+from zmqagents.runtime.durable.attempt.executor import RUN_MESSAGE, Executor, RunRequest, is_void
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import GivenUp
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
@@ -146,7 +146,7 @@ class AttemptRouter:
 
     def _may_go(self, storage: MessageStore, message: DurableMessage, host: NodeId) -> bool:
         """The home may have changed during a wait, and only the present one knows the order."""
-        if storage.has_rejected and not message.version:  # it holds the place of the job that was submitted again
+        if is_void(storage, message):  # it holds the place of the job that was submitted again
             return False
         is_serial = self._executor.is_serial(message.agent) and message.key not in self._awaited
         if not self._is_home(message.agent) or not self.order.admit(message, host, is_serial=is_serial):

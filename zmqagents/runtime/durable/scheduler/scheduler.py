@@ -25,7 +25,7 @@ from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import CHILD_NOTICES
 from zmqagents.runtime.cluster.view import ClusterView
-from zmqagents.runtime.durable.attempt.executor import CHECK_SIGNALS, CHILD_FINISHED, INTERRUPT_JOB
+from zmqagents.runtime.durable.attempt.executor import CHECK_SIGNALS, CHILD_FINISHED, INTERRUPT_JOB, is_void
 from zmqagents.runtime.durable.core.message import DurableMessage, JobPhase, Kind
 from zmqagents.runtime.durable.hosts.absent_types import unavailable_in
 from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
@@ -364,7 +364,7 @@ class Scheduler:
                     self.router.order.remove(key)
                 message = None
                 pause_s = pause_after(error, pause_s)
-            if storage.has_rejected and message is not None and not message.version:
+            if is_void(storage, message):
                 message = None  # a stored job takes its place at once, or later ones would overtake it
                 continue
             if isinstance(storage, Insertion) and storage.error is not None and message is None:
