@@ -1,4 +1,4 @@
-"""Keeps an agent's durable messages in order between its home and its host, also while either changes.
+"""Keeps an agent's durable messages in order from its scheduler (home) to its host, even while either changes.
 
 Messages that were sent to a stopping or lost host come back one by one, and may have to be read from the store again,
 whereas a new one could go to the next host at once. So the home sends a message only to the host that has all earlier
@@ -29,14 +29,20 @@ class _Entry(Struct):
     agent: AgentKey
     rank: Rank
     host: NodeId | None = None
-    """The process that has the message; None until it is dispatched."""
+    """The process that the message was sent to; None until it is dispatched."""
     dispatched: asyncio.Event = field(default_factory=asyncio.Event)
     overdue_s: float = math.inf
-    """When later messages stop waiting for its host to return it, unless they have to wait for its end."""
+    """The event-loop time at which later messages stop waiting for the host to hand this message back.
+
+    Agents that handle one message at a time ignore this deadline.
+    """
 
 
 class DispatchOrder:
-    """The messages that are on their way to an agent, or at another process. Keyless agents have no order."""
+    """Prevents a scheduler from sending a message to a host ahead of the same agent's earlier messages.
+
+    Keyless agents, whose messages any host may take, have no order.
+    """
 
     def __init__(self, own: NodeId, is_keyless: Callable[[AgentKey], bool]) -> None:
         self._own = own
@@ -45,7 +51,7 @@ class DispatchOrder:
         self._by_agent: dict[AgentKey, dict[str, _Entry]] = {}
 
     def hold(self, message: DurableMessage) -> None:
-        """Hold the agent's later messages until this one is admitted or removed."""
+        """Mark the message as not yet sent, so that its agent's later messages wait until it is admitted or removed."""
         key = message.key
         agent = message.agent
         self.remove(key)
@@ -54,7 +60,7 @@ class DispatchOrder:
             self._by_agent.setdefault(agent, {})[key] = entry
 
     def remove(self, key: str) -> None:
-        """The message no longer holds any others."""
+        """Stop tracking a message, and wake the later messages that were waiting for it."""
         if (entry := self._entries.pop(key, None)) is not None:
             entry.dispatched.set()
             del self._by_agent[entry.agent][key]
@@ -62,7 +68,7 @@ class DispatchOrder:
                 del self._by_agent[entry.agent]
 
     def has_held(self, agent: AgentKey) -> bool:
-        """Whether any of the agent's messages is on its way, or at another process."""
+        """Return whether any of the agent's messages is waiting to be sent, or is at another process."""
         return agent in self._by_agent
 
     async def wait(self, message: DurableMessage) -> None:
@@ -73,16 +79,17 @@ class DispatchOrder:
             await max(held, key=attrgetter("rank")).dispatched.wait()
 
     def admit(self, message: DurableMessage, host: NodeId, *, is_serial: bool = False) -> bool:
-        """Whether the message may go to this host now. If so, it counts as dispatched.
+        """Return whether the message may be sent to ``host`` now, and if so, mark it as dispatched.
 
-        An earlier message at another host has to come back first. That host may be running it, which only a message
-        that ``is_serial`` waits out.
+        Earlier messages at other hosts must come back first. Those hosts may be running them, so this rule lapses after
+        ``RETURN_S``, unless the agent handles one message at a time (``is_serial``).
         """
         entry = self._entries.get(message.key) if self._entries else None
         if entry is None:
             return True
         now_s = asyncio.get_running_loop().time()
         elsewhere = [one for one in self._earlier(entry) if one.host != host and (is_serial or now_s < one.overdue_s)]
+        # The agent has moved. After a partition, its previous host may never hand these back, so limit the wait.
         for one in elsewhere:
             if one.host is not None:
                 one.overdue_s = min(one.overdue_s, now_s + RETURN_S)
@@ -99,14 +106,14 @@ class DispatchOrder:
 
 
 class ReturnedMessages:
-    """The messages that this host has given back to their home without finishing them."""
+    """Tracks the messages that this host handed back to their scheduler unfinished, so that none is overtaken."""
 
     def __init__(self) -> None:
         self._ranks: dict[AgentKey, dict[str, Rank]] = {}
         self._timers: dict[AgentKey, asyncio.TimerHandle] = {}
 
     def add(self, message: DurableMessage) -> None:
-        """Refuse the agent's later messages until this one has come again."""
+        """Mark a message as handed back, and refuse its agent's later ones until it is resent or a timeout passes."""
         agent = message.agent
         self._ranks.setdefault(agent, {})[message.key] = message.rank
         if agent in self._timers:
@@ -114,7 +121,10 @@ class ReturnedMessages:
         self._timers[agent] = asyncio.get_running_loop().call_later(RESEND_S, self._forget, agent)
 
     def admit(self, message: DurableMessage) -> bool:
-        """Whether it overtakes none of them. If it does, it counts as returned too."""
+        """Return whether the message may run, which it may not while an earlier message of its agent is handed back.
+
+        A refused message is recorded as handed back too.
+        """
         ranks = self._ranks.get(message.agent)
         if ranks is None:
             return True

@@ -1,4 +1,4 @@
-"""The attempts that run in this process. They go on when the scheduler that asked for them is lost."""
+"""Runs and tracks this process's attempts at jobs and reminders. An attempt continues even if its scheduler is lost."""
 
 from __future__ import annotations
 
@@ -46,16 +46,16 @@ CANCEL_S = 5.0  # for a cancelled handler to end; after that its job is cancelle
 
 
 class RunRequest(Struct):
-    """The argument of RUN_MESSAGE."""
+    """A scheduler's request that a host run a stored message (RUN_MESSAGE)."""
 
     store: str
-    """The identity of the store."""
+    """The identity of the scheduler's store, which the host must be using too."""
     storage: str
     message: DurableMessage
 
 
 class RunResponse(Struct):
-    """The response to RUN_MESSAGE."""
+    """A host's response to RUN_MESSAGE: the message as stored after the attempt, or None if it was deleted."""
 
     latest: DurableMessage | None
 
@@ -68,21 +68,23 @@ CHECK_SIGNALS = OperationSpec[str, None](Operation.CHECK_SIGNALS, str, NoneType,
 CHILD_FINISHED = OperationSpec[tuple[str, str], None](
     Operation.CHILD_FINISHED, tuple[str, str], NoneType, background=True
 )
-"""Its argument is the keys of a parent and of its child."""
+"""The request that tells a parent job's process that a child has finished. Its argument is (parent key, child key)."""
 IS_SUBMITTING = OperationSpec[str, bool](Operation.IS_SUBMITTING, str, bool, background=True)
 
 
 class _Admission(NamedTuple):
+    """The result of deciding whether an attempt at a message may begin."""
+
     message: DurableMessage | None
-    """The latest record."""
+    """The latest stored version of the message; None if it was deleted."""
     is_reserved: bool = False
-    """Whether its agent is reserved, so that the attempt can begin."""
+    """Whether the message's agent was reserved for this process, so that the attempt can begin."""
     dormancy: Dormancy | None = None
-    """Set if it has begun, since the job has waited before."""
+    """The already started continuation of a job that had been suspended in a wait; None for other messages."""
 
 
 class Executor:
-    """Runs at most one attempt at a message at a time."""
+    """Runs jobs and reminders in this process, with at most one attempt per message at a time."""
 
     def __init__(
         self,
@@ -105,16 +107,19 @@ class Executor:
         self._loop = asyncio.get_running_loop()
         self._attempts: dict[str, tuple[Attempt, asyncio.Future[DurableMessage | None]]] = {}
         self._asked: dict[str, DurableMessage] = {}
-        """By key: the message of each attempt, as its home sent it."""
+        """The message of each current attempt as its scheduler sent it, by the message's key."""
         self._dormant = DormantJobs(services, catalog, tasks)
         self._order = Lanes()
         self._returned = ReturnedMessages()
         self._last_spawned: Attempt | None = None
-        """Set until the task of the latest attempt has started. Tasks start in the order of their creation."""
+        """The newest attempt, while its task has yet to start.
+
+        Tasks start in order, so None means that all have started.
+        """
         self._closed = False
 
     def handlers(self, storages: Iterable[MessageStore]) -> list[Handler]:
-        """The operations that it serves, for the messages in these storages."""
+        """Return the handlers of requests to run, cancel or notify the messages in these storages."""
         by_name = {storage.name: storage for storage in storages}
         return [
             RUN_MESSAGE.served_by(partial(self._serve_run, by_name)),
@@ -129,23 +134,28 @@ class Executor:
         return len(self._attempts) + len(self._dormant)
 
     def awaiting_store(self) -> int:
-        """How many attempts are reading or writing their record."""
+        """Return how many attempts are reading or writing their message's record in the store."""
         return sum(attempt.handler.phase not in INTERRUPTIBLE for attempt, _ in self._attempts.values())
 
     def running(self, key: str) -> DurableMessage | None:
-        """The record of a job whose handler runs here, as its attempt has last written it."""
+        """Return the last written record of a job whose handler is running here, or None if it isn't running here."""
         attempt, _ = self._attempts.get(key, (None, None))
         return attempt.handler.stored if attempt is not None and attempt.has_started else None
 
     async def run(
         self, storage: MessageStore, message: DurableMessage, dispatch: Dispatch | None = None
     ) -> DurableMessage | None:
-        """Make an attempt, or wait for the one under way. Returns what the store holds then; raises StoreError."""
+        """Run the message once, or wait for the attempt under way, and return its latest version (None if deleted).
+
+        A message that this process can't run now is returned unchanged. Raises StoreError.
+        """
         key = message.key
+        # This process has lost the store, so the agent must move to a host that still reaches it.
         if has_withdrawn(self._view.node.record, message.agent):
             self._view.node.agents.send_home(message.agent)
             return message
         if key not in self._attempts:
+            # The reminder got a new key while its handler was running here. It must not run a second time.
             if message.kind is Kind.REMINDER and (under_way := self._attempt_before_detaching(message)) is not None:
                 await asyncio.wait([under_way])
                 return await storage.get(key)
@@ -154,7 +164,8 @@ class Executor:
                 return message
             attempt = Attempt(self._services, storage, message, dispatch)
             self._asked[key] = message
-            # The caller's task was created for a new job, and has done nothing else. But it must not overtake.
+            # A new job can run in the caller's task, which was created for it, unless it would overtake an attempt
+            # whose own task has yet to start.
             if not message.version and self._last_spawned is None:
                 ended: asyncio.Future[DurableMessage | None] = self._loop.create_future()
                 self._attempts[key] = attempt, ended
@@ -170,13 +181,17 @@ class Executor:
         return await asyncio.shield(self._attempts[key][1])
 
     def _attempt_before_detaching(self, occurrence: DurableMessage) -> asyncio.Future[DurableMessage | None] | None:
-        """The attempt that began under the reminder's own key. It writes its outcome to the detached occurrence."""
+        """Return the future of the attempt that is running this reminder occurrence under its original key, if any.
+
+        A running occurrence gets a key of its own when its reminder is set again. The attempt writes its outcome there.
+        """
         key = key_of(occurrence.agent, Kind.REMINDER, occurrence.reminder_name)
         asked = self._asked.get(key)
         is_under_way = asked is not None and asked.created_us == occurrence.created_us and occurrence.is_running
         return self._attempts[key][1] if is_under_way else None
 
     async def _run(self, attempt: Attempt, storage: MessageStore, asked: DurableMessage) -> DurableMessage | None:
+        """Reserve the agent, run the attempt, and return the message's latest version."""
         if self._last_spawned is attempt:
             self._last_spawned = None
         agent = asked.agent
@@ -193,6 +208,8 @@ class Executor:
                 latest = await dormancy.run()
             else:
                 latest = await attempt.run(message) if is_reserved and message is not None else message
+            # The message is unfinished and keeps its place in line. Later messages must not overtake it if it is
+            # retried after an outage, or if its agent handles one message at a time.
             if latest is not None and latest.is_pending and latest.rank == asked.rank and not is_void(storage, latest):
                 is_retried = message is not None and latest.outages > message.outages
                 if is_retried or self.is_serial(agent):
@@ -212,11 +229,16 @@ class Executor:
                 self._client.left(agent)
 
     async def _admit_in_order(self, attempt: Attempt, storage: MessageStore, asked: DurableMessage) -> _Admission:
-        """As ``_admit``. No message overtakes one that waits for the store."""
+        """Read the message and reserve its agent, after the agent's earlier messages have done so.
+
+        This keeps a message from overtaking an earlier one that is waiting for the store.
+        """
         with self._order.enter(asked.agent) as is_first:
             message = asked if asked.body is not None else await self._read(attempt, storage)
+            # The message was deleted, finished or rescheduled after its home sent it.
             if message is None or not _has_same_place(message, asked):
                 return _Admission(message)
+            # A new job that has to wait in line is stored first, so that its submitter doesn't wait too.
             if not (message.version or is_first.is_set()):
                 await storage.await_insertion()
                 if storage.has_rejected:  # if it stayed in line, its resubmission would wait for it, and be overtaken
@@ -231,7 +253,7 @@ class Executor:
         return _Admission(message if is_reserved or message is None else message.header(), is_reserved)
 
     async def _continue(self, attempt: Attempt, job: DurableMessage) -> Dormancy:
-        """Begin the attempt at a job that has waited. If it has a dormant handler, that takes the attempt's place."""
+        """Resume a job that was suspended in a wait, reusing its handler if that is still in memory."""
         dormancy = self._dormant.continuation(attempt, job)
         self._attempts[job.key] = dormancy.attempt, self._attempts[job.key][1]
         if dormancy.attempt is attempt:
@@ -239,13 +261,19 @@ class Executor:
         return dormancy
 
     async def _read(self, attempt: Attempt, storage: MessageStore) -> DurableMessage | None:
-        """If a failed read ended the attempt, the agent's next message would overtake this one."""
+        """Read the attempt's message, retrying through store outages until the attempt is interrupted or withdrawn.
+
+        If a failed read ended the attempt, the agent's next message would overtake this one.
+        """
         return await storage.get_despite_outage(
             attempt.key, lambda: not (attempt.handler.is_interrupted() or attempt.record.is_withdrawn)
         )
 
     async def _admit(self, attempt: Attempt, storage: MessageStore, message: DurableMessage) -> Swap:
-        """Whether the agent is reserved for the attempt, and the latest record. Waits while a split has the agent."""
+        """Try to reserve the message's agent, and return whether that succeeded, with the latest record.
+
+        This waits while a process on the other side of a network split is working on the agent.
+        """
         liveness = self._liveness
         while True:
             status = await liveness.status_of(message) if message.is_running else None
@@ -272,10 +300,10 @@ class Executor:
             message = latest
 
     def _hold_back(self, unfinished: DurableMessage) -> None:
-        """An attempt has ended, but its message retains its place. The agent's later ones go back to their home too."""
+        """Hand the agent's later, unstarted messages back to the scheduler, so none overtakes ``unfinished``."""
         agent = unfinished.agent
         was_returned = self._attempts[unfinished.key][0].is_returned
-        if was_returned:  # with all later ones; a search for each would take quadratic time
+        if was_returned:  # the later messages went back with it; searching again would take quadratic time
             return
         if not self._view.is_keyless(agent):
             self._returned.add(unfinished)
@@ -284,7 +312,7 @@ class Executor:
                 self._return(attempt)
 
     def _return(self, attempt: Attempt) -> None:
-        """Give a message that has not started back to its home, which may send it here again."""
+        """Hand a message that has not started back to its scheduler, which may send it here again."""
         attempt.is_returned = True
         attempt.handler.interrupt(Interruption.STOP)
         if not self._view.is_keyless(attempt.agent):
@@ -300,6 +328,7 @@ class Executor:
         return RunResponse(None if latest is None else latest.header())
 
     async def _cancel(self, key: str) -> None:
+        """Cancel a job's attempt, and wait up to ``CANCEL_S`` for it to end or to begin its clean-up."""
         if key in self._attempts:
             attempt, task = self._attempts[key]
             attempt.handler.interrupt(Interruption.CANCEL)
@@ -325,6 +354,7 @@ class Executor:
                 attempt.handler.steps.control.waits.child_finished(child)
 
     async def _is_submitting(self, key: str) -> bool:
+        """Return whether a job that is being cancelled here is still in the middle of submitting a child job."""
         steps = self._attempts[key][0].handler.steps if key in self._attempts else None
         return steps is not None and steps.control.phase in CANCEL_PENDING and steps.control.submitting > 0
 
@@ -335,24 +365,30 @@ class Executor:
             running[0].handler.interrupt(Interruption.CANCEL)
 
     async def abandon_superseded(self) -> None:
-        """Interrupt the jobs that others have taken over. They can't commit, but might hold their locks for hours."""
+        """Interrupt the running jobs that other processes have taken over.
+
+        They can't commit, but might hold their agents' locks for hours.
+        """
         running = [attempt for attempt, _ in self._attempts.values() if attempt.has_started]
         with suppress(StoreError):  # the next heartbeat tries again
             await gather_all(attempt.abandon_if_superseded() for attempt in running)
 
     def abandon_withdrawn(self) -> None:
-        """Interrupt the attempts that this process has left to other hosts."""
+        """Interrupt the attempts that this process has left to other hosts because it lost access to the store."""
         for attempt, _ in list(self._attempts.values()):
             if attempt.record.is_withdrawn:
                 attempt.handler.interrupt(Interruption.STOP)
 
     def release_misplaced(self) -> None:
-        """Hosts have changed: leave the queued attempts of agents that don't exist yet to their new view."""
+        """Hand back the unstarted messages of agents that have no instance yet and now belong on another host."""
         if self._attempts:
             self._tasks.spawn(self._release_misplaced(), self._tasks.context)
 
     async def _release_misplaced(self) -> None:
-        """Repeat the release, since a new home sends a message here again until it learns that the agent has left."""
+        """Hand back the unstarted messages of agents that belong on another host, in several rounds.
+
+        One round is not enough: the new scheduler resends a message here until it learns that the agent has left.
+        """
         agents: set[AgentKey] = set()
         for pause_s in RELEASE_PAUSES_S:
             returned: set[AgentKey] = set()
@@ -372,6 +408,7 @@ class Executor:
                 self._view.node.agents.retire(agent)
 
     def _is_misplaced(self, agent: AgentKey) -> bool:
+        """Return whether the agent is assigned to this process but has no instance yet, and belongs on another host."""
         view = self._view
         catalog = self._catalog
         if agent in catalog.instances or agent in catalog.arrived or catalog.is_activating(agent):
@@ -380,7 +417,7 @@ class Executor:
         return view.node.agents.is_active(agent) and not is_routed_here and view.home(agent) not in (view.own, None)
 
     def close(self) -> None:
-        """Start no more attempts, and leave those that wait to start to the next home."""
+        """Refuse new attempts, and hand unstarted messages back for another process to run."""
         if not self._closed and self._attempts:
             self._tasks.spawn(self._release_stalled_parents(), self._tasks.context)
         self._closed = True
@@ -388,13 +425,13 @@ class Executor:
         self.return_unstarted()
 
     def return_unstarted(self) -> None:
-        """Leave the messages that wait for their turn to whoever schedules them next."""
+        """Hand all messages whose handlers have not started back to their schedulers."""
         for attempt, _ in list(self._attempts.values()):
             if not attempt.has_started:
                 self._return(attempt)
 
     async def _release_stalled_parents(self) -> None:
-        """Pass on each job that only awaits children which can't start until this process has stopped."""
+        """Hand over the jobs that would stall a shutdown by awaiting children that can't start until it ends."""
         suspects: set[tuple[str, str]] = set()
         while self._attempts:
             await asyncio.sleep(STALL_CHECK_S)
@@ -406,11 +443,13 @@ class Executor:
                 )
                 if child not in self._attempts and self._is_stuck_here(split_key(child)[0], split_key(key)[0])
             }
-            for key, _ in stalled & suspects:  # a child that has just finished is not seen twice
+            # A child that has just finished looks stuck for a moment, so act only on the second sighting.
+            for key, _ in stalled & suspects:
                 self._attempts[key][0].handler.abandon()
             suspects = stalled
 
     def _is_stuck_here(self, agent: AgentKey, parent: AgentKey) -> bool:
+        """Return whether no other process can run a child job: it shares its parent's agent, or has no other host."""
         return agent == parent or all(host == self._view.own for host in self._view.hosts(agent_type_of(agent)))
 
     async def interrupt_all(self) -> None:
@@ -428,9 +467,10 @@ def is_void(storage: MessageStore, message: DurableMessage | None) -> bool:
 
 
 def _has_same_place(stored: DurableMessage, asked: DurableMessage) -> bool:
-    """Whether the home would ask for the stored message too. If it were returned, later ones would overtake it.
+    """Return whether the stored message still has the place in line that its scheduler's copy (``asked``) has.
 
-    The home's copy may be outdated, for example if a previous host returned a job that it had only just inserted.
+    If so, it should run even if that copy is outdated, since later messages would overtake it if it were handed back. A
+    copy is outdated, for example, if a previous host returned a job that it had only just inserted.
     """
     if stored.version == asked.version:
         return True

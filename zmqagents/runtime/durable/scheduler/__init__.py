@@ -1,1 +1,1 @@
-"""Decides when and where a durable message runs, and makes the attempt."""
+"""Decides when and where a durable message (a job, reminder or stored event) runs."""

@@ -1,4 +1,4 @@
-"""Starts the due messages of one agent type whose home is this process: in order, fairly, and in bounded memory.
+"""Starts one agent type's due messages in the process that schedules them: in order, fairly, and in bounded memory.
 
 ::
 
@@ -34,50 +34,53 @@ from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import START, MessageStore, Page
 from zmqagents.runtime.tasks import Tasks
 
-MAX_LOOKUPS = 64  # at a time; see ``_look_up``
+MAX_LOOKUPS = 64  # concurrent reads of single agents' records; see ``_look_up``
 MAX_LOOKUP_RECORDS = 1_024  # an agent with more has to wait for the reader
 BURST = 64  # messages started together, so that calls are served between them
 BURST_S = 0.02  # the next burst starts when this one has ended, or after this time if its handlers are slow
-MAX_PAUSES = 50  # after one burst: it may be other types that keep the store busy
+MAX_PAUSES = 50  # the most waits after one burst, since other types may be what keeps the store busy
 RETRY_S = 0.5
 
 
 class QueueOwner(Protocol):
-    """What a queue needs of the scheduler."""
+    """The scheduler interface that a ``DueQueue`` depends on."""
 
     limits: SchedulerLimits
     view: ClusterView
     blocked: BlockedWork
 
     def is_ours(self, message: DurableMessage) -> bool:
-        """Whether this process schedules the message."""
+        """Return whether this process schedules the message."""
 
     def passed_over(self, message: DurableMessage) -> None:
-        """A pending message that is not ours was read."""
+        """Report that the queue skipped a pending message because this process doesn't schedule it."""
 
     def is_home(self, agent: AgentKey) -> bool:
-        """Whether this process schedules the agent's jobs."""
+        """Return whether this process schedules the agent's jobs."""
 
     def group_of(self, agent: AgentKey) -> Hashable:
-        """The agents of a group share one place in the rotation."""
+        """Return the agent's fairness group, such as its tenant. Groups take turns to start messages."""
 
     def is_leader(self, agent_type: str) -> bool:
-        """Whether this process reads the type's queue for the other hosts."""
+        """Return whether this process reads the agent type's stored queue on behalf of the other hosts."""
 
     def awaiting_store(self) -> int:
-        """How many attempts are reading or writing their record."""
+        """Return how many attempts are reading or writing their message's record in the store."""
 
     def share(self, batch: DueBatch) -> None:
-        """Send the other hosts their messages."""
+        """Send each other host the messages in the batch that it has to schedule."""
 
     def deliver(
         self, storage: MessageStore, key: str, message: DurableMessage | None
     ) -> Awaitable[DurableMessage | None]:
-        """Run a message, which is read unless it is given, until it is no longer due. Returns what is left."""
+        """Run a message until it is no longer due, and return its latest version, or None if it is gone.
+
+        If ``message`` is None, it is first read from ``storage``.
+        """
 
 
 class DueQueue:
-    """The due messages of one type in one storage."""
+    """The in-memory queue that starts one agent type's stored messages when they become due."""
 
     def __init__(
         self, agent_type: str, storage: MessageStore, backlogs: Backlogs | None, tasks: Tasks, owner: QueueOwner
@@ -91,38 +94,51 @@ class DueQueue:
         self._limits = owner.limits
         self.reader = QueueReader(agent_type, storage, tasks, self, owner.share, owner.limits, view=owner.view)
         self._hosts_digest = owner.view.hosts_digest(agent_type)
-        """Of the hosts for which the reader's knowledge holds."""
+        """A hash of the type's hosts at the last rescan. If it changes, the stored queue must be read again."""
         self._upcoming: list[tuple[int, int, str]] = []
-        """A heap of due time, time of creation and key. An entry is stale unless ``_headers`` agrees."""
+        """A heap of (due time, creation time, key) for messages that are not yet in their agent's queue.
+
+        An entry is stale unless ``_headers`` has the key with the same due time.
+        """
         self._headers: dict[str, DurableMessage] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ms = 0
         self._waiting: set[str] = set()
         self._excused: dict[str, int] = {}
-        """By key: the weights that ``_excuse`` has taken from their agents."""
+        """The capacity that each running but waiting job has given back to its agent, by the job's key."""
         self._in_flight: dict[str, bool] = {}
-        """By key: whether the message was written by someone else since it was started."""
+        """The keys of started messages, each mapped to whether another writer has changed the record since."""
         self._shares = FairShares(owner.limits, owner.group_of)
         self._unspilled = 0
         self._failed_reads = Lanes()
         self._is_ramping_up = False
         self._lookups: dict[AgentKey, Rank | None] = {}
-        """By agent: the rank up to which its next lookup reads; None if the one under way is the last."""
+        """The agents whose records ``_read_agent`` is reading, each with the highest rank to enqueue on its next read.
+
+        None means that no further read is needed.
+        """
 
     # -- for the scheduler -------------------------------------------------------------------------------------
 
     def rescan(self) -> None:
-        """The homes may have changed, or others may have stored messages: read the queue from its start."""
+        """Read the stored queue again from its start, because hosts changed or another process stored messages."""
         self._hosts_digest = self._owner.view.hosts_digest(self.agent_type)
         self.reader.rescan()
 
     def _has_new_hosts(self) -> bool:
-        """Homes change at once, but ``rescan`` follows only at the end of that iteration of the event loop."""
+        """Return whether the agent type's hosts have changed since the last ``rescan``.
+
+        Homes change at once, but ``rescan`` is called only at the end of that iteration of the event loop.
+        """
         return self._owner.view.hosts_digest(self.agent_type) != self._hosts_digest
 
     def changed(self, key: str, message: DurableMessage | None, *, in_backlog: bool = False) -> None:
-        """A message has been written, or deleted."""
-        if key in self._in_flight:  # its task reads it again when the attempt has ended
+        """Reschedule a message after its record was written, or drop it if ``message`` is None.
+
+        ``in_backlog`` means that the record was written to its agent's backlog instead of the type's queue.
+        """
+        # The write raced with an attempt. ``_run`` reads the record again once that attempt has ended.
+        if key in self._in_flight:
             self._in_flight[key] = True
             if message is not None and message.is_running and message.waits:
                 self._excuse(message)
@@ -140,7 +156,10 @@ class DueQueue:
             self.release()
 
     def _excuse(self, job: DurableMessage) -> None:
-        """A running job only waits, as for a child, so it leaves its agent's share. It still takes memory."""
+        """Stop counting a running job against its agent's limit, because the job is only waiting, as for a child job.
+
+        The job still uses memory, so it keeps counting against the limit of the whole type.
+        """
         agent = self._shares.agents.get(job.agent)
         if agent is not None and job.key not in self._excused:
             self._excused[job.key] = self._shares.weight_of(job)
@@ -149,7 +168,7 @@ class DueQueue:
             self._ramp_up()
 
     def can_start(self, message: DurableMessage) -> bool:
-        """Whether a message of ours would start at once: it is due, nothing precedes it, and there is capacity."""
+        """Return whether a message can start at once: it is due, nothing precedes it, and there is capacity."""
         due_ms = message.due_ms
         if due_ms > self._now_ms() or message.key in self._in_flight or self.reader.closed:
             return False
@@ -158,18 +177,21 @@ class DueQueue:
         return not may_overtake and not self._has_new_hosts() and self._shares.can_start(message.agent)
 
     def start_new(self, job: DurableMessage, storage: MessageStore) -> None:
-        """Start a job that ``can_start``, and that ``storage`` inserts with its first write."""
+        """Start a job that is not stored yet; its first write to ``storage`` inserts it. Check ``can_start`` first."""
         self._start(self._shares.agent(job.agent), job.key, self._shares.weight_of(job), job, storage)
 
     def backlog_for(self, job: DurableMessage) -> str | None:
-        """The queue in which to insert a new job, if that is its agent's backlog."""
+        """Return the name of the agent's overflow queue (backlog) if a new job should be stored there, else None."""
         agent = self._shares.agents.get(job.agent)
         if agent is None or self._backlogs is None or job.due_ms > self._now_ms() or not self._spills(agent, job):
             return None
         return self._backlogs.queue_for(job.agent)
 
     def expedite(self, message: DurableMessage) -> bool:
-        """Start a due message beyond the limits, which its waiter may be filling. Returns whether it is in flight."""
+        """Start a due message regardless of capacity limits, and return whether it is now in flight.
+
+        This prevents a deadlock if the handlers that wait for the message hold all the capacity.
+        """
         is_startable = message.key not in self._in_flight and message.is_pending and message.due_ms <= self._now_ms()
         if is_startable:
             self._headers.pop(message.key, None)
@@ -178,15 +200,15 @@ class DueQueue:
         return message.key in self._in_flight
 
     def is_delivering(self, key: str) -> bool:
-        """Whether the message is in flight, and nobody else is known to have written it."""
+        """Return whether this queue is running the message, and knows of no other write to its record since."""
         return self._in_flight.get(key) is False
 
     def started_or_waiting(self) -> list[str]:
-        """The keys of the due messages that are in memory."""
+        """Return the keys of the due messages in memory: those in flight, and those waiting for capacity."""
         return [*self._in_flight, *self._waiting]
 
     def agents_with_backlogs(self) -> set[AgentKey]:
-        """Those that have due jobs which are neither in memory nor in the type's queue."""
+        """Return the agents that have due jobs in an overflow queue (backlog) in the store, or on their way there."""
         return {
             key
             for key, agent in self._shares.agents.items()
@@ -194,7 +216,10 @@ class DueQueue:
         }
 
     def adopt_backlog(self, key: AgentKey, due_ms: int, head: Sequence[DurableMessage] = ()) -> None:
-        """The agent has a backlog in the store, whose first job has this due time. For ``head``, see ``AgentQueue``."""
+        """Start draining an agent's overflow queue (backlog) in the store, if this process schedules the agent.
+
+        ``due_ms`` is the due time of the backlog's first job. ``head`` holds any jobs already read from its start.
+        """
         if self._owner.is_home(key):
             agent = self._shares.agent(key)
             if agent.backlog is None and not agent.waiting:
@@ -202,7 +227,7 @@ class DueQueue:
                 self._mark_unread(agent, (due_ms, 0))
 
     def close(self) -> None:
-        """Start nothing more."""
+        """Stop reading the store and starting messages. Messages in flight continue."""
         self.reader.closed = True
         self.reader.resume()
         self._shares.close()
@@ -212,7 +237,10 @@ class DueQueue:
     # -- from the reader to an agent's queue -------------------------------------------------------------------
 
     async def prepare(self) -> None:
-        """See ``Sink``. Blocked jobs and backlogs come first, or later jobs in the type's queue would overtake them."""
+        """Prepare for a scan after a change of hosts: drop agents that moved away, and take over those that moved here.
+
+        Blocked jobs and backlogs are loaded before the scan, or later jobs in the type's queue would overtake them.
+        """
         for agent in list(self._shares.agents.values()):
             if not self._owner.is_home(agent.key):
                 self._waiting.difference_update(one.key for one in agent.waiting)
@@ -226,26 +254,30 @@ class DueQueue:
                     self.adopt_backlog(key, due_ms, (await self._backlogs.read(key, START)).messages)
 
     def is_leader(self) -> bool:
-        """See ``Sink``."""
+        """Return whether this process reads the agent type's stored queue on behalf of the other hosts."""
         return self._backlogs is not None and self._owner.is_leader(self.agent_type)
 
     def is_ours(self, message: DurableMessage) -> bool:
-        """See ``Sink``."""
+        """Return whether this process schedules the message."""
         return self._owner.is_ours(message)
 
     def is_full(self) -> bool:
-        """See ``Sink``."""
+        """Return whether so many due messages are in memory that reading from the store has to pause."""
         return len(self._waiting) >= self._limits.max_waiting or self._unspilled >= self._limits.max_unspilled
 
     def offer(self, message: DurableMessage, *, is_scanned: bool = False) -> None:
-        """See ``Sink``. ``release`` must follow."""
+        """Add a pending message to the schedule, unless it is known already, far in the future, or another host's.
+
+        ``is_scanned`` means that this host's own scan found it. Call ``release`` afterwards to start what is due.
+        """
         key = message.key
         due_ms = message.due_ms
         now_ms = self._now_ms()
         is_scheduled = key in self._in_flight or key in self._waiting
         if is_scheduled or due_ms > now_ms + self._limits.retain_ms:
             return
-        known = self._headers.get(key)  # of two versions, the earlier is safe: a message is read again when it starts
+        # Of two versions of a message, keeping the earlier is safe: the record is read again when it starts.
+        known = self._headers.get(key)
         if known is not None and known.due_ms <= due_ms:
             return
         if not self._owner.is_ours(message):
@@ -256,7 +288,8 @@ class DueQueue:
         is_full = (not is_scanned and self.is_full()) if is_due else len(self._headers) >= self._limits.max_upcoming
         if is_full:
             self.reader.rewind(due_ms)
-        if is_due or not is_full:  # ``release`` looks up the agent of one that is due
+        # Keep a due message even beyond the limit, so that ``release`` can look up its agent.
+        if is_due or not is_full:
             self._headers[key] = message.header()
             heappush(self._upcoming, (due_ms, message.created_us, key))
 
@@ -283,12 +316,13 @@ class DueQueue:
         # In a split no pass reaches the present, so one starts only for a message that is due, or with a sweep.
         unread_ms = NEVER_MS if self._owner.view.is_split else reader.complete_ms + 1
         next_ms = min(upcoming[0][0], unread_ms) if upcoming else unread_ms
-        if next_ms <= now_ms:  # the scan calls this again
+        if next_ms <= now_ms:  # the scan calls ``release`` again
             reader.scan()
         elif next_ms < NEVER_MS and not reader.closed:
             self._set_timer(next_ms, now_ms)
 
     def _set_timer(self, at_ms: int, now_ms: int) -> None:
+        """Schedule a call of ``release`` at ``at_ms``, unless an earlier call is scheduled."""
         if self._timer is not None:
             if now_ms < self._timer_ms <= at_ms:  # after a jump of the clock, an earlier timer may still be far off
                 return
@@ -302,7 +336,10 @@ class DueQueue:
         self.release()
 
     def _look_up(self, message: DurableMessage) -> None:
-        """The reader is far behind. Reading one agent's own records lets its job start all the same, and in order."""
+        """Start reading the recipient's records directly, because the scan of the type's queue is far behind.
+
+        The agent's jobs can then start, in order, without waiting for the scan.
+        """
         key = message.agent
         agent = self._shares.agents.get(key)
         has_backlog = agent is not None and agent.backlog is not None
@@ -317,6 +354,7 @@ class DueQueue:
             self._tasks.spawn(self._read_agent(key), self._tasks.context)
 
     async def _read_agent(self, key: AgentKey) -> None:
+        """Read all stored messages of one agent, and enqueue those up to the rank requested in ``_lookups``."""
         try:
             while (last := self._lookups[key]) is not None:
                 self._lookups[key] = None
@@ -337,7 +375,9 @@ class DueQueue:
             del self._lookups[key]
 
     def _enqueue(self, agent: AgentQueue, message: DurableMessage, *, may_spill: bool = True) -> None:
+        """Add a due message to its agent's in-memory queue or, if it overflows and ``may_spill``, to the backlog."""
         key = message.key
+        # A scan, a lookup and a refill can each find the same message.
         if key in self._waiting or key in self._in_flight:
             pass
         elif may_spill and self._spills(agent, message):
@@ -353,7 +393,7 @@ class DueQueue:
     # -- backlogs ----------------------------------------------------------------------------------------------
 
     def _spills(self, agent: AgentQueue, message: DurableMessage) -> bool:
-        """Whether the message belongs in its agent's backlog."""
+        """Return whether the message must wait in its agent's overflow queue (backlog) in the store, not in memory."""
         if agent.backlog is None and len(agent.waiting) < self._limits.max_waiting_per_agent:
             return False
         # Woken jobs that stayed in memory could keep the agent's queue too long for any refill.
@@ -365,6 +405,7 @@ class DueQueue:
         return not is_ahead and self._backlogs is not None and self._owner.view.may_use_backlogs(self.agent_type)
 
     def _added_to_backlog(self, agent: AgentQueue, job: DurableMessage) -> None:
+        """Schedule a new job that was inserted directly into its agent's backlog in the store."""
         if self._spills(agent, job) or job.due_ms > self.reader.complete_ms:
             self._mark_unread(agent, job.rank)
         else:  # the backlog has drained during the insertion
@@ -372,7 +413,10 @@ class DueQueue:
             self._ramp_up()
 
     def _mark_unread(self, agent: AgentQueue, rank: Rank, unspilled: DurableMessage | None = None) -> None:
-        """The backlog has a job of this rank, or gets it."""
+        """Note that the agent's backlog has an unread job at ``rank``, so that a later read starts early enough.
+
+        Pass the job as ``unspilled`` if it has yet to be moved to the backlog.
+        """
         position = rank[0], ""
         agent.backlog = min(agent.backlog or position, position)
         agent.added = min(agent.added or rank, rank)
@@ -386,7 +430,10 @@ class DueQueue:
         return agent.backlog is not None and len(agent.waiting) <= self._limits.max_waiting_per_agent // 4
 
     def _synchronize(self, agent: AgentQueue) -> list[DurableMessage]:
-        """One task per agent both writes and reads, so that a read sees all earlier spills."""
+        """Start the task that writes and reads the agent's backlog, if needed, and return its list of jobs to write.
+
+        A single task per agent does both, so that each read sees all earlier writes.
+        """
         if agent.unspilled is None:
             agent.unspilled = []
             if self._backlogs is not None:
@@ -401,7 +448,10 @@ class DueQueue:
         self._requeue(agent)
 
     async def _synchronize_once(self, backlogs: Backlogs, agent: AgentQueue, unspilled: list[DurableMessage]) -> bool:
-        """Returns False if there was nothing to do."""
+        """Move the ``unspilled`` jobs to the agent's backlog, then refill its in-memory queue if that is running low.
+
+        Return False if there was nothing to do.
+        """
         has_work = unspilled or self._needs_refill(agent)
         if self.reader.closed or not has_work:
             return False
@@ -412,6 +462,7 @@ class DueQueue:
                 del unspilled[:count]
                 self._unspilled -= count
                 self.reader.resume()
+            # An earlier job may be in the unread part of the type's queue. Let the reader catch up before retrying.
             if self._needs_refill(agent) and not await self._refill(backlogs, agent):
                 self.reader.scan()
                 await asyncio.sleep(BURST_S if not self.reader.is_lagging else RETRY_S)
@@ -421,7 +472,10 @@ class DueQueue:
         return True
 
     async def _refill(self, backlogs: Backlogs, agent: AgentQueue) -> bool:
-        """Move the backlog's next jobs to the agent's queue. Returns False if some have to wait for the reader."""
+        """Load the next jobs of an agent's backlog into its in-memory queue.
+
+        Return False if some were held back because the unread part of the type's queue may contain earlier jobs.
+        """
         page = await backlogs.read(agent.key, agent.backlog or START)
         if not self._owner.is_home(agent.key):  # the agent has moved during the read
             agent.backlog = None
@@ -449,13 +503,13 @@ class DueQueue:
     # -- starting ----------------------------------------------------------------------------------------------
 
     def _requeue(self, agent: AgentQueue) -> None:
-        """The agent's messages have changed."""
+        """Update the agent's place in the round robin after its messages changed, and refill its queue if needed."""
         self._shares.requeue(agent)
         if self._needs_refill(agent):
             self._synchronize(agent)
 
     def _start_next(self) -> asyncio.Task[None] | None:
-        """Start the first message of the agent that comes next, if there is capacity."""
+        """Start the first message of the agent whose turn is next. Return its task, or None if nothing can start."""
         while (agent := self._shares.take_next()) is not None:
             _, _, key, weight = heappop(agent.waiting)
             if key in self._waiting:  # else it was changed or deleted while it waited
@@ -468,12 +522,16 @@ class DueQueue:
         return None
 
     def _ramp_up(self) -> None:
+        """Begin starting waiting messages in a background task, if there is capacity and no such task is running."""
         if not self._is_ramping_up and self._shares.has_next:
             self._is_ramping_up = True
             self._tasks.spawn(self._start_in_bursts(), self._tasks.context)
 
     async def _start_in_bursts(self) -> None:
-        """Slow handlers don't delay the next burst for long. A slow store does, since calls share it."""
+        """Start waiting messages in batches of ``BURST``, pausing between batches so that calls are still served.
+
+        Slow handlers don't delay the next batch for long. A slow store does, since calls share the store.
+        """
         try:
             while len(burst := [task for _ in range(BURST) if (task := self._start_next()) is not None]) == BURST:
                 for _ in range(MAX_PAUSES):
@@ -500,12 +558,14 @@ class DueQueue:
     async def _run(
         self, agent: AgentQueue, key: str, weight: int, message: DurableMessage | None, storage: MessageStore
     ) -> None:
+        """Deliver one message, then free its capacity, start the next, and reschedule the message if still pending."""
         try:
             if message is None:
                 message = await self._read_in_order(agent.key, key)
                 agent.reading -= 1
             message = await self._owner.deliver(storage, key, message)
-            while self._in_flight[key]:  # it was written meanwhile, so the outcome may be outdated
+            # Another writer, such as a signal, changed the record during the attempt, so it may be due again.
+            while self._in_flight[key]:
                 self._in_flight[key] = False
                 message = await self._owner.deliver(self.storage, key, None)
         finally:
@@ -522,7 +582,11 @@ class DueQueue:
             self.changed(key, message)
 
     async def _read_in_order(self, agent: AgentKey, key: str) -> DurableMessage | None:
-        """Reads end in the order of their start, unless one fails. The agent's later ones then wait for its retry."""
+        """Read a message from the store without overtaking its agent's earlier reads.
+
+        Reads normally end in the order of their start. If one fails, the agent's later reads wait for its retry. Return
+        None if the message is gone or could not be read.
+        """
         message = None
         try:
             message = await self.storage.get(key)
@@ -537,7 +601,10 @@ class DueQueue:
 
 
 def _first_unknown(agent: AgentQueue, page: Page, complete_ms: int) -> Rank:
-    """The lowest rank that a job of the agent can have if it is neither in memory nor on this page."""
+    """Return the lowest rank (place in the start order) that a not yet loaded job of the agent could have.
+
+    Jobs on this backlog ``page`` with a lower rank can start without overtaking another job.
+    """
     ranks = [(complete_ms + 1, 0)]  # in the part of the type's queue that is yet to be read
     if agent.added is not None:  # on its way to the backlog, or written there during the read
         ranks.append(agent.added)

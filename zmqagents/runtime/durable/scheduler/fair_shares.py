@@ -1,4 +1,4 @@
-"""Which agent's due message starts next.
+"""Chooses which agent's due message starts next, so that no tenant or agent can starve the others.
 
 Capacity goes to groups in rotation, and within a group to its agents. A group is a tenant (``fair_by``), an HTTP user,
 or one agent. Half of the capacity is reserved for groups that have nothing in flight.
@@ -21,7 +21,7 @@ WEIGHT_BYTES = 8 << 10  # a message counts once more for each of these, which bo
 
 
 class WaitingMessage(NamedTuple):
-    """A due message that has not started. The first two fields are its rank."""
+    """A heap entry for a due message that has not started. The first two fields decide the start order."""
 
     rank_ms: int
     created_us: int
@@ -30,6 +30,8 @@ class WaitingMessage(NamedTuple):
 
 
 class _Group(Struct, eq=False):
+    """The agents that share one turn in the round robin, such as those of one tenant."""
+
     name: Hashable
     agents: int = 0
     weight: int = 0
@@ -38,29 +40,32 @@ class _Group(Struct, eq=False):
 
 
 class AgentQueue(Struct, eq=False):
-    """Exists while the agent has due messages."""
+    """One agent's due messages and the capacity that they use. It exists only while the agent has such messages."""
 
     key: AgentKey
     group: _Group
     waiting: list[WaitingMessage] = field(default_factory=list)
-    """A heap."""
+    """A heap of the agent's due messages that have not started."""
     in_flight: int = 0
     weight: int = 0
     reading: int = 0
-    """How many of those in flight are being read. A message that has its body must not overtake them."""
+    """The number of started messages still being read from the store. New messages must not overtake them."""
     backlog: Position | None = None
-    """The position from which its backlog has yet to be read; None if it has no backlog."""
+    """The position at which to continue reading the agent's overflow queue in the store; None if it has none."""
     added: Rank | None = None
-    """The lowest rank that was added to the backlog since the last read started."""
+    """The rank (place in the start order) of the earliest job added to the backlog since its last read started."""
     adopted: Sequence[DurableMessage] = ()
-    """The head of its backlog from before the type's queue was read. The former home's attempts move jobs from one to
-    the other, so later reads could miss one in both."""
+    """The first jobs of the agent's backlog, as read when this process took the agent over.
+
+    The previous scheduler's attempts may still move jobs from the backlog to the type's queue, so later reads could
+    miss a job in both.
+    """
     unspilled: list[DurableMessage] | None = None
-    """Set while a task synchronizes its backlog: the jobs that have to be moved there."""
+    """The jobs waiting to be written to the agent's backlog; None unless a task is writing or reading the backlog."""
 
 
 class FairShares:
-    """The agents of one type that have due messages, and the capacity that they use."""
+    """A round robin that divides one agent type's capacity among the agents that have due messages."""
 
     def __init__(self, limits: SchedulerLimits, group_of: Callable[[AgentKey], Hashable]) -> None:
         self._limits = limits
@@ -68,13 +73,14 @@ class FairShares:
         self.agents: dict[AgentKey, AgentQueue] = {}
         self._groups: dict[Hashable, _Group] = {}
         self._idle_groups: OrderedDict[_Group, None] = OrderedDict()
+        """The groups that have a message to start and none in flight, in round-robin order."""
         self._busy_groups: OrderedDict[_Group, None] = OrderedDict()
-        """The groups that have a message to start, by whether they have any in flight."""
+        """The groups that have a message to start and others already in flight, in round-robin order."""
         self._weight = 0
         self._is_closed = False
 
     def agent(self, key: AgentKey) -> AgentQueue:
-        """The agent's entry. ``requeue`` must follow, which removes it again if it has nothing."""
+        """Return the agent's queue, creating it if needed. Call ``requeue`` afterwards, which drops an unused queue."""
         agent = self.agents.get(key)
         if agent is None:
             name = self._group_of(key)
@@ -84,7 +90,7 @@ class FairShares:
         return agent
 
     def can_start(self, key: AgentKey) -> bool:
-        """Whether a new message of the agent has none before it here, and there is capacity."""
+        """Return whether a new message for the agent can start now: none waits before it, and there is capacity."""
         agent = self.agents.get(key)
         would_overtake = agent is not None and (agent.waiting or agent.reading or agent.backlog is not None)
         if would_overtake:
@@ -94,11 +100,12 @@ class FairShares:
         is_group_idle = group is None or not (group.weight or group.ready)
         if is_group_idle:  # an idle group may use the reserved half
             return self._weight < limits.max_in_flight
+        # A busy group must not jump ahead of other busy groups that are waiting for their turn.
         is_below_share = agent is None or agent.weight < limits.max_in_flight_per_agent
         return is_below_share and not self._busy_groups and self._weight < limits.max_in_flight // 2
 
     def ready_in_group_of(self, key: AgentKey) -> int:
-        """How many agents of this one's group have a message to start."""
+        """Return how many agents in this agent's fairness group have a message ready to start."""
         group = self._groups.get(self._group_of(key))
         return 0 if group is None else len(group.ready)
 
@@ -109,11 +116,11 @@ class FairShares:
 
     @property
     def has_next(self) -> bool:
-        """Whether there is also the capacity for it."""
+        """Whether some agent has a message to start, and there is capacity to start it."""
         return self._next_rotation() is not None
 
     def take_next(self) -> AgentQueue | None:
-        """Remove the agent that comes next from the rotation, if there is capacity. ``requeue`` must follow."""
+        """Remove and return the agent whose turn is next, or None if none can start. Call ``requeue`` afterwards."""
         rotation = self._next_rotation()
         return None if rotation is None else rotation.popitem(last=False)[0].ready.popitem(last=False)[0]
 
@@ -123,23 +130,30 @@ class FairShares:
         return self._busy_groups if self._busy_groups and self._weight < self._limits.max_in_flight // 2 else None
 
     def weight_of(self, message: DurableMessage) -> int:
-        """How much of the capacity it takes."""
+        """Return how many units of capacity the message uses while in flight. Larger payloads use more."""
         return min(1 + message.size_bytes // WEIGHT_BYTES, self._limits.max_in_flight_per_agent)
 
     def account(self, agent: AgentQueue, count: int, weight: int) -> None:
-        """A message of the agent starts or, with negative numbers, ends. ``requeue`` must follow."""
+        """Add to the agent's count and weight of messages in flight.
+
+        Pass negative numbers when a message ends. Call ``requeue`` afterwards.
+        """
         agent.in_flight += count
         agent.weight += weight
         agent.group.weight += weight
         self._weight += weight
 
     def requeue(self, agent: AgentQueue) -> None:
-        """Put an agent and its group where their state requires. Those that are in a rotation keep their place."""
+        """Add the agent to the round robin or remove it, depending on whether it can start a message.
+
+        An agent or group that is already in line keeps its place. An agent without any messages is forgotten.
+        """
         group = agent.group
         if agent.waiting or group.ready:  # else neither is in a rotation, or joins one
             self._rotate(agent, group)
         is_unused = not (agent.waiting or agent.in_flight) and agent.backlog is None and agent.unspilled is None
-        if is_unused and self.agents.get(agent.key) is agent:  # a late call must not remove its successor
+        # A late call for a queue that was already dropped must not delete the agent's new queue.
+        if is_unused and self.agents.get(agent.key) is agent:
             del self.agents[agent.key]
             group.agents -= 1
             if not group.agents:
@@ -161,7 +175,7 @@ class FairShares:
             rotation.pop(group, None)
 
     def close(self) -> None:
-        """No agent joins a rotation any more."""
+        """Empty the round robin for good, so that no waiting message starts."""
         self._is_closed = True
         self._idle_groups.clear()
         self._busy_groups.clear()

@@ -1,4 +1,4 @@
-"""Saves a write for a new job that can start at once: it is inserted as running."""
+"""Stores new jobs. A job that can start at once is inserted as already running, which saves a write."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from zmqagents.runtime.durable.store.storage import MessageStore, Swap, versione
 
 
 class Insertion(MessageStore):
-    """The one write that stores a new job, and the storage for an attempt at the job while it has version 0.
+    """A ``MessageStore`` for one job that is not stored yet (version 0), whose first write inserts that job.
 
     If the attempt gets to its first write without waiting for anything, that write inserts the job. Otherwise the
     scheduler inserts it as queued. ``on_written`` is called when the write has ended, before the attempt continues.
@@ -27,18 +27,21 @@ class Insertion(MessageStore):
         self.has_index = records.has_index
         self._records = records
         self.job = job
-        """As it is written, once that has begun."""
+        """The job to insert. Once the write has begun, this is the version being written."""
         self._on_written: Callable[[Insertion], None] | None = on_written
         self._write_ended: asyncio.Future[Sequence[bool]] | None = None
         self.is_applied = False
         self.is_scheduled = False
-        """If it isn't, and the write has not failed, the stored job has to be announced."""
+        """Whether the local scheduler has taken on the job. If not, the caller must announce a successful insertion."""
         self.error: StoreError | None = None
         self.has_returned = False
-        """Whether the job's handler has."""
+        """Whether the job's handler has returned."""
 
     def begin(self, job: DurableMessage | None = None, queue: str | None = None) -> asyncio.Future[Sequence[bool]]:
-        """Start the write, unless it has begun; with ``queue``, into that instead of the job's own."""
+        """Start inserting the job, unless that has begun, and return a future for whether the write was applied.
+
+        ``job`` overrides the state to insert, and ``queue`` the stored queue to insert it into.
+        """
         if self._write_ended is None:
             self.job = versioned(job or self.job)
             self._write_ended = self._records.insert_job(self.job, queue)
@@ -58,21 +61,24 @@ class Insertion(MessageStore):
             on_written(self)
 
     def note_return(self) -> None:
-        """See ``MessageStore``."""
+        """Record that the job's handler has returned, and that its outcome is about to be committed."""
         self.has_returned = True
 
     async def await_insertion(self) -> None:
-        """See ``MessageStore``."""
+        """Start inserting the job if needed, and wait until the write has succeeded or failed."""
         with suppress(StoreError):
             await self.begin()
 
     async def get(self, key: str) -> DurableMessage | None:
-        """See ``MessageStore``."""
+        """Wait for the insertion to end, then read a message from the store. Return None if it doesn't exist."""
         await self.await_insertion()
         return await self._records.get(key)
 
     async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
-        """See ``MessageStore``."""
+        """Replace ``old`` with ``new`` by compare-and-set.
+
+        If the job's insertion has not begun, insert ``new`` instead.
+        """
         if old.version:
             return await self._records.swap(old, new)
         is_first = self._write_ended is None and new is not None

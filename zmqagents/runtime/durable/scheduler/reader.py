@@ -60,73 +60,91 @@ RETRY_S = 1.0
 
 @dataclass(frozen=True, slots=True)
 class SchedulerLimits:
-    """The scheduler's bounds on memory, and its periods. No order or outcome depends on them."""
+    """The scheduler's memory limits and polling intervals. They affect neither the order nor the outcome of jobs."""
 
     page_size: int = PAGE
-    """The records that are read at a time."""
+    """The number of records read from the store at a time."""
     max_in_flight: int = 8_192
-    """The started messages of one type. A large payload counts several times; see ``WEIGHT_BYTES``."""
+    """The most messages of one agent type in flight at once.
+
+    A large payload counts as several; see ``WEIGHT_BYTES``.
+    """
     max_in_flight_per_agent: int = 256
     max_waiting: int = 100_000
-    """The keys of due messages, about 25 MiB. Beyond that, the reader pauses."""
+    """The most due messages that wait in memory (about 25 MiB). At this limit, reading from the store pauses."""
     max_waiting_per_agent: int = 512
-    """Further jobs go to the agent's backlog in the store."""
+    """The most due jobs of one agent that wait in memory. Further jobs go to the agent's backlog in the store."""
     max_unspilled: int = 1_024
-    """The jobs on their way to backlogs. Beyond that, the reader pauses."""
+    """The most jobs that wait to be moved to backlogs in the store. At this limit, reading from the store pauses."""
     max_upcoming: int = 50_000
-    """The headers of messages that are not due yet, about 25 MiB. Further ones are read when they are due."""
+    """The most messages kept in memory before they are due (about 25 MiB). The rest are read when they are due."""
     sweep_s: float = 5.0
-    """The time between two looks at the store for what was written without a notice."""
+    """The interval at which the store is polled for messages that this process was not notified of."""
     lookahead_ms: int = 12_000
-    """How far ahead a queue is read: two sweeps, and time for the leader's batch to arrive."""
+    """How far into the future a queue is read: two polling intervals, plus time for the result to reach other hosts."""
     leader_grace_ms: int = 10_000
-    """How long the leader's next full pass may be overdue before a host makes its own."""
+    """How long a host waits for the leader's overdue scan of a whole queue before it scans the queue itself."""
     marker_lifetime_ms: int = 300_000
-    """How long the marker of an empty backlog lasts without renewal: far beyond the time that a write can take."""
+    """How long the record that marks an agent's backlog is kept after its last renewal, if the backlog is empty.
+
+    This must far exceed the time that a write can take.
+    """
 
     @property
     def retain_ms(self) -> int:
-        """A message that is due later than this is ahead of every reader's cursor, and needn't be held in memory."""
+        """How far in the future a message may be due and still be kept in memory. A later scan finds all others."""
         return self.lookahead_ms * 5 // 4
 
 
 class DueBatch(Struct):
-    """The argument of DUE_MESSAGES: all of the receiver's messages that are due after one time, and by another."""
+    """All messages that one host has to schedule with due times in (``after_ms``, ``until_ms``].
+
+    The host that reads the queue for the whole cluster sends this with DUE_MESSAGES.
+    """
 
     agent_type: str
     after_ms: int
     until_ms: int
     messages: list[DurableMessage]
     next_pass_ms: int
-    """When the sender reads the queue from its start again."""
+    """The time at which the sender will next read the queue from its start."""
     is_complete: bool = False
-    """False from release 0.3.0, which skips what it can't read: cron reminders, and jobs that have approvers."""
+    """Whether the batch is guaranteed to contain every message in its time range.
+
+    Release 0.3.0 leaves this False. It skips what it can't read: cron reminders, and jobs that have approvers.
+    """
 
 
 class Sink(Protocol):
-    """Receives what was read; see ``DueQueue``."""
+    """The consumer of the messages that a ``QueueReader`` finds. ``DueQueue`` implements it."""
 
     async def prepare(self) -> None:
-        """A scan after a change of hosts is about to start. Raises StoreError."""
+        """Prepare for the first scan after the agent type's hosts have changed. Raises StoreError."""
 
     def is_leader(self) -> bool:
-        """Whether this host reads the queue for the others."""
+        """Return whether this host reads the stored queue on behalf of the other hosts."""
 
     def is_ours(self, message: DurableMessage) -> bool:
-        """Whether this host schedules the message."""
+        """Return whether this host schedules the message."""
 
     def is_full(self) -> bool:
-        """Whether the scan has to pause until ``QueueReader.resume`` is called."""
+        """Return whether the sink is out of room, so that the scan must pause until ``QueueReader.resume``."""
 
     def offer(self, message: DurableMessage, *, is_scanned: bool = False) -> None:
-        """A pending message of the type, which may be another host's or known already."""
+        """Accept a pending message, which may be a duplicate or another host's.
+
+        ``is_scanned`` means that this host's own scan found it.
+        """
 
     def release(self) -> None:
-        """``complete_ms`` or ``is_lagging`` has changed."""
+        """Start the offered messages that are due. The reader calls this when it has advanced or fallen behind."""
 
 
 class QueueReader:
-    """One host's cursor in one type's queue. ``share`` gets each range that it has read as the leader."""
+    """Scans one agent type's queue in the store, and passes the messages that are due soon to ``sink``.
+
+    While this host reads for the whole cluster, each range that it has read is also passed to ``share``.
+    """
 
     def __init__(
         self,
@@ -148,8 +166,9 @@ class QueueReader:
         self._sink = sink
         self._share = share
         self.complete_ms = -1
+        """The due time up to which this host has seen all of its messages; -1 before the first read."""
         self.is_lagging = False
-        """Whether a scan needs more than one read, and so may take long."""
+        """Whether the current scan is paused or needs more than one page, and so may take long."""
         self.closed = False
         self._cursor = START
         self._is_scanning = False
@@ -162,30 +181,35 @@ class QueueReader:
         self._pass_began_ms = 0
         self._next_pass_ms = 0
         self._passed: dict[AgentKey, dict[NodeId, str]] = {}
-        """By agent and holder: the key of the last held event that this pass has passed over."""
+        """The key of the last event that this scan skipped because a process is delivering it, by agent and process."""
 
     def rescan(self) -> None:
-        """The homes may have changed: forget how far the queue was read."""
+        """Scan the queue again from its start, because this host may have become responsible for other agents."""
         self._needs_preparation = self._is_rescanning = True
         self.rewind(0)
         self.scan()
 
     def rewind(self, due_ms: int) -> None:
-        """A message with this due time was not retained. The next scan finds it."""
+        """Move the cursor back, so that the next scan reads the messages due at or after ``due_ms`` again."""
         self.complete_ms = min(self.complete_ms, due_ms - 1)
         self._cursor = min(self._cursor, (due_ms, ""))
         self._was_rewound = True
 
     def resume(self) -> None:
-        """The sink may have capacity again."""
+        """Wake a scan that paused because the sink was full."""
         self._resumed.set()
 
     def sweep(self, empty_until_ms: int | None, *, is_leader: bool, interval_ms: int) -> None:
-        """Called every ``interval_ms``. ``empty_until_ms`` is a time by which nothing is due, if known."""
+        """Start a periodic scan of the queue if one is needed. The caller repeats this every ``interval_ms``.
+
+        ``empty_until_ms`` is a time up to which the queue is known to have no messages, or None.
+        """
         if self._is_scanning:
             return
         now_ms = self._now_ms()
         if self._view.is_split:
+            # The other side stores messages without notifying this host, so an empty queue says nothing about the
+            # future, and a queue with messages has to be read.
             if empty_until_ms is None or self._needs_preparation:
                 self.scan()
         elif empty_until_ms is not None and not self._needs_preparation:  # the sweep's query has replaced a pass
@@ -199,12 +223,16 @@ class QueueReader:
             self.scan(is_leading=is_leader)
 
     def receive(self, batch: DueBatch) -> None:
-        """The leader has read a range. After a gap, or during a scan of its own, this host ignores it."""
+        """Schedule a batch of messages that the leader has read for this host, and advance the cursor past them.
+
+        The batch is ignored if it is incomplete or would leave a gap, and during a local scan or a network split.
+        """
         is_adjacent = batch.after_ms <= self.complete_ms and not self._is_scanning and not self._needs_preparation
         if is_adjacent and batch.is_complete and not self._view.is_split:
             if batch.after_ms < START[0]:
                 self._passed.clear()
-            if self._passed_before(batch.messages):  # only a scan can check on them
+            # Earlier events that were skipped as held may have been released since. Only a scan can tell.
+            if self._passed_before(batch.messages):
                 self.rewind(0)
                 self.scan()
                 return
@@ -217,7 +245,10 @@ class QueueReader:
             self._sink.release()
 
     def scan(self, *, is_leading: bool = False) -> None:
-        """Read from the cursor, unless that is under way."""
+        """Start reading the queue from the cursor in the background, unless a scan is running.
+
+        With ``is_leading``, the results are shared with the other hosts.
+        """
         if not self._is_scanning and not self.closed:
             self._is_scanning = True
             self._is_leading = is_leading
@@ -244,12 +275,13 @@ class QueueReader:
         return True
 
     def _lead(self) -> None:
+        """Scan the whole queue for all hosts, if this host is their leader, has room, and is not scanning already."""
         if not self._is_scanning and not self._sink.is_full() and self._sink.is_leader():
             self._cursor = START
             self.scan(is_leading=True)
 
     async def _read_page(self) -> bool:
-        """Returns whether another page has to be read now."""
+        """Read the next page of the queue into the sink, and return whether the scan should continue."""
         if self.closed:
             return False
         if self._needs_preparation:
@@ -283,7 +315,10 @@ class QueueReader:
         return has_more
 
     def _advance(self, page: Page, after_ms: int, horizon_ms: int) -> bool:
-        """Pass a page on, as far as the horizon, and move the cursor. Returns whether another has to be read now."""
+        """Give the sink the page's messages that are due by ``horizon_ms``, and move the cursor past them.
+
+        Return whether another page has to be read now.
+        """
         end = page.end if page.end is not None and page.end[0] <= horizon_ms else None
         messages = [message for message in page.messages if message.due_ms <= horizon_ms]
         # A millisecond for each record between two passes keeps their cost near 1 % of a core.
@@ -304,23 +339,30 @@ class QueueReader:
         for message in messages:
             self._sink.offer(message, is_scanned=True)
         self._sink.release()
-        if self._was_rewound:  # the sink holds enough of the future; ``sweep`` or the sink continues in time
+        # The sink had no room for some future messages. A sweep or the sink's timer resumes the scan in time.
+        if self._was_rewound:
             return self.complete_ms < self._now_ms()
         return end is not None
 
     def _note_passed(self, messages: Sequence[DurableMessage]) -> None:
+        """Remember the events that are skipped because a process is already delivering them."""
         for message in messages:
             is_held_event = message.kind is Kind.EVENT and message.runner
             if is_held_event and not self._sink.is_ours(message):
                 self._passed.setdefault(message.agent, {})[message.runner] = message.key
 
     def _passed_before(self, messages: Sequence[DurableMessage]) -> list[str]:
-        """The keys of held events that precede one of our events among these. A holder releases its own in order."""
+        """Return the keys of previously skipped events that this host's events among ``messages`` might overtake.
+
+        An event is skipped while a process holds it for delivery. Each holder releases its events in order, so one key
+        per agent and holder is enough.
+        """
         later = [one for one in messages if one.kind is Kind.EVENT and one.agent in self._passed]
         agents = dict.fromkeys(one.agent for one in later if self._sink.is_ours(one))
         return [key for agent in agents for key in self._passed[agent].values()]
 
     def _lag(self) -> None:
+        """Mark the scan as slow, and tell the sink, so that it can look up due messages directly."""
         if not self.is_lagging:
             self.is_lagging = True
             self._sink.release()
@@ -339,7 +381,10 @@ class QueueReader:
 
 
 class Backlogs:
-    """Reads and writes the backlogs in one store. Every coroutine raises StoreError if the store fails."""
+    """Reads and writes backlogs: per-agent queues in the store for due jobs that don't fit in memory.
+
+    Every coroutine raises StoreError if the store fails.
+    """
 
     def __init__(self, records: MessageStore, limits: SchedulerLimits) -> None:
         self._limits = limits
@@ -347,16 +392,19 @@ class Backlogs:
         self._renewed_ms: dict[AgentKey, int] = {}
 
     def queue_for(self, agent: AgentKey) -> str | None:
-        """The agent's queue, if a new job may be inserted there without renewing the marker."""
+        """Return the name of the agent's backlog queue, or None if its marker record must be renewed before use."""
         is_fresh = self._records.clock.now_ms() - self._renewed_ms.get(agent, 0) < MARKER_RENEWAL_MS
         return backlog_of(agent) if is_fresh else None
 
     def release(self, agent: AgentKey) -> None:
-        """The agent's marker is about to be deleted, so that a later job has to write it again."""
+        """Forget that the agent's backlog has a marker record, which is about to be deleted.
+
+        ``add`` will rewrite it.
+        """
         self._renewed_ms.pop(agent, None)
 
     async def add(self, agent: AgentKey, jobs: Sequence[DurableMessage]) -> None:
-        """Move jobs to their agent's queue, unless they have changed."""
+        """Move stored jobs to their agent's backlog, skipping any that have changed since they were read."""
         if self.queue_for(agent) is None:
             now_ms = self._records.clock.now_ms()
             key = backlog_of(agent)
@@ -369,18 +417,21 @@ class Backlogs:
         await self._move(jobs, backlog_of(agent))
 
     async def _move(self, jobs: Sequence[DurableMessage], queue: str | None) -> bool:
-        """To ``queue``, or else to where each belongs. Returns whether any was unchanged."""
+        """Move jobs to ``queue``, or to their default queues if it is None, and return whether any was moved."""
         records = [record_of(job.header())._replace(queue=queue or job.queue) for job in jobs]
         return any(
             await self._records.store.transact([Transaction([Write(one.key, one.version, one)]) for one in records])
         )
 
     async def read(self, agent: AgentKey, after: Position) -> Page:
-        """The next jobs of a backlog."""
+        """Return the page of the agent's backlog that follows the position ``after``."""
         return await self._records.page(backlog_of(agent), after, self._limits.page_size)
 
     async def heads(self, agent_type: str) -> AsyncIterator[tuple[AgentKey, int]]:
-        """The agents that have a backlog, each with the due time of its first job. Expired markers are deleted."""
+        """Yield each agent that has a backlog, with the due time of its first job.
+
+        Expired marker records of empty backlogs are deleted along the way.
+        """
         store = self._records.store
         async for markers in by_due_time(store, markers_of(agent_type)):
             expired_ms = self._records.clock.now_ms() - self._limits.marker_lifetime_ms
@@ -392,7 +443,7 @@ class Backlogs:
                     await store.transact([Transaction([Write(marker.key, marker.version, None)])])
 
     async def dissolve(self, agent: AgentKey) -> None:
-        """Return a backlog to its type's queue, for a host of release 0.2.0, which reads no other."""
+        """Move an agent's backlog back to its type's queue, the only queue that hosts of release 0.2.0 read."""
         while (jobs := (await self.read(agent, START)).messages) and await self._move(jobs, None):
             pass
 
@@ -405,11 +456,14 @@ class Backlogs:
 # overdue.
 
 RESCAN_S = 5.0  # after a change of hosts, until all have heard of it and have written what they blocked before
-MAX_HOLD_S = 10.0  # for which a home starts nothing of a type while it releases; then isolation outranks order
+MAX_HOLD_S = 10.0  # the longest that unblocking may delay a type's other messages; after that, they may overtake
 
 
 class BlockedWork:
-    """The blocked messages in the store. ``announce`` schedules one that was released."""
+    """Requeues messages that were set aside (blocked) because no live host could handle them.
+
+    ``announce`` is called to schedule each requeued message.
+    """
 
     def __init__(
         self, view: ClusterView, store: MessageStore, announce: Callable[[DurableMessage], Awaitable[None]]
@@ -418,14 +472,17 @@ class BlockedWork:
         self._store = store
         self._announce = announce
         self._hosts: dict[str, dict[NodeId, HostedType]] = {}
-        """By type: its hosts at the last scan."""
+        """The hosts of each agent type at the last scan for blocked messages."""
         self._hosted: set[str] = set()
-        """All types that had a host then."""
+        """The agent types that had a host at the last scan for blocked messages."""
         self._rescans_s: dict[str, float] = {}
-        """By type: when it is scanned again after a change."""
+        """The event-loop time of each agent type's follow-up scan after a change of its hosts."""
 
     async def release_own(self, agent_type: str, is_ours: Callable[[DurableMessage], bool]) -> None:
-        """A home does this before it reads the type's queue, or later jobs would overtake. Raises StoreError."""
+        """Requeue the blocked messages that this process schedules and that some host may now be able to handle.
+
+        Call this before reading the type's queue, or later jobs would overtake them. Raises StoreError.
+        """
         loop = asyncio.get_running_loop()
         until_s = loop.time() + MAX_HOLD_S
         async for page in self._store.in_queue(blocked_queue_of(agent_type)):
@@ -434,7 +491,10 @@ class BlockedWork:
                 break
 
     async def release_runnable(self, agent_types: Collection[str]) -> None:
-        """Release what the homes have missed, in the types whose hosts have changed. Raises StoreError."""
+        """Requeue the blocked messages that may be able to run now, for the agent types whose hosts have changed.
+
+        This catches the messages that ``release_own`` has missed. Raises StoreError.
+        """
         now_s = asyncio.get_running_loop().time()
         hosts = {name: dict(self._view.claimants(name)) for name in agent_types}
         changed = {name for name in agent_types if self._hosts.get(name) != hosts[name]}
@@ -449,14 +509,17 @@ class BlockedWork:
             async for page in self._store.in_queue(blocked_queue_of(agent_type)):
                 runnable += filter(self._may_run, page)
             await self._release(runnable)
-        # Only now, so that a scan that fails is repeated.
+        # Remember the hosts last, so that a scan that fails is repeated.
         self._hosts = hosts
         self._hosted = hosted
         self._rescans_s = {name: at_s for name, at_s in self._rescans_s.items() if name not in rescans}
         self._rescans_s.update(dict.fromkeys(changed, now_s + RESCAN_S))
 
     async def release_overdue(self, agent_types: Collection[str]) -> None:
-        """Release what has waited too long. Raises StoreError."""
+        """Requeue the blocked messages whose wait has expired, so that they run or become dead letters.
+
+        Raises StoreError.
+        """
         now_ms = self._store.clock.now_ms()
         for agent_type in await self._with_work(agent_types, now_ms):
             async for page in self._store.in_queue(blocked_queue_of(agent_type)):
@@ -466,16 +529,18 @@ class BlockedWork:
                     break
 
     async def _with_work(self, agent_types: Collection[str], until_ms: int) -> list[str]:
+        """Return the agent types that have a blocked message whose wait expires by ``until_ms``."""
         if not agent_types:
             return []
         sizes = await self._store.store.queue_sizes(list(map(blocked_queue_of, agent_types)), until_ms)
         return [agent_type for agent_type, size in zip(agent_types, sizes, strict=True) if size.length]
 
     def _may_run(self, message: DurableMessage) -> bool:
-        """A registered instance or a host of an earlier release announces no classes, so only an attempt can tell."""
+        """Return whether some live host might now be able to handle a blocked message."""
         if message.blocked is not None and message.blocked.needs:
             return self._view.is_hosted(message.blocked.needs)
         version = 0 if message.blocked is None else message.blocked.state_version
+        # A registered instance or a host of an earlier release announces no classes, so only an attempt can tell.
         return bool(self._view.pinned_at(message.agent)) or any(
             hosted.release is None or (hosted.handles(message.type_name) and hosted.release.state_version >= version)
             for hosted in self._view.hosts(agent_type_of(message.agent)).values()

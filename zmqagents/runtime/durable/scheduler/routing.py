@@ -1,4 +1,4 @@
-"""Brings a due message from its home to the process that has its agent, without overtaking an earlier one."""
+"""Routes a due message from its scheduler to the process that hosts its agent, without overtaking earlier messages."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from zmqagents.runtime.tasks import Tasks
 
 
 class SchedulerServices(Struct, frozen=True, kw_only=True):
-    """What a scheduler needs of its process."""
+    """The runtime components that a scheduler depends on."""
 
     view: ClusterView
     client: RpcClient
@@ -36,12 +36,15 @@ class SchedulerServices(Struct, frozen=True, kw_only=True):
     group_of: Callable[[AgentKey], Hashable]
     store_identity: str
     send_as_call: Dispatch
-    """Delivers a reminder to a host that can't make attempts."""
+    """A function that delivers a reminder as an ordinary call, for hosts that can't run durable messages."""
     warn: Callable[[Exception], None]
 
 
 class AttemptRouter:
-    """Asks for the attempts of one scheduler. ``on_dispatched`` gets the key of each message that goes to a host."""
+    """Sends a scheduler's due messages to the hosts of their agents, which run them.
+
+    ``on_dispatched`` is called with the key of each message that is sent to a host.
+    """
 
     def __init__(
         self,
@@ -62,28 +65,29 @@ class AttemptRouter:
         self._on_dispatched = on_dispatched
         self.order = DispatchOrder(self._view.own, self._view.is_keyless)
         self._hosts: dict[str, NodeId] = {}
-        """By key: the process that has been asked for an attempt."""
+        """The process that was asked to run each message, by the message's key."""
         self._awaited: set[str] = set()
-        """The keys of the messages in flight that a handler waits for, and which may therefore overtake."""
+        """The keys of in-flight jobs that a handler is waiting for. They may overtake earlier jobs."""
 
     def let_overtake(self, key: str) -> None:
-        """A handler waits for this job, which is in flight, and may be what the agent's earlier jobs wait for."""
+        """Let an in-flight job start before its agent's earlier jobs end, since they may be waiting for it."""
         self._awaited.add(key)
 
     def host_of(self, key: str) -> NodeId:
-        """The process that has been asked for an attempt at the message; empty if there is none."""
+        """Return the id of the process that was asked to run the message, or empty bytes if there is none."""
         return self._hosts.get(key, b"")
 
     def forget(self, key: str) -> None:
-        """The message is no longer in flight."""
+        """Drop the routing state of a message that is no longer in flight."""
         self.order.remove(key)
         self._hosts.pop(key, None)
         self._awaited.discard(key)
 
     async def attempt(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
-        """Have the agent's process make an attempt, or wait for the one that is under way.
+        """Run the message once on its agent's host, or wait for the run under way, and return its latest version.
 
-        A message that would overtake another is returned unchanged: waiting for that could block its agent's move.
+        A message that would overtake another is returned unchanged, because waiting here could block the agent's
+        migration. None means that the record is gone.
         """
         agent = message.agent
         if self.order.has_held(agent):
@@ -101,17 +105,20 @@ class AttemptRouter:
         except (ZmqAgentsError, *UNREACHABLE):
             self.order.hold(message)
             raise
+        # The message will be sent again, as after an error. Until then, later messages must not overtake it.
         if latest is not None and self._is_due(storage, latest):
             self.order.hold(latest)
         return latest
 
     async def _await_runner(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
+        """Wait for the attempt that the message's record shows as running, and return the message's latest version."""
         self.order.hold(message)
         if not self._may_go(storage, message, message.runner):
             return message
         return (await self._operations.ask(message.runner, RUN_MESSAGE, self._request(storage, message))).latest
 
     async def _follow_agent(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
+        """Locate the message's agent and run the message there, following redirects if the agent moves."""
         route = self._client.route_to(message.agent, None, message.type_name)
         self.order.hold(message)
         here = partial(self._run_here, storage, message)
@@ -145,10 +152,11 @@ class AttemptRouter:
         return result
 
     def _may_go(self, storage: MessageStore, message: DurableMessage, host: NodeId) -> bool:
-        """The home may have changed during a wait, and only the present one knows the order."""
-        if is_void(storage, message):  # it holds the place of the job that was submitted again
+        """Return whether the message may be sent to ``host`` now, and if so, record it as dispatched."""
+        if is_void(storage, message):  # it only keeps the place in line for a resubmission
             return False
         is_serial = self._executor.is_serial(message.agent) and message.key not in self._awaited
+        # The home may have changed during a wait, and only the current home knows the order.
         if not self._is_home(message.agent) or not self.order.admit(message, host, is_serial=is_serial):
             return False
         key = message.key

@@ -1,4 +1,4 @@
-"""Runs the durable messages of the agents whose home (SPEC.md section 8.6) is this process.
+"""Schedules the jobs, reminders and stored events of the agents whose home (SPEC.md section 8.6) is this process.
 
 The home decides when a message runs (``due_queue.py``), and asks the process that has the agent to make the attempt
 (``routing.py``). There are no leases: a message is running for as long as the process named in its record is alive.
@@ -58,28 +58,28 @@ DUE_MESSAGES = OperationSpec[DueBatch, None](
 
 
 def _notify(operations: Operations, tasks: Tasks, node_id: NodeId, spec: OperationSpec[T, None], argument: T) -> None:
-    """Send a notice that may be lost."""
+    """Send a best-effort request to a process in the background, ignoring its response or failure."""
     tasks.spawn(operations.try_ask(node_id, spec, argument, timeout_s=NOTICE_S), tasks.context)
 
 
 def notify_home(view: ClusterView, operations: Operations, tasks: Tasks, message: DurableMessage) -> None:
-    """Have the message's home read its record, which a running attempt has changed."""
+    """Ask the process that schedules a message to read its record again, because a running attempt has changed it."""
     home = view.home(message.agent)
     if home is not None and not view.lacks_replay(home):
         _notify(operations, tasks, home, MESSAGE_STORED, message.key)
 
 
 class EventDeliverer(Protocol):
-    """Delivers stored events; see ``EventRelay``."""
+    """The interface through which the scheduler delivers stored events. ``EventRelay`` implements it."""
 
     def is_ours(self, message: DurableMessage) -> bool:
-        """Whether this process is to deliver it."""
+        """Return whether this process is responsible for delivering the stored event."""
 
     def passed_over(self, message: DurableMessage) -> None:
-        """An event that is not ours was read."""
+        """Report that the scheduler skipped a stored event because ``is_ours`` was false."""
 
     async def deliver(self, message: DurableMessage) -> DurableMessage | None:
-        """Returns what the store holds afterwards."""
+        """Deliver a stored event, and return its record afterwards, or None if the record was deleted."""
 
 
 class DelayLog:
@@ -89,7 +89,7 @@ class DelayLog:
         self._warned_s = -math.inf
 
     def warn(self, error: Exception) -> None:
-        """The store or a host has failed."""
+        """Log that ``error`` is delaying jobs and reminders, unless a warning was logged within the last minute."""
         now_s = asyncio.get_running_loop().time()
         if now_s - self._warned_s >= WARN_EVERY_S:
             self._warned_s = now_s
@@ -97,7 +97,10 @@ class DelayLog:
 
 
 class Scheduler:
-    """The queues of one process, for the messages in ``storage``. ``relay`` delivers its events, if it has any."""
+    """Runs the due messages in ``storage`` that this process is responsible for, with one queue per agent type.
+
+    ``relay`` delivers stored events. It is None for a storage that has no events.
+    """
 
     def __init__(self, services: SchedulerServices, storage: MessageStore, relay: EventDeliverer | None) -> None:
         self.storage = storage
@@ -114,23 +117,23 @@ class Scheduler:
         self.backlogs: Backlogs | None = Backlogs(storage, self.limits)
         self.blocked = BlockedWork(services.view, storage, self.announce)
         self._queues: dict[str, DueQueue] = {}
-        """By agent type."""
+        """The queue of due messages for each agent type."""
         self.watchers = Watchers(self.view.own, self._home_of)
         self.unfinished = UnfinishedJobs(self.view, self.tasks)
         self._loop = asyncio.get_running_loop()
         self._starting: list[Insertion] = []
         """The new jobs whose attempts were started in this iteration of the event loop."""
         self._inserting: Counter[AgentKey] = Counter()
-        """By agent: its new jobs that are being stored as queued. The queue learns of them only afterwards."""
+        """The number of each agent's new jobs that are being stored as queued, and that its queue doesn't know yet."""
         self.router = AttemptRouter(services, self.is_home, self._is_due, self.watchers.dispatched)
         self.closed = False
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
+        """Return the handlers of the requests that other processes send to the scheduler."""
         return [DUE_MESSAGES.served_by(self._receive)]
 
     def is_home(self, agent: AgentKey) -> bool:
-        """Whether this process schedules the agent's messages."""
+        """Return whether this process schedules the agent's messages."""
         view = self.view
         return not self.closed and view.home(agent) == view.own and not view.is_ceded
 
@@ -139,30 +142,33 @@ class Scheduler:
         return None if self.closed and home == self.view.own else home
 
     def is_ours(self, message: DurableMessage) -> bool:
-        """Whether this process schedules the message."""
+        """Return whether this process schedules the message."""
         if message.kind is Kind.EVENT and self._relay is not None:
             return not self.closed and self._relay.is_ours(message) and not self.view.is_ceded
         return self.is_home(message.agent)
 
     def passed_over(self, message: DurableMessage) -> None:
-        """See ``QueueOwner``. A job or reminder needs no check: its runner is asked, and releases what it lacks."""
+        """Check that a stored event which the queue skipped is really being delivered by the process that holds it.
+
+        Jobs and reminders need no such check: their scheduler asks the process that runs them directly.
+        """
         if message.kind is Kind.EVENT and self._relay is not None:
             self._relay.passed_over(message)
 
     def queue(self, agent_type: str) -> DueQueue:
-        """The queue of a type."""
+        """Return the agent type's queue of due messages, creating it if needed."""
         queue = self._queues.get(agent_type)
         if queue is None:
             queue = self._queues[agent_type] = DueQueue(agent_type, self.storage, self.backlogs, self.tasks, self)
         return queue
 
     def rescan(self, agent_type: str) -> None:
-        """Others may have stored messages of the type. Start no new one before its queue has been read again."""
+        """Read the agent type's stored queue again before starting new messages, since others may have added to it."""
         self.queue(agent_type).rescan()
         self.unfinished.forget(agent_type)
 
     def queues(self) -> list[DueQueue]:
-        """The queues that have been read."""
+        """Return the queues that have read from the store since their creation or last rescan."""
         return [queue for queue in self._queues.values() if queue.reader.complete_ms >= 0]
 
     def remove_types(self, agent_types: set[str]) -> None:
@@ -173,15 +179,16 @@ class Scheduler:
     # -- the other hosts of a type ------------------------------------------------------------------------------
 
     def is_leader(self, agent_type: str) -> bool:
-        """Whether this process reads the type's queue for the other hosts, or has to read it for itself."""
+        """Return whether this process must read the agent type's stored queue, because no other host does so."""
         leader = self.view.leader(agent_type)
         return leader is None or leader == self.view.own or not self.view.reads_backlogs(leader)
 
     def share(self, batch: DueBatch) -> None:
-        """Send each other host its part of what the leader has read."""
+        """Send each other host the messages in the batch that it has to schedule, if this process is their leader."""
         view = self.view
         if view.leader(batch.agent_type) != self.view.own:
             return
+        # A host without messages gets an empty batch, or it would have to read the range itself.
         by_host: dict[NodeId | None, list[DurableMessage]] = {host: [] for host in view.hosts(batch.agent_type)}
         for message in batch.messages:
             by_host.setdefault(view.home(message.agent), []).append(message)
@@ -201,10 +208,11 @@ class Scheduler:
     def insert(self, job: DurableMessage, then: Callable[[Insertion], None]) -> None:
         """Store a new job unless its key is taken, and schedule it. ``then`` is called once the write has ended.
 
-        If the store ``is_ceded``, ``require_own`` must precede this.
+        If another cluster has claimed the store (``view.is_ceded``), await ``Liveness.require_own`` first.
         """
         queue = self.queue(agent_type_of(job.agent))
         self.unfinished.note(job.key, job)
+        # The queue doesn't know jobs that are still being inserted, and would let this job overtake them.
         starts_at_once = job.agent not in self._inserting and self._is_here(job.agent) and queue.can_start(job)
         if not starts_at_once:
             backlog = queue.backlog_for(job)
@@ -219,11 +227,15 @@ class Scheduler:
         self._starting.append(insertion)
 
     def _await_first_steps(self) -> None:
-        """The attempts' tasks are scheduled by now, and run before the callback. Those that must wait are queued."""
+        """Give the tasks of new jobs one turn of the event loop to insert their jobs as running.
+
+        Jobs whose tasks have to wait for something are then inserted as queued.
+        """
         self._loop.call_soon(_begin_all, self._starting)
         self._starting = []
 
     def _inserted_started(self, then: Callable[[Insertion], None], queue: DueQueue, insertion: Insertion) -> None:
+        """Handle the end of the write that inserted an already started job, and call ``then``."""
         job = insertion.job
         if not insertion.is_applied:
             self._executor.cancel_outdated(replace(job, version=0))  # the attempt may be waiting to start
@@ -232,6 +244,7 @@ class Scheduler:
         then(insertion)
 
     def _inserted_queued(self, then: Callable[[Insertion], None], insertion: Insertion, *, in_backlog: bool) -> None:
+        """Schedule a job after the write that inserted it as queued, if that succeeded, and call ``then``."""
         agent = insertion.job.agent
         self._inserting[agent] -= 1
         if not self._inserting[agent]:
@@ -242,13 +255,13 @@ class Scheduler:
         then(insertion)
 
     def _is_here(self, agent: AgentKey) -> bool:
-        """Whether this process is the agent's home, and probably its host."""
+        """Return whether this process schedules the agent's messages, and probably hosts the agent too."""
         host = self.view.node.agents.known(agent)
         is_here = host == self.view.own or (host is None and not self.view.is_keyless(agent))
         return is_here and self.is_home(agent)
 
     def written(self, message: DurableMessage, *, in_backlog: bool = False) -> None:
-        """A message has been stored or changed by something other than an attempt."""
+        """Update the schedule and notify waiters after a write from outside an attempt, such as a cancellation."""
         key = message.key
         self.watchers.forget(key)
         self.unfinished.note(key, message)
@@ -274,7 +287,10 @@ class Scheduler:
                 self._notify_peer(parent.runner, CHECK_SIGNALS, parent.key)
 
     async def _notify_runner_of_parent(self, child: DurableMessage) -> bool:
-        """Name the child to its parent's handler, which may be dormant, so that it need not read all the others."""
+        """Tell the process that runs the parent job which child has finished, and return whether it acknowledged.
+
+        The parent's handler, which may be suspended in memory, then need not read all of its other children.
+        """
         parent = None if child.parent is None else await self.storage.get(child.parent.key)
         if parent is None or not parent.is_pending or not self.view.supports(parent.runner, CHILD_NOTICES):
             return False
@@ -282,13 +298,16 @@ class Scheduler:
         return await self._operations.try_ask(parent.runner, CHILD_FINISHED, keys, timeout_s=NOTICE_S) is None
 
     def _withdraw(self, message: DurableMessage) -> None:
-        """An attempt that still waits to start would find out only then that its job has ended."""
+        """Interrupt a cancelled job on the host that it was sent to.
+
+        Otherwise an attempt that is waiting to start would notice the cancellation only when its turn comes.
+        """
         host = self.router.host_of(message.key)
         if host and message.kind is Kind.JOB:
             self._notify_peer(host, INTERRUPT_JOB, message.key)
 
     async def announce(self, message: DurableMessage) -> None:
-        """As ``written``, for a request that may have reached a former home. The present one is notified."""
+        """Schedule a message that was just written, and notify its agent's scheduler if that is in another process."""
         self.written(message)
         home = self.view.home(message.agent)
         if home is None or home == self.view.own or self.view.lacks_jobs(home):
@@ -297,18 +316,18 @@ class Scheduler:
         await self._operations.try_ask(home, MESSAGE_STORED, message.key, timeout_s=NOTICE_S)
 
     def invalidate(self, message: DurableMessage) -> None:
-        """The store no longer holds this version of a message."""
+        """Drop a message that was deleted or replaced in the store from the schedule, and wake its waiters."""
         self.queue(agent_type_of(message.agent)).changed(message.key, None)
         self.unfinished.note(message.key, None)
         self.watchers.notify(message.key, None)
 
     def expedite(self, job: DurableMessage) -> None:
-        """A handler waits for the job, and may be what the agent's earlier jobs wait for."""
+        """Start a due job out of turn, because a handler is waiting for it and could otherwise deadlock."""
         if self.is_home(job.agent) and self.queue(agent_type_of(job.agent)).expedite(job):
             self.router.let_overtake(job.key)
 
     def known(self, agent: AgentKey, key: str) -> DurableMessage | None:
-        """The job, if this process has only just started or finished it, so that reading it would add nothing."""
+        """Return the job from memory if it has only just started or succeeded here; None if the store must be read."""
         if (recent := self.watchers.recent(key)) is not None:
             return recent
         job = self._executor.running(key)
@@ -316,7 +335,7 @@ class Scheduler:
         return job if is_fresh and self.is_home(agent) and self.queue(agent_type_of(agent)).is_delivering(key) else None
 
     def close(self) -> None:
-        """Start nothing more; the next homes do."""
+        """Stop starting messages, and wake waiting requests so that they turn to the process that takes over."""
         self.closed = True
         for queue in self._queues.values():
             queue.close()
@@ -325,7 +344,10 @@ class Scheduler:
     # -- delivery -----------------------------------------------------------------------------------------------
 
     async def deliver(self, storage: MessageStore, key: str, message: DurableMessage | None) -> DurableMessage | None:
-        """See ``QueueOwner``."""
+        """Run a message until it is no longer due, then notify its waiters and its parent job.
+
+        If ``message`` is None, it is first read from ``storage``. Return its latest version, or None if it is gone.
+        """
         self.unfinished.note(key, None)
         try:
             message = await self._run_while_due(storage, key, message)
@@ -343,6 +365,7 @@ class Scheduler:
     async def _run_while_due(
         self, storage: MessageStore, key: str, message: DurableMessage | None
     ) -> DurableMessage | None:
+        """Run a message until it is no longer due here, backing off on errors; return its latest version."""
         pause_s = FIRST_PAUSE_S
         while not self.closed:
             try:
@@ -360,13 +383,16 @@ class Scheduler:
                 message = None
             except ZmqAgentsError as error:
                 self._warn(error)
-                if unavailable_in(error) is None:  # it may be the only one that fails, whereas an outage holds all
+                # An outage delays all messages alike. Any other error may affect only this message, which must not
+                # stall the agent's later ones.
+                if unavailable_in(error) is None:
                     self.router.order.remove(key)
                 message = None
                 pause_s = pause_after(error, pause_s)
             if is_void(storage, message):
                 message = None  # a stored job takes its place at once, or later ones would overtake it
                 continue
+            # The insertion failed, and the submitter gets that error. There is nothing to retry.
             if isinstance(storage, Insertion) and storage.error is not None and message is None:
                 return None
             await asyncio.sleep(pause_s)

@@ -1,4 +1,4 @@
-"""What a home knows of its jobs without reading the store: who waits for them, and which are unfinished."""
+"""Tracks in memory which requests are waiting for jobs, and which jobs are unfinished, to save reads of the store."""
 
 from __future__ import annotations
 
@@ -33,23 +33,26 @@ MAX_RECENT_BYTES = 32 << 10  # of one; a larger job is retained without its body
 RECENT_S = 1.0
 
 OnChange: TypeAlias = Callable[[DurableMessage | None], None]
-"""Gets the message once it is no longer due. None means that the store has to be read."""
+"""A callback that receives a job once it has stopped running, or None if the job must be read from the store."""
 
 
 class Watcher(Struct, eq=False):
-    """One request that waits. It is notified once."""
+    """A request's one-time subscription to the next change of a job."""
 
     agent: AgentKey
     key: str
     on_change: OnChange
     wants_dispatch: bool
-    """Whether it is also notified once the job is sent to a host."""
+    """Whether the watcher is also notified when the job is sent to a host."""
     home: NodeId | None
     recheck_s: float
 
 
 class Watchers:
-    """A watcher is notified of every change that this process knows of, and rechecks the store only rarely."""
+    """The registry of requests that are waiting for jobs to change.
+
+    Watchers are notified of every change that this process knows of, so they only rarely need to poll the store.
+    """
 
     def __init__(self, own: NodeId, home_of: Callable[[AgentKey], NodeId | None]) -> None:
         self._own = own
@@ -60,10 +63,13 @@ class Watchers:
         self._recent: OrderedDict[str, tuple[DurableMessage, float]] = OrderedDict()
         self._timer: asyncio.TimerHandle | None = None
         self.stand_ins = 0
-        """How many wait here although this process is not their job's home."""
+        """The number of watchers whose job is not scheduled by this process."""
 
     def add(self, agent: AgentKey, key: str, on_change: OnChange, *, dispatch: bool = False) -> Watcher:
-        """Call ``on_change`` when the message is no longer due; with ``dispatch``, also when it is sent to a host."""
+        """Register and return a watcher that calls ``on_change`` once the job has stopped running or must be re-read.
+
+        With ``dispatch``, the watcher also fires when the job is sent to a host.
+        """
         home = self._home_of(agent)
         is_home = home == self._own
         recheck_s = self._loop.time() + (MIN_RECHECK_S if is_home else STAND_IN_S)
@@ -71,14 +77,14 @@ class Watchers:
         self._by_key.setdefault(key, {})[watcher] = None
         self._all[watcher] = None
         self.stand_ins += not is_home
-        if not is_home and home is not None:  # the caller has to ask that one
+        if not is_home and home is not None:  # only the job's home learns of changes, so the caller must ask it
             self._loop.call_later(STAND_IN_S, self.notify_one, watcher, None)
         elif self._timer is None:
             self._timer = self._loop.call_later(STAND_IN_S, self._recheck)
         return watcher
 
     def remove(self, watcher: Watcher) -> bool:
-        """Returns whether it was still waiting."""
+        """Unregister a watcher, and return whether it was still registered."""
         if watcher not in self._all:
             return False
         self.stand_ins -= watcher.home != self._own
@@ -90,7 +96,10 @@ class Watchers:
 
     @contextmanager
     def watch(self, agent: AgentKey, key: str, *, dispatch: bool) -> Iterator[asyncio.Future[DurableMessage | None]]:
-        """As ``add``, with a future."""
+        """Watch a job during the ``with`` block, yielding a future for its next change.
+
+        The future's result is the job, or None if the job must be read from the store. See ``add`` for ``dispatch``.
+        """
         change: asyncio.Future[DurableMessage | None] = self._loop.create_future()
 
         watcher = self.add(agent, key, partial(try_set_result, change), dispatch=dispatch)
@@ -100,11 +109,12 @@ class Watchers:
             self.remove(watcher)
 
     def notify_one(self, watcher: Watcher, message: DurableMessage | None) -> None:
-        """Call its ``on_change``, unless it has been notified or removed."""
+        """Unregister the watcher and call its ``on_change``, unless it was already notified or removed."""
         if self.remove(watcher):
             watcher.on_change(message)
 
     def _recheck(self) -> None:
+        """Make the oldest watcher read the store if it has waited long enough, in case a notification was lost."""
         self._timer = None
         if self._all:
             oldest = next(iter(self._all))
@@ -114,16 +124,22 @@ class Watchers:
                 self.notify_one(oldest, None)
 
     def recent(self, key: str) -> DurableMessage | None:
-        """The job, if it has just succeeded here. A quick job often ends before its caller asks for the result."""
+        """Return the cached job if it has just succeeded here, else None.
+
+        A quick job often ends before its caller asks for the result.
+        """
         recent = self._recent.get(key)
         return recent[0] if recent is not None and self._loop.time() < recent[1] else None
 
     def forget(self, key: str) -> None:
-        """The record has been written by something other than an attempt."""
+        """Drop a job's cached outcome, because its record has been overwritten."""
         self._recent.pop(key, None)
 
     def notify(self, key: str, message: DurableMessage | None) -> None:
-        """The message is no longer due."""
+        """Pass a job's new state to all its watchers, and cache it briefly if the job has succeeded.
+
+        None tells the watchers to read the job from the store.
+        """
         self._recent.pop(key, None)
         if message is not None and message.phase is JobPhase.SUCCEEDED:
             retained = message if len(message.body or b"") <= MAX_RECENT_BYTES else message.header()
@@ -134,13 +150,13 @@ class Watchers:
             self.notify_one(watcher, message)
 
     def dispatched(self, key: str) -> None:
-        """A host has been asked for an attempt."""
+        """Wake the watchers that asked to be told when the job is sent to a host."""
         for watcher in tuple(self._by_key.get(key, ())):
             if watcher.wants_dispatch:
                 self.notify_one(watcher, None)
 
     def homes_changed(self) -> None:
-        """Wake those that have to wait elsewhere now."""
+        """Wake the watchers whose job is now scheduled by a different process, and clear the cached outcomes."""
         self._recent.clear()
         for watcher in tuple(self._all):
             if self._home_of(watcher.agent) != watcher.home:
@@ -159,35 +175,39 @@ VALID_PER_JOB_S = 0.005  # keeps the cost of reading long queues again near 0.2 
 
 
 class _Unfinished(Struct, eq=False):
-    """One read of a type's queues, and what this process has written since it began."""
+    """A snapshot of one agent type's unfinished jobs, kept current with this process's own writes."""
 
     hosts_version: int
     keys: dict[AgentKey, set[str]] = field(default_factory=dict)
     unknown: set[AgentKey] = field(default_factory=set)
-    """The agents with a backlog, which is a queue of its own."""
+    """The agents for which the snapshot is incomplete, because some of their jobs are in a separate backlog queue."""
     count: int = 0
     is_complete: bool = False
     valid_until_s: float = math.inf
     settled: asyncio.Event = field(default_factory=asyncio.Event)
-    """Set once the read has ended, or has proved too long for a listing to await."""
+    """An event that is set once the snapshot is read, or turns out too large for a caller to wait for."""
 
 
 class UnfinishedJobs:
-    """For the agents at home here, the keys of all unfinished jobs, and perhaps of some that have just finished."""
+    """A cache of the keys of unfinished jobs, for the agents that this process schedules.
+
+    It may also contain jobs that have just finished.
+    """
 
     def __init__(self, view: ClusterView, tasks: Tasks) -> None:
         self._view = view
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
         self._by_type: dict[str, list[_Unfinished]] = {}
-        """The latest read comes last. The one before it serves until that has ended."""
+        """The snapshots of each agent type, newest last. An older snapshot is used while the newest is being read."""
 
     def note(self, key: str, message: DurableMessage | None) -> None:
-        """The message is being written, or has been. None if what the store holds is not known."""
+        """Update the cache for a job that is being written or was written. None means that its state is unknown."""
         if not self._by_type:
             return
         agent, kind, _ = split_key(key)
         for known in self._by_type.get(agent_type_of(agent), ()) if kind == Kind.JOB else ():
+            # When in doubt, keep the key: an extra key only costs a read, but a missing one would hide a job.
             if message is None or message.is_pending:
                 known.keys.setdefault(agent, set()).add(key)
             elif agent in known.keys:
@@ -196,11 +216,11 @@ class UnfinishedJobs:
                     del known.keys[agent]
 
     def forget(self, agent_type: str) -> None:
-        """Others may have written the type's jobs."""
+        """Discard the cache for an agent type, because other processes may have written its jobs."""
         self._by_type.pop(agent_type, None)
 
     async def keys_of(self, agent: AgentKey, queue: DueQueue) -> list[str] | None:
-        """None if they are not known."""
+        """Return the keys of the agent's unfinished jobs, or None if the caller has to search the store for them."""
         if queue.reader.complete_ms < 0 or self._view.is_split:  # backlogs are yet to be found, or others write too
             return None
         reads = self._reads_of(queue.agent_type)
@@ -208,14 +228,19 @@ class UnfinishedJobs:
             reads = self._by_type[queue.agent_type] = [*reads, _Unfinished(self._view.version)]
             self._tasks.spawn(self._read(reads[-1], queue), self._tasks.context)
         await reads[-1].settled.wait()
+        # The hosts may have changed during the wait, so look the snapshots up again.
         known = next((one for one in self._reads_of(queue.agent_type) if one.is_complete), None)
         return None if known is None or agent in known.unknown else list(known.keys.get(agent, ()))
 
     def _reads_of(self, agent_type: str) -> list[_Unfinished]:
-        """Those since the hosts last changed. Before that, other homes may have written its jobs."""
+        """Return the agent type's snapshots taken since the hosts last changed.
+
+        Older ones may lack other hosts' writes.
+        """
         return [one for one in self._by_type.get(agent_type, ()) if one.hosts_version == self._view.version]
 
     async def _read(self, known: _Unfinished, queue: DueQueue) -> None:
+        """Fill a snapshot from memory and from the agent type's stored queues, and schedule its expiry."""
         agent_type = queue.agent_type
         # Attempts and spills move jobs between the queues during the read, so it could miss them in each.
         in_memory = queue.started_or_waiting()
