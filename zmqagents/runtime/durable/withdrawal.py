@@ -1,4 +1,4 @@
-"""A process that alone has lost the store hands its work to the others, and returns later (SPEC.md section 8.4.6).
+"""Hands this process's work to other hosts while it alone can't reach the store (SPEC.md section 8.4.6).
 
 It withdraws from a type by announcing weight 0, so that every release computes other homes. It does so only after
 another host of the type has just written to the store on its request: if all have lost the store, nothing moves.
@@ -42,14 +42,17 @@ CHECK_STORE = OperationSpec[None, None](Operation.CHECK_STORE, NoneType, NoneTyp
 
 
 class StoreHealth:
-    """Decides from the outcome of each tick whether the store is lost, with hysteresis and without I/O."""
+    """Decides from periodic samples whether the store is unreachable, with hysteresis and without I/O."""
 
     def __init__(self) -> None:
         self.is_lost = False
         self._score = self._good_ticks = self._withdrawals = 0
 
     def record(self, *, failed: bool, is_needed: bool) -> None:
-        """``is_needed``: no other host has the store, so it is better to return at the risk of flapping."""
+        """Record whether the store failed during the last tick, and update ``is_lost``.
+
+        ``is_needed`` means that no other host can do this process's work, so it recovers early at the risk of flapping.
+        """
         self._score = min(self._score + 1, FAILED_TICKS) if failed else max(self._score - 1, 0)
         self._good_ticks = 0 if failed else self._good_ticks + 1
         doublings = 0 if is_needed else max(self._withdrawals - 1, 0)
@@ -61,12 +64,12 @@ class StoreHealth:
             self._withdrawals = 0
 
     def withdrew(self) -> None:
-        """Each withdrawal makes the next return slower."""
+        """Count a withdrawal from hosting. Each further one doubles the healthy time that recovery requires."""
         self._withdrawals += 1
 
 
 class Withdrawal:
-    """Watches this process's access to the store, and announces the consequences in its member record."""
+    """Monitors access to the store, and gives up hosting while only other processes can reach the store."""
 
     def __init__(
         self,
@@ -96,14 +99,14 @@ class Withdrawal:
         self._types: set[str] = set()
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
+        """Return the handler for a peer's request to test whether this process can write to the store."""
         return [CHECK_STORE.served_by(self._check)]
 
     async def _check(self, _: None) -> None:
         await self._store.check_writable()
 
     def start(self) -> None:
-        """Watch until the tasks are cancelled."""
+        """Start monitoring the store in a background task, which runs until the runtime cancels it."""
         self._tasks.spawn(self._run(), self._tasks.context)
 
     async def _run(self) -> None:
@@ -112,6 +115,8 @@ class Withdrawal:
             await asyncio.sleep(TICK_S)
             has_failed = self._observe()
             is_cut_off = has_failed and self._health.is_lost and self._view.is_active
+            # Withdraw only if the store still fails here after a peer has written to it. Otherwise it may be down for
+            # everyone, and moving agents would help nobody.
             if is_cut_off and confirmed:
                 self._withdraw(confirmed)
             elif self._is_withdrawn and not self._health.is_lost:
@@ -122,12 +127,13 @@ class Withdrawal:
             confirmed = await self._confirm_peers() if is_cut_off else set()
             if confirmed:  # only a failure from now on counts: the store may have just come back for everyone
                 self._counts = self._store.responses, self._store.failures
+            # An idle process sends no requests, so without a probe it would notice neither a loss nor a recovery.
             is_due = has_failed or self._health.is_lost or self._idle_ticks >= PROBE_TICKS
             if is_due and not self._store.is_busy and self._view.size > 1:
                 self._tasks.spawn(self._probe(), self._tasks.context)
 
     def _observe(self) -> bool:
-        """Returns whether the store has failed, or has not responded, since the last tick."""
+        """Sample the store's health, and return whether a request has failed or hung since the last tick."""
         store, (responses, failures) = self._store, self._counts
         self._counts = store.responses, store.failures
         has_responded = store.responses > responses
@@ -146,7 +152,7 @@ class Withdrawal:
             await self._store.outcomes([("@probe", "")])
 
     def _peers(self, agent_type: str | None) -> list[NodeId]:
-        """The other hosts of a type, or all active members, that announce that they reach our store."""
+        """Return the other active hosts of ``agent_type`` (or all members, for None) that reach our store."""
         view = self._view
         records = view.members() if agent_type is None else filter(None, map(view.member, view.hosts(agent_type)))
         return [
@@ -156,7 +162,10 @@ class Withdrawal:
         ]
 
     async def _confirm_peers(self) -> set[NodeId]:
-        """Ask one other host of each remaining type to write to the store. Returns those that could."""
+        """Ask peers to make a test write to the store, and return those that succeeded.
+
+        One host is asked for each agent type that this process has not given up yet.
+        """
         asked: set[NodeId] = set()
         for agent_type in [*self._node.record.types.keys() - self._types, *([] if self._is_withdrawn else [None])]:
             if (peers := self._peers(agent_type)) and asked.isdisjoint(peers):
@@ -168,6 +177,7 @@ class Withdrawal:
         return None if isinstance(response, NoResponse) else node_id
 
     def _withdraw(self, confirmed: set[NodeId]) -> None:
+        """Give up hosting the agent types that one of the ``confirmed`` peers can take over."""
         self._types.update(name for name in self._node.record.types if not confirmed.isdisjoint(self._peers(name)))
         if not self._is_withdrawn:
             self._is_withdrawn = True
@@ -179,6 +189,7 @@ class Withdrawal:
             )
 
     def _announce(self) -> None:
+        """Publish this process's store access to the cluster, and move away the work that it has given up."""
         hosted = self._node.record.types
         standing_in = frozenset(name for name, how in hosted.items() if how.weight <= 1 and self._needs_standby(name))
         access = StoreAccess(not self._health.is_lost, self._is_withdrawn, frozenset(self._types), standing_in)
@@ -188,12 +199,13 @@ class Withdrawal:
                 self._record.refresh()
             self._executor.abandon_withdrawn()
             for agent_type in self._types:
+                # Only persisted agents migrate at once. Others would lose the state that they have in memory.
                 if agent_type in hosted and hosted[agent_type].store:
                     self._node.agents.send_all_home(agent_type)
             self._driver.schedule_flush()
 
     def _needs_standby(self, agent_type: str) -> bool:
-        """Whether hosts of weight 0 must announce 1, to outrank the ones that have withdrawn."""
+        """Return whether standby hosts (weight 0) must announce weight 1, to outrank hosts that lost the store."""
         hosts = self._view.hosts(agent_type)
         has_withdrawn = any(self._view.supports(host, WITHDRAWN + agent_type) for host in hosts)
         return has_withdrawn and all(how.weight <= 1 for how in hosts.values())

@@ -1,1 +1,1 @@
-"""The hosts of durable work: which one is responsible, whether it is alive, and types that have none."""
+"""Tracks which processes can run a durable message (a job, reminder or stored event)."""

@@ -1,4 +1,4 @@
-"""Agent types without a host: what the store remembers of them, and whether a failure is due to such an outage.
+"""Remembers agent types that currently have no host, and tells outages apart from a handler's own errors.
 
 While a type has hosts, they renew records of its message classes and its subscriptions (SPEC.md section 8.5). These
 outlast the last host by ``event_retention_s``.
@@ -38,7 +38,7 @@ ValueT = TypeVar("ValueT")
 
 
 class RenewedRecords(Generic[ValueT]):
-    """The records of one kind that this process keeps from expiring. Each has a name, and a value as its header."""
+    """Keeps named records of one kind from expiring in the store, by rewriting them once per renewal period."""
 
     def __init__(self, kind: RecordKind, header_of: Callable[[ValueT], bytes], clock: Clock, retention_ms: int) -> None:
         self._kind = kind
@@ -48,10 +48,13 @@ class RenewedRecords(Generic[ValueT]):
         self.period_ms = retention_ms // RENEWALS
         self._period_started_ms = 0
         self.saved: dict[str, ValueT] = {}
-        """By name: what has been written in this period."""
+        """The values written in the current renewal period, by record name."""
 
     def begin_period_if_due(self) -> bool:
-        """Whether a new period begins, in which every record has to be written again."""
+        """Begin a new renewal period if the current one is over, and return whether it was.
+
+        Every record then has to be written again.
+        """
         now_ms = self._clock.now_ms()
         if abs(now_ms - self._period_started_ms) < self.period_ms:  # the store's clock may also be set back
             return False
@@ -60,7 +63,7 @@ class RenewedRecords(Generic[ValueT]):
         return True
 
     async def write(self, store: RecordStore, values: Mapping[str, ValueT], *, only_if_absent: bool = False) -> None:
-        """Write the values that this period has not written yet. Raises StoreError."""
+        """Store the values that are new, changed, or not yet renewed in the current period. Raises StoreError."""
         unsaved = {name: value for name, value in values.items() if name not in self.saved or self.saved[name] != value}
         if not unsaved:
             return
@@ -90,7 +93,7 @@ class _Warnings:
             logger.warning(text, agent_type, *arguments)
 
     def reset(self, has_recovered: Callable[[str], bool]) -> None:
-        """Allow the warnings about these types again."""
+        """Allow warnings to be logged again for the agent types for which ``has_recovered`` is true."""
         self._logged = {warning for warning in self._logged if not has_recovered(warning[0])}
 
 
@@ -100,13 +103,13 @@ THE_TYPE = ""  # in place of a class: the type itself had a host
 CACHE_MS = 60_000
 
 _Class = tuple[str, str]
-"""Agent type and type name."""
+"""A pair of an agent type and the name of a message class."""
 
 IS_ANNOUNCED = OperationSpec[_Class, bool](Operation.IS_ANNOUNCED, _Class, bool, background=True)
 
 
 class Announcements:
-    """The message classes that the hosts of each type have announced within ``event_retention_s``.
+    """Remembers which message classes each agent type's hosts have had handlers for within ``event_retention_s``.
 
     After a rollback no live host knows a class that the next deploy brings back, and its durable work has to wait for
     that. A class that no host has announced is one that the type ignores, or a mistake. Each announcement is a record
@@ -122,26 +125,25 @@ class Announcements:
         self._clock = clock_of(None) if store is None else store.clock
         self.retention_ms = retention_ms
         self._unsaved: set[_Class] = set()
-        """The classes of members that have changed, and may be gone by now."""
+        """The message classes that members have announced but that are not stored yet. Those members may be gone."""
         self._records = RenewedRecords[None](ANNOUNCEMENT, lambda _: b"", self._clock, retention_ms)
         self._cache: dict[_Class, tuple[bool, int]] = {}
-        """Whether each class was announced, and when that was checked."""
+        """Recent lookups by (agent type, message class): whether a host announced a handler, and the lookup's time."""
         self._lookups = asyncio.Lock()  # messages pass in their order of arrival
         self._warnings = _Warnings()
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
+        """Return the handler with which processes without a store look up announced message classes."""
         return [IS_ANNOUNCED.served_by(self._is_announced)]
 
     def is_unhandled(self, agent: AgentKey, type_name: str) -> bool:
-        """Whether this process hosts the agent's type without a handler for the class."""
+        """Return whether this process has no handler for the message class in the agent's type."""
         return not self._view.handles(agent_type_of(agent), type_name, self._view.own)
 
     async def is_expected(self, agent: AgentKey, type_name: str) -> bool:
-        """Whether work of a class that ``is_unhandled`` here should wait for another host.
+        """Return whether any current or recent host of the agent's type has announced a handler for the message class.
 
-        Raises:
-            StoreError: The store can't be read.
+        If so, a message that this process can't handle should wait for such a host. Raises StoreError.
         """
         name = agent_type_of(agent), type_name
         async with self._lookups:
@@ -151,17 +153,20 @@ class Announcements:
         return is_announced
 
     def warn_of_blocking(self, message: DurableMessage, error: StateVersionError | None) -> None:
-        """Log ``NoCapableHost``, once for each type and class."""
+        """Warn that messages are waiting for a host that can handle them, once per agent type and message class."""
         obstacle = "has a handler for them" if error is None else "can load their agents' states"
         text = f"durable messages for %r of class %.100r wait in the store until a host {obstacle}"
         self._warnings.warn(text, agent_type_of(message.agent), message.type_name)
 
     async def is_known_type(self, agent_type: str) -> bool:
-        """Whether a process hosts the type, or has done so within the retention time. Raises StoreError."""
+        """Return whether the agent type has a host, or had one within the retention time. Raises StoreError."""
         return self._view.is_hosted(agent_type) or await self._is_announced((agent_type, THE_TYPE))
 
     async def absent_until_ms(self, agent_type: str) -> int:
-        """When a type without a host stops being known; 0 if it has a host, or no record. Raises StoreError."""
+        """Return the time at which the store will forget an agent type that has no host.
+
+        Return 0 if the type has a host, or if nothing is stored about it. Raises StoreError.
+        """
         if self._store is None or self._view.is_hosted(agent_type):
             return 0
         if (agent_type, THE_TYPE) in self._unsaved:
@@ -170,14 +175,14 @@ class Announcements:
         return 0 if record is None else record.due_ms
 
     def member_changed(self, record: Record) -> None:
-        """A member's record has arrived, or is gone."""
+        """Remember the message classes of a cluster member that has joined, changed or left."""
         for name in _classes_of([record]):
             self._remember(name, is_announced=True)
             if self._store is not None and _name_of(name) not in self._records.saved:
                 self._unsaved.add(name)
 
     async def save(self, store: RecordStore, hosts: Iterable[Record]) -> None:
-        """Write what is new, and renew the announcements of ``hosts`` when they are due. Raises StoreError."""
+        """Store newly announced message classes, and renew those of ``hosts`` when due. Raises StoreError."""
         self._records.begin_period_if_due()
         classes = self._unsaved | set(_classes_of(hosts))
         await self._records.write(store, dict.fromkeys(map(_name_of, classes)))
@@ -210,7 +215,10 @@ class Announcements:
 
 
 def _classes_of(hosts: Iterable[Record]) -> Iterator[_Class]:
-    """The classes that these hosts announce. A type whose name has a UUID never comes back."""
+    """Yield each (agent type, message class) that the hosts announce, plus ``THE_TYPE`` for each agent type.
+
+    Types with a UUID in their name are skipped, because they never come back.
+    """
     for host in hosts:
         for agent_type, hosted in host.types.items():
             if without_uuids(agent_type) == agent_type:
@@ -229,7 +237,7 @@ _decode = msgspec.msgpack.Decoder(Entries).decode
 
 
 def _encode(entries: Entries) -> bytes:
-    """Equal sets get equal bytes."""
+    """Encode a set of subscriptions in sorted order, so that equal sets give equal bytes."""
     return encode(sorted(entries, key=encode))
 
 
@@ -240,7 +248,9 @@ class _Known(NamedTuple):
 
 
 class Subscribers:
-    """The subscriptions of types without a host, from the store and from the members that this process has seen go.
+    """Remembers the subscriptions of agent types that have no host, so that their durable events can be stored.
+
+    The subscriptions come from the store, and from members that this process has seen leave.
 
     Hosts with a store write one record for each type. It is replaced as a whole, so a subscription that a new version
     of the program has dropped is gone with its first start. It counts only while the type has no host: otherwise the
@@ -252,22 +262,29 @@ class Subscribers:
         self._clock = clock
         self._retention_ms = retention_ms
         self.known: dict[str, _Known] = {}
-        """By agent type."""
+        """The last known subscriptions of each agent type, with their expiry time."""
         self._records = RenewedRecords[Entries](SUBSCRIPTIONS, _encode, clock, retention_ms)
         self._saved_version = -1
         self.recipients: set[str] = set()
-        """The types for which events were stored. Each needs a record, or nobody would expire them."""
+        """The agent types for which events were stored, and that may still lack a subscription record.
+
+        Expiry finds a type's old events only through that record.
+        """
         self._matches: dict[str, list[str]] = {}
-        """By topic type: the known types without a host that subscribe to it."""
+        """A cache of the subscribing agent types that have no host, by topic type."""
         self._matches_version = -1
         self._warnings = _Warnings()
 
     def stored(self, topic_type: str) -> list[str]:
-        """The types without a host whose events on this topic wait in the store."""
+        """Return the subscribing agent types that have no host, and whose events on this topic must be stored."""
         return [name for name in self._absent(topic_type) if self.known[name].is_stored]
 
     def stored_for_peer(self, topic_type: str) -> list[str]:
-        """As ``stored``, plus the types whose subscriptions linger here: a peer that joined later never saw those."""
+        """Return the agent types without a host for which another process must store events on this topic.
+
+        Unlike ``stored``, this includes types whose last host has only just left. This process still routes to them,
+        but a peer that joined later has never seen their subscriptions.
+        """
         lingering = [
             name
             for name in self._view.subscribers(topic_type)
@@ -276,20 +293,21 @@ class Subscribers:
         return [*self.stored(topic_type), *lingering]
 
     def warn(self, topic_type: str) -> None:
-        """Log, once for each absence, that a type misses events."""
+        """Warn that the topic's subscribers without a host miss non-durable events, once per type and absence."""
         for name in self._absent(topic_type):
             self._warn_once(name, "misses the events that are published now, except those with durable=True")
 
     def warn_of_waiting(self, agent_type: str) -> None:
-        """Log, once for each absence, that a type's events are parked."""
+        """Warn that an agent type has no host and that its events wait in the store, once per absence."""
         self._warn_once(agent_type, "its durable events, and those of persisted agents, wait in the store")
 
     def _warn_once(self, agent_type: str, consequence: str) -> None:
         self._warnings.warn("agent type %r has no host and %s", agent_type, consequence)
 
     def _absent(self, topic_type: str) -> list[str]:
-        """Every publication asks, so the matches are cached until the cluster changes."""
+        """Return the agent types that subscribe to the topic type but have no host."""
         view = self._view
+        # Every publication asks, so the matches are cached until the cluster changes.
         if self._matches_version != view.version or len(self._matches) >= MAX_CACHED:
             self._matches_version = view.version
             self._matches = {}
@@ -306,7 +324,7 @@ class Subscribers:
         return names and [name for name in names if self.known[name].until_ms > self._clock.now_ms()]
 
     def left(self, record: Record, *, is_stored: bool) -> None:
-        """A member is leaving, or gone."""
+        """Remember the subscriptions of a member that is leaving or gone. ``is_stored`` says if it used our store."""
         self.known = {name: known for name, known in self.known.items() if known.until_ms > self._clock.now_ms()}
         for name, entries in _subscriptions(record, [record]).items():
             if entries:
@@ -316,7 +334,7 @@ class Subscribers:
         self._matches.clear()
 
     async def load(self, store: RecordStore) -> dict[str, StoredRecord]:
-        """Read the stored subscriptions; returns their records by agent type. Raises StoreError."""
+        """Load the stored subscriptions, and return their records by agent type. Raises StoreError."""
         found: dict[str, StoredRecord] = {}
         async for page in by_prefix(store.list_records, SUBSCRIPTIONS.prefix, ends_at_short_page=True):
             found.update((record.key.removeprefix(SUBSCRIPTIONS.prefix), record) for record in page)
@@ -328,7 +346,7 @@ class Subscribers:
         return found
 
     async def save(self, store: RecordStore) -> None:
-        """Write the subscriptions of the types hosted here, if they have changed or are due. Raises StoreError."""
+        """Store the subscriptions of the types hosted here, if they have changed or need renewal. Raises StoreError."""
         if self._records.begin_period_if_due():
             self._saved_version = -1
         version = self._view.version
@@ -341,7 +359,10 @@ class Subscribers:
         self.recipients -= self._records.saved.keys()
 
     def _own_subscriptions(self) -> dict[str, Entries]:
-        """A type without subscriptions gets a record only to replace one that it had before."""
+        """Return the subscriptions to store for each agent type hosted here.
+
+        A type without subscriptions is included only if an earlier record has to be overwritten.
+        """
         own = self._view.node.record
         current = _subscriptions(own, [own, *self._view.members()])
         had_record = self.known.keys() | self._records.saved.keys()
@@ -354,13 +375,14 @@ def has_store(record: Record) -> bool:
 
 
 def hosted_types(record: Record) -> set[str]:
-    """A member's agent types, with those of its registered instances."""
+    """Return the agent types that a cluster member hosts, including those of its registered instances."""
     return {*record.types, *map(agent_type_of, record.pinned)}
 
 
 def _subscriptions(host: Record, members: Iterable[Record]) -> dict[str, Entries]:
-    """The subscriptions of each type of ``host``. One with a UUID, as those of AgentChat's teams, never comes back."""
+    """Return the subscriptions that ``members`` have for each agent type of ``host``."""
     names = () if host.guest else hosted_types(host)
+    # A type with a UUID in its name, as in AgentChat's teams, never comes back, so nothing should wait for it.
     found: dict[str, set[SubscriptionEntry]] = {name: set() for name in names if without_uuids(name) == name}
     for member in members if found else ():
         for entry in member.subscriptions.values():
@@ -378,9 +400,10 @@ def _is_match(entry: SubscriptionEntry, topic_type: str) -> bool:
 
 
 def unavailable_in(error: BaseException) -> str | None:
-    """What the attempt could not reach, as in ``mark_unavailable``. None for any other error.
+    """Return the unreachable dependency that caused an error, or None if the error has another cause.
 
-    An exception that the handler has wrapped in another one is the handler's own.
+    The result is ``THE_STORE``, ``A_PEER``, ``LOST_PEER`` or an agent type that has no host. An exception that the
+    handler has wrapped in another counts as the handler's own error.
     """
     if isinstance(error, StateError) and isinstance(error.__cause__, (StoreError, *UNREACHABLE)):
         return unavailable_in(error.__cause__)
@@ -394,13 +417,17 @@ def unavailable_in(error: BaseException) -> str | None:
     members = getattr(error, "exceptions", None)  # of an exception group, as a TaskGroup raises
     if isinstance(members, tuple) and members and all(isinstance(member, BaseException) for member in members):
         found = [unavailable_in(member) for member in members]
+        # A group is an outage only if all its members are, or a real failure would be retried without limit.
         if None not in found:
             return LOST_PEER if LOST_PEER in found else found[0]
     return None
 
 
 async def outage_in(error: BaseException, announcements: Announcements) -> Cause | None:
-    """OUTAGE or LOST_PEER, if the error is due to one. An agent type that no process has hosted lately is a mistake."""
+    """Return OUTAGE or LOST_PEER if an unreachable dependency caused the error, else None.
+
+    Calling an agent type that no process has hosted recently counts as a mistake, not as an outage.
+    """
     dependency = unavailable_in(error)
     if dependency is None:
         return None
@@ -414,7 +441,10 @@ async def outage_in(error: BaseException, announcements: Announcements) -> Cause
 
 
 def as_final(error: BaseException) -> BaseException:
-    """Mark the stored exception of another job as no outage, since every retry of its parent would get it again."""
+    """Mark another job's stored exception so that it is not treated as a temporary outage, and return it.
+
+    Retrying the job that awaits it would only raise the same exception again.
+    """
     if unavailable_in(error) is not None:
         vars(error)[UNAVAILABLE] = None
     return error

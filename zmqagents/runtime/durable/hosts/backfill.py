@@ -37,11 +37,11 @@ logger = logging.getLogger("zmqagents")
 STARTUP_S = LEASE_S  # a process that has recorded its start has written a heartbeat or joined by then
 
 Scan: TypeAlias = Callable[[Position], Awaitable[Position | None]]
-"""Indexes the page after a position. Returns the end of that page, or None if it was the last."""
+"""A function that indexes the page after a position, and returns the page's end, or None after the last page."""
 
 
 class _Progress(Struct, frozen=True, array_like=True):
-    """The header of an index's record."""
+    """The stored checkpoint of an index's backfill."""
 
     epoch: str
     finished_scans: int = 0
@@ -49,7 +49,10 @@ class _Progress(Struct, frozen=True, array_like=True):
 
 
 class Backfiller:
-    """Every coroutine raises StoreError if the store fails."""
+    """Adds the data that earlier releases wrote to the per-user indexes, in the background.
+
+    Every coroutine raises StoreError if the store fails.
+    """
 
     def __init__(self, view: ClusterView, store: GroupCommit, tasks: Tasks) -> None:
         self._view = view
@@ -58,7 +61,10 @@ class Backfiller:
         self._running: set[str] = set()
 
     async def complete_epoch(self, index: str, scans: Sequence[Scan]) -> str | None:
-        """The epoch, if the index is complete. Otherwise None, and the scans complete it in the background."""
+        """Return the current epoch if the index is complete; otherwise start a backfill if possible, and return None.
+
+        The epoch is a token that changes whenever a release that doesn't maintain the index has used the store.
+        """
         store = self._store
         if self._view.is_ceded:
             return None
@@ -67,6 +73,7 @@ class Backfiller:
         )
         epoch = _digest_of(invalidations)
         progress = None if record is None else msgspec.msgpack.decode(record.header, type=_Progress)
+        # An earlier release has run since the backfill began, and may have written data without indexing it.
         if progress is not None and progress.epoch != epoch:
             progress = None
         if self._view.has_unindexed_writers():
@@ -75,6 +82,7 @@ class Backfiller:
             return None
         if progress is not None and progress.finished_scans == len(scans):
             return epoch
+        # A process of an earlier release that has just started may not be visible yet as a member or by its heartbeat.
         may_be_starting = any(store.now_ms() < time_ms + STARTUP_S * 1_000 for time_ms in invalidations)
         if not may_be_starting and index not in self._running:
             self._running.add(index)
@@ -85,6 +93,7 @@ class Backfiller:
     async def _backfill(
         self, index: str, scans: Sequence[Scan], progress: _Progress, stored: StoredRecord | None
     ) -> None:
+        """Run the remaining scans, storing a checkpoint after each page."""
         key = BACKFILL.prefix + index
         expected = ABSENT if stored is None else stored.version
         try:
@@ -93,6 +102,7 @@ class Backfiller:
             while True:
                 record = StoredRecord(key, new_version(), BACKFILLS.name, 0, encode(progress))
                 [is_ours] = await self._store.transact([Transaction([Write(key, expected, record)])])
+                # A failed compare-and-set means that another process is backfilling the same index.
                 if not is_ours or progress.finished_scans == len(scans):
                     return
                 expected = record.version
@@ -114,14 +124,14 @@ class Total(NamedTuple):
     """
 
     key: str
-    """A digest, since the record outlasts the deletion of its user."""
+    """The key of the total's record. It is a hash, because the record outlasts the deletion of its user."""
     version: int
     size_bytes: int | None
-    """None until the first recount."""
+    """The upper bound of the user's stored bytes; None until they are first counted."""
 
     @classmethod
     async def read(cls, store: GroupCommit, *identity: str) -> Total:
-        """The total of an index, an epoch and a user."""
+        """Read a user's total from the store. ``identity`` consists of the index, its epoch and the user."""
         key = TOTAL.prefix + _digest_of(identity)
         [record] = await store.get_records([key])
         if record is None:
@@ -129,11 +139,14 @@ class Total(NamedTuple):
         return cls(key, record.version, msgspec.msgpack.decode(record.header, type=int | None))
 
     async def add(self, store: GroupCommit, size_bytes: int, writes: Sequence[Write]) -> bool:
-        """As ``replace``, with this many bytes more."""
+        """Add ``size_bytes`` to the stored total, atomically with ``writes``, and return whether that succeeded."""
         return await self.replace(store, None if self.size_bytes is None else self.size_bytes + size_bytes, writes)
 
     async def replace(self, store: GroupCommit, size_bytes: int | None, writes: Sequence[Write] = ()) -> bool:
-        """Returns False if the total or one of the records has changed since it was read, or the store is full."""
+        """Set the stored total to ``size_bytes``, atomically with ``writes``, and return whether that succeeded.
+
+        It fails if any of the records has changed since it was read, or on a store error such as a full disk.
+        """
         record = StoredRecord(
             self.key, new_version(), TOTALS.name, store.now_ms() + TOTAL_RETENTION_MS, encode(size_bytes)
         )

@@ -1,4 +1,4 @@
-"""The cluster's part in the repair of a store after a failover; see ``state/recovery.py``."""
+"""Asks cluster members to check for writes that the store lost in a failover; see ``state/recovery.py``."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ CHECK_SESSION = OperationSpec[None, None](Operation.CHECK_SESSION, NoneType, Non
 
 
 class SessionChecks:
-    """Has the members that share the store with this ``identity`` check whether it has lost writes of theirs."""
+    """Asks the members that share a store to check whether a failover has lost any of their writes."""
 
     def __init__(
         self, view: ClusterView, operations: Operations, store: GroupCommit, recovery: Recovery, identity: str
@@ -30,19 +30,22 @@ class SessionChecks:
         self._feature = REPAIRS_STORE + identity
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
+        """Return the handler for a peer's request to check the store for lost writes."""
         return [CHECK_SESSION.served_by(self._check)]
 
     async def _check(self, _: None) -> None:
         await self._store.check_session()
 
     def member_changed(self, change: MemberChange) -> None:
-        """A peer that has gone can't be asked."""
+        """Tell the store's recovery when a peer has left or died, since that peer can no longer check its writes."""
         if change.change in (MemberEvent.LEFT, MemberEvent.DIED) and self._feature in change.record.features:
             self._recovery.peer_ended(change.record.instance_id)
 
     async def ask_peers(self) -> bool:
-        """Whether all have checked. After a stop, this process has no peers."""
+        """Ask every peer that shares the store to check for lost writes, and return whether all live peers did.
+
+        After this process has stopped, it has no peers, and the result is True.
+        """
         if self._operations.is_closed:
             return True
         view = self._view

@@ -1,4 +1,4 @@
-"""Whether the process that runs a durable message is alive, also if it is not a member (SPEC.md section 8.4.5).
+"""Uses heartbeats in the store to tell whether the process that runs a message is alive (SPEC.md section 8.4.5).
 
 Membership can't tell a crash from a *split*, in which processes share a store but don't see each other. If each side
 took the other's attempt for a crash and started its own, no job would finish. So every process renews a heartbeat
@@ -71,7 +71,7 @@ _OnLapse: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 
 
 class RunnerStatus(Enum):
-    """What has become of the process that a message names as its runner."""
+    """The state of the process that is recorded as running a message."""
 
     ALIVE = auto()
     WITHDRAWN = auto()  # it has lost the store, or was killed during its drain: no fault of the message
@@ -79,7 +79,10 @@ class RunnerStatus(Enum):
 
 
 class StoreHeartbeat(Struct, frozen=True, omit_defaults=True):
-    """The header of a heartbeat record, whose due time is its expiry."""
+    """The data that a process periodically writes to the store to show that it is alive.
+
+    It is the header of a record whose due time is the heartbeat's expiry.
+    """
 
     node_id: NodeId
     instance_id: str
@@ -88,29 +91,35 @@ class StoreHeartbeat(Struct, frozen=True, omit_defaults=True):
     endpoints: tuple[str, ...]
     written_ms: int
     agents: frozenset[AgentKey] = frozenset()
-    """The agents with durable work in progress; listed only during a split."""
+    """The agents for which the process is running durable messages. They are listed only during a network split."""
     stopping: bool = False
     types: dict[str, int] = {}
-    """The agent types whose stored work its cluster runs. Release 0.4.0 yields to the least time."""
+    """The agent types whose stored work the process's cluster runs, each with a timestamp.
+
+    Release 0.4.0 leaves a type to the cluster with the earliest timestamp.
+    """
     has_user_indexes: bool = False
-    """As the feature ``USER_INDEXES``."""
+    """Whether the process maintains the per-user indexes, as releases from 0.5.0 on do."""
 
 
 class _NonMember(Struct):
-    """A process whose heartbeat has not expired."""
+    """A process that has an unexpired heartbeat in the store, but is not a member of this process's cluster."""
 
     heartbeat: StoreHeartbeat
     since_s: float
     has_renewed: bool = False
     probe_at_s: float = 0.0
     refused_ms: int | None = None
-    """When its port refused a connection, or was found to belong to another process."""
+    """The time at which the process's port refused a connection or was found reused; None if neither happened."""
     running: set[AgentKey] = field(default_factory=set)
-    """Agents whose records name it as their runner, since its latest heartbeat. That may not list them yet."""
+    """The agents whose messages the process was seen running since its last heartbeat, which may not list them yet."""
 
     @property
     def is_alive(self) -> bool:
-        """Whether its port has refused no connection. A heartbeat after a refusal shows that a firewall refused."""
+        """Whether the process seems alive: its port has not refused a connection since its last heartbeat.
+
+        A heartbeat after a refusal shows that a firewall refused the connection.
+        """
         return self.refused_ms is None or self.heartbeat.written_ms > self.refused_ms
 
     def update(self, heartbeat: StoreHeartbeat) -> None:
@@ -121,12 +130,15 @@ class _NonMember(Struct):
 
 
 class Liveness:
-    """This process's heartbeat, and its view of the others'. Without ``store``, only members are alive."""
+    """Writes this process's heartbeat to the store, and reads the others' to tell crashes from network splits.
+
+    Without ``store``, only cluster members count as alive.
+    """
 
     def __init__(
         self, view: ClusterView, store: GroupCommit | None, refuses: Callable[[str], Awaitable[bool]], tasks: Tasks
     ) -> None:
-        """``refuses`` as in ``Transport``."""
+        """Initialize the state. ``refuses`` tests whether an endpoint refuses connections."""
         self._view = view
         self._node = view.node
         self._refuses = refuses
@@ -138,52 +150,64 @@ class Liveness:
         self._writing = asyncio.Lock()
         self._scanning = asyncio.Lock()
         self._written_s = -math.inf
-        """When the latest successful write started."""
+        """The event-loop time at which the latest successful heartbeat write started."""
         self._scanned_s = -math.inf
-        """When the latest successful scan started."""
+        """The event-loop time at which the latest successful read of all heartbeats started."""
         self._first_ms = 0
         """The time of this process's first heartbeat."""
         self._written_ms = 0
         self._outage_started_ms = 0
-        """When this process last wrote before its latest outage."""
+        """The time of this process's last heartbeat before its most recent store outage."""
         self._outage_noticed_ms = 0
-        """Until when the others may need to notice the end of that outage."""
+        """The end of the grace period in which other processes may renew their heartbeats after a store outage."""
         self._doubts_expiry_until_ms = 0.0
-        """A process that starts during an outage doesn't know since when the others have been unable to write."""
+        """The time until which processes with expired heartbeats still count as alive.
+
+        It is set if this process starts during a store outage, and so can't know how long others were unable to write.
+        """
         self._known: set[NodeId] = set()
         """The processes that have a heartbeat, expired or not."""
         self._stopping: set[NodeId] = set()
         """The processes whose heartbeat announces their stop."""
         self._non_members: dict[NodeId, _NonMember] = {}
         self._busy: Counter[AgentKey] = Counter()
-        """How much durable work of each agent is in progress here."""
+        """The number of durable messages in progress in this process, by agent."""
         self._reserved: set[AgentKey] = set()
-        """The agents that our heartbeat lists, and that no other side of a split had when it was written."""
+        """The agents that this process has reserved during a network split, by listing them first in its heartbeat."""
         self._legacy_waits_s: dict[int, float] = {}
-        """By the version of a message: until when its runner counts as alive."""
+        """The deadlines until which processes that write no heartbeats count as alive, by their message's version."""
         self._cluster = view.node.record.cluster
         self.ownership = StoreOwnership(view)
         self._hosts_version = -1
         self._unverified: set[NodeId] = set()
-        """The members with our store that were declared dead since the latest scan began. They may only be cut off."""
+        """The members that were declared dead, but whose heartbeats have not been read since.
+
+        They may only be cut off.
+        """
         self._on_change: Callable[[], None] = lambda: None
         self.split_from: list[str] = []
-        """The labels of the processes of this cluster that use the store, but are not members."""
+        """The labels of this cluster's live processes that use the same store but can't be reached from here."""
 
     # -- queries -----------------------------------------------------------------------------------------------
 
     def is_reachable(self, message: DurableMessage) -> bool:
-        """Whether the message's runner is a member that can be asked about the attempt."""
+        """Return whether the process running the message is a cluster member that has not withdrawn from that work."""
         record = self._view.member(message.runner)
         return record is not None and not has_withdrawn(record, message.agent)
 
     def is_beyond_split(self, node_id: NodeId) -> bool:
-        """Whether it has renewed its heartbeat while it was no member. A dead process only looks alive for a while."""
+        """Return whether a process is alive but unreachable: it has renewed its heartbeat while not a member.
+
+        An unexpired heartbeat alone is no proof, since it outlasts a dead process for a while.
+        """
         other = self._non_members.get(node_id)
         return other is not None and other.has_renewed
 
     async def status_of(self, message: DurableMessage) -> RunnerStatus:
-        """What has become of the message's runner. Reads the store only if it is no member. Raises StoreError."""
+        """Return whether the process recorded as running the message is alive, has withdrawn, or is lost.
+
+        The store is read only if that process is not a cluster member. Raises StoreError.
+        """
         runner = message.runner
         if self._view.member(runner) is not None:
             return RunnerStatus.ALIVE if self.is_reachable(message) else RunnerStatus.WITHDRAWN
@@ -204,18 +228,24 @@ class Liveness:
         return RunnerStatus.WITHDRAWN if runner in self._stopping else RunnerStatus.LOST
 
     def _may_be_unwritten(self) -> bool:
-        """Whether an outage has just ended. A process that started during it may have no heartbeat yet."""
+        """Return whether a live process might have no heartbeat yet, because a store outage has only just ended."""
         return self._store is not None and self._store.now_ms() < self._outage_noticed_ms
 
     def _may_be_legacy(self, message: DurableMessage) -> bool:
-        """Release 0.2.0 writes no heartbeats. If it has taken this process for dead, it is beyond a split."""
+        """Return whether the message may be running in a live process of release 0.2.0, which writes no heartbeats.
+
+        If the record lists this process as lost, its writer must be across a network split, and gets a limited time.
+        """
         if self._view.own not in message.lost_runners:
             return False
         until_s = self._legacy_waits_s.setdefault(message.version, self._now_s() + LEGACY_WAIT_S * message.starts)
         return self._now_s() < until_s
 
     def try_reserve(self, agent: AgentKey) -> bool:
-        """Reserve the agent for durable work, unless that takes the store. If so, ``release`` must follow."""
+        """Reserve the agent for a durable message without accessing the store, and return whether that was possible.
+
+        After True, call ``release`` when the work ends. After False, which occurs only in a split, use ``reserve``.
+        """
         may_be_contested = self._non_members and self._is_split and agent not in self._reserved
         if may_be_contested and not self._view.is_keyless(agent):
             return False
@@ -223,7 +253,10 @@ class Liveness:
         return True
 
     async def reserve(self, agent: AgentKey) -> bool:
-        """As ``try_reserve``, also during a split. False if the other side has the agent. Raises StoreError."""
+        """Reserve the agent for a durable message, so that processes across a network split leave the agent alone.
+
+        Return False if such a process has it already. After True, call ``release``. Raises StoreError.
+        """
         if self.try_reserve(agent):
             return True
         if await self._rival(agent) is not None:
@@ -243,13 +276,16 @@ class Liveness:
         return is_reserved
 
     def release(self, agent: AgentKey) -> None:
-        """The work for which the agent was reserved has ended."""
+        """Release one reservation of the agent, after the work for which it was made has ended."""
         self._busy[agent] -= 1
         if not self._busy[agent]:
             self._busy.pop(agent)
 
     async def wait_until_free(self, agent: AgentKey) -> None:
-        """Wait until activating the agent voids no durable work on another side. Raises StateError or StoreError."""
+        """Wait until no process across a network split is working on the agent.
+
+        Activating the agent earlier would make that process's commit fail. Raises StateError or StoreError.
+        """
         until_s = self._now_s() + CALL_WAIT_S
         while self._is_split and (rival := await self._rival(agent)) is not None:
             # Both sides have started work before they saw the split. The lower id goes on, or both would wait forever.
@@ -266,13 +302,16 @@ class Liveness:
         return any(other.is_alive and not is_member(node_id) for node_id, other in self._non_members.items())
 
     async def _rival(self, agent: AgentKey) -> StoreHeartbeat | None:
-        """The heartbeat of a live process beyond the split that has durable work of the agent in progress."""
+        """Return the heartbeat of a live process across a network split that is working on the agent, or None."""
         await self._scan(max_age_s=0)
         others = (other for _, other in sorted(self._non_members.items()) if other.is_alive)
         return next((one.heartbeat for one in others if agent in one.heartbeat.agents or agent in one.running), None)
 
     def member_changed(self, change: MemberChange) -> None:
-        """A member that seems dead may be beyond a split, and one that joins may end a split."""
+        """Re-evaluate whether the cluster is split after a change of membership.
+
+        A member that was declared dead may only be cut off, and a member that joins may end a split.
+        """
         record = change.record
         if change.change is MemberEvent.DIED and has_store(record) and self._store is not None:
             self._unverified.add(record.node_id)
@@ -284,6 +323,7 @@ class Liveness:
             await self._scan(max_age_s=0)
 
     def _publish_split(self) -> None:
+        """Update ``ClusterView.is_split``, and call the change callback if its value has changed."""
         view = self._view
         cluster = self._cluster
         alive = (key for key, one in self._non_members.items() if one.is_alive and one.heartbeat.cluster == cluster)
@@ -295,7 +335,7 @@ class Liveness:
     # -- other clusters ----------------------------------------------------------------------------------------
 
     async def require_own(self) -> None:
-        """Call this before changing stored work. Raises StateError if another cluster has claimed the store."""
+        """Raise StateError if another cluster has claimed the store. Call this before changing stored work."""
         if self._view.is_ceded:
             await self._scan(max_age_s=0)  # the claim may just have been moved here
         if self._view.is_ceded:
@@ -303,7 +343,7 @@ class Liveness:
             raise mark_unavailable(StateError(self.ownership.refusal, executed=False), THE_STORE)
 
     def hosts_changed(self) -> None:
-        """Show new types to other clusters at once."""
+        """Write a heartbeat at once if this cluster hosts new agent types, so that other clusters see them."""
         if self._store is None or self._hosts_version == self._view.version:
             return
         self._hosts_version = self._view.version
@@ -313,18 +353,24 @@ class Liveness:
             self._tasks.spawn(self._exchange(), self._tasks.context)
 
     def _is_rival_live(self, other: _NonMember) -> bool:
-        """A refusal from another machine may be a firewall's."""
+        """Return whether a process of another cluster counts as alive.
+
+        A refused connection proves its end only on this machine. Elsewhere, a firewall may have refused it.
+        """
         return other.is_alive or other.heartbeat.machine != self._machine
 
     # -- this process's heartbeat ------------------------------------------------------------------------------
 
     async def open(self) -> None:
-        """Precedes the join, after which this process can run work."""
+        """Write the first heartbeat and read the others. Call this before the process joins and can be given work."""
         self.ownership.hosts_changed()
         await self._exchange()
 
     async def _exchange(self) -> None:
-        """Write a heartbeat now, then read the others: of two clusters that start together, one sees the other."""
+        """Write this process's heartbeat, then read all others, ignoring store errors.
+
+        In this order, at least one of two clusters that start together sees the other.
+        """
         await self._renew()
         await self._try_scan()
 
@@ -333,7 +379,7 @@ class Liveness:
             await self._write(max_age_s=0)
 
     def start(self, on_change: Callable[[], None], on_lapse: _OnLapse) -> None:
-        """This process has joined: renew the heartbeat and watch the others, until the tasks are cancelled.
+        """Start renewing the heartbeat and watching the other processes, once this process has joined the cluster.
 
         ``on_change`` is called whenever ``ClusterView.is_ceded`` or ``is_split`` has changed. ``on_lapse`` is called
         with the first few renewals after a gap, in which others may have taken this process's work over.
@@ -362,18 +408,22 @@ class Liveness:
 
     @property
     def _is_unsettled(self) -> bool:
-        """Whether to read the heartbeats with every beat. Another cluster that just runs is no reason."""
+        """Whether a process of this cluster has a heartbeat but is not a member, which calls for frequent scans."""
         return any(one.heartbeat.cluster == self._cluster for one in self._non_members.values())
 
     def announce_stop(self) -> None:
-        """The drain starts. Supervisors often end it with SIGKILL, which must not count against the running work."""
+        """Record in the heartbeat that this process is shutting down, if it has durable work in progress.
+
+        Supervisors often end a shutdown with SIGKILL, which must not count as a crash of the running jobs.
+        """
         if self._store is not None and self._busy:
             self._tasks.spawn(self._renew(), self._tasks.context)
 
     def close(self) -> None:
-        """End the heartbeat; closing the store waits for that. If it fails, the heartbeat expires.
+        """Start the write that ends this process's heartbeat. Closing the store waits for that write.
 
-        A host leaves it as expired, so that others know of its end even after an outage.
+        A host leaves an expired record, so that others know of its end even after an outage. Other processes delete
+        theirs. If the write fails, the heartbeat expires by itself.
         """
         if self._store is None:
             return
@@ -415,6 +465,7 @@ class Liveness:
             try:
                 await store.transact([Transaction([Write(record.key, None, record)])])
             except StoreError:
+                # This process started during an outage, so it can't tell whether that is why other heartbeats expired.
                 if self._written_s == -math.inf:
                     self._doubts_expiry_until_ms = math.inf
                 raise
@@ -424,7 +475,10 @@ class Liveness:
             self._written_ms = now_ms
 
     def _detect_outage(self, now_ms: int) -> None:
-        """If this process could not write for a while, perhaps nobody could, and expiry proves nothing."""
+        """Start a grace period for other processes' heartbeats if this process has missed two of its own.
+
+        The store may have been down for everyone, in which case an expired heartbeat proves nothing.
+        """
         if self._written_ms and now_ms - self._written_ms > 2_000 * BEAT_S:
             self._outage_started_ms = self._written_ms
             self._outage_noticed_ms = now_ms + int(LEASE_S * 1_000)
@@ -432,7 +486,7 @@ class Liveness:
     # -- the others' heartbeats --------------------------------------------------------------------------------
 
     async def _scan(self, *, max_age_s: float) -> None:
-        """Read all heartbeats, unless a scan has started within ``max_age_s``. Concurrent callers share one."""
+        """Read all heartbeats, unless a read has started within ``max_age_s``. Concurrent callers share one read."""
         asked_s = self._now_s()
         async with self._scanning:
             if (store := self._store) is None or self._scanned_s > asked_s - max_age_s:
@@ -442,6 +496,7 @@ class Liveness:
             verified = set(self._unverified)
             records = await _read_records(store)
             self._detect_outage(store.now_ms())
+            # Just after an outage, only heartbeats that had expired before it count as expired.
             expired_ms = self._outage_started_ms if now_ms < self._outage_noticed_ms else now_ms
             await self._update(store, records, expired_ms)
             self._scanned_s = started_s
@@ -470,7 +525,10 @@ class Liveness:
         await store.transact([Transaction([Write(one.key, one.version, None)]) for one in obsolete])
 
     async def _update(self, store: GroupCommit, records: list[StoredRecord], expired_ms: int) -> None:
-        """Replace what is known of the others. A new non-member is probed first, so a killed one never counts."""
+        """Rebuild the view of other processes from their heartbeats; those due before ``expired_ms`` count as expired.
+
+        The port of each new non-member is probed first, so that a killed process never counts as alive.
+        """
         heartbeats = list(_heartbeats_in(records))
         non_members = {}
         first_probes = []
@@ -496,8 +554,9 @@ class Liveness:
         self._non_members = non_members
 
     async def _probe(self, other: _NonMember, store: GroupCommit) -> None:
-        """Try the first of a process's endpoints that leads to its machine from here, too."""
+        """Check whether a process's port refuses connections or has a new owner, and if so, record the time."""
         is_local = other.heartbeat.machine == self._machine
+        # Another machine's loopback address would lead to this machine, and a refusal here would prove nothing.
         endpoint = next((one for one in other.heartbeat.endpoints if is_local or _is_routable(one)), None)
         is_reused = any(endpoint in record.endpoints for record in self._view.members())  # by its successor
         if endpoint is not None and (is_reused or await self._refuses(endpoint)):
@@ -505,8 +564,9 @@ class Liveness:
         other.probe_at_s = self._now_s() + POLL_S
 
     def _report(self) -> None:
-        """Log the start and the end of a split. Only a renewal proves that a non-member is alive."""
+        """Update ``split_from``, and log when a network split starts or ends."""
         before = self.split_from
+        # Only a renewal proves that a non-member is alive, and gossip about a new member needs time to arrive.
         self.split_from = sorted(
             _label(other.heartbeat)
             for other in self._non_members.values()
@@ -525,13 +585,16 @@ class Liveness:
 
 
 async def live_clusters(store: GroupCommit) -> list[str]:
-    """The names of those that have a heartbeat which has not expired."""
+    """Return the sorted names of the clusters that have an unexpired heartbeat in the store."""
     heartbeats = _heartbeats_in(await _read_records(store))
     return sorted({heartbeat.cluster for record, heartbeat in heartbeats if record.due_ms >= store.now_ms()})
 
 
 async def announce_stop_of(store: GroupCommit, cluster: str, instance_id: str) -> None:
-    """As ``Liveness.announce_stop``, for a supervisor that has killed a worker whose event loop was blocked."""
+    """Mark a killed worker's heartbeat as shutting down, so that the kill doesn't count as a crash of its jobs.
+
+    A supervisor calls this for a worker that could not do so itself, because its event loop was blocked.
+    """
     for record, heartbeat in _heartbeats_in(await _read_records(store)):
         has_ended = heartbeat.stopping or record.due_ms < heartbeat.written_ms
         if (heartbeat.cluster, heartbeat.instance_id) == (cluster, instance_id) and not has_ended:
@@ -540,7 +603,10 @@ async def announce_stop_of(store: GroupCommit, cluster: str, instance_id: str) -
 
 
 async def may_have_unindexed_writers(store: GroupCommit) -> bool:
-    """Whether a process of a release before 0.5.0 has a heartbeat that it has not ended. It may only be frozen."""
+    """Return whether a process of a release before 0.5.0, which maintains no per-user indexes, may still be running.
+
+    A recently expired heartbeat counts unless the process ended it, because the process may only be frozen.
+    """
     for record, heartbeat in _heartbeats_in(await _read_records(store)):
         has_ended = record.due_ms < heartbeat.written_ms or record.due_ms < store.now_ms() - RETENTION_MS
         if not heartbeat.has_user_indexes and not has_ended:

@@ -1,4 +1,4 @@
-"""Which cluster runs the stored work if several use one store (SPEC.md section 8.4.5).
+"""Decides which cluster runs the stored work if several clusters use one store (SPEC.md section 8.4.5).
 
 Stored work doesn't name a cluster, so that a cluster can be renamed. An operator says whose it is, with a *claim*. The
 claim lies among the heartbeats, so it costs no request of its own, and earlier releases skip it as unreadable.
@@ -27,19 +27,25 @@ CLAIM_KEY = HEARTBEAT.prefix + "owner"
 
 
 def owner_in(records: Iterable[StoredRecord | None]) -> str | None:
-    """The cluster that has claimed the store, if its claim is among these records."""
+    """Return the name of the cluster that has claimed the store, or None if these records contain no claim."""
     claim = next((record for record in records if record is not None and record.key == CLAIM_KEY), None)
     return None if claim is None else msgspec.msgpack.decode(claim.header, type=str)
 
 
 async def set_owner(store: RecordStore, cluster: str | None) -> None:
-    """Make or move the claim; None releases it. It is never due, so no release deletes it as an expired heartbeat."""
+    """Record ``cluster`` as the owner of the store, or remove the ownership claim if it is None.
+
+    The claim is never due, so that no release deletes it as an expired heartbeat.
+    """
     claim = StoredRecord(CLAIM_KEY, 1, HEARTBEATS.name, MAX_NUMBER, msgspec.msgpack.encode(cluster))
     await store.transact([Transaction([Write(CLAIM_KEY, None, None if cluster is None else claim)])])
 
 
 async def require_unclaimed(store: RecordStore, cluster: str) -> None:
-    """Precedes a runtime's first write. Raises ConfigError if another cluster has the claim, or StoreError."""
+    """Raise ConfigError if a different cluster has claimed the store.
+
+    Call this before a runtime's first write. Raises StoreError if the store can't be read.
+    """
     owner = owner_in(await store.get_records([CLAIM_KEY]))
     if owner not in (None, cluster):
         raise ConfigError(_refusal(owner, cluster))
@@ -57,7 +63,7 @@ def _claim_command(cluster: str) -> str:
 
 
 class StoreOwnership:
-    """What the claim and the other clusters mean for this one. It maintains that in the ``ClusterView``."""
+    """Tracks which cluster owns the store and which others use it, and updates the ``ClusterView`` accordingly."""
 
     def __init__(self, view: ClusterView) -> None:
         self._view = view
@@ -65,9 +71,9 @@ class StoreOwnership:
         self._owner: str | None = None
         self._others: Mapping[str, str] = {}
         self.hosted: frozenset[str] = frozenset()
-        """The agent types of this cluster that another could host too."""
+        """The agent types that this cluster hosts, except those with a UUID in their name, which can't collide."""
         self.shares_with: dict[str, str] = {}
-        """By agent type: another live cluster that hosts it too, on a store that nobody has claimed."""
+        """The agent types that another live cluster also hosts on this unclaimed store, each with its name."""
 
     @property
     def is_owner(self) -> bool:
@@ -76,16 +82,19 @@ class StoreOwnership:
 
     @property
     def yields_to(self) -> dict[str, str]:
-        """By agent type of this cluster: the other one, to which its stored work is left."""
+        """This cluster's agent types, each mapped to the other cluster that owns the store, if there is one."""
         return dict.fromkeys(sorted(self.hosted), self._owner) if self._owner and self._view.is_ceded else {}
 
     @property
     def refusal(self) -> str:
-        """Why a cluster that ``is_ceded`` may not change stored work."""
+        """The error message that explains that another cluster has claimed the store, and how to fix that."""
         return _refusal(self._owner, self._cluster)
 
     def observe(self, owner: str | None, others: Mapping[str, str]) -> None:
-        """The heartbeats were read. ``others`` has, by agent type, another live cluster that hosts it."""
+        """Record the store's current owner, and log when this cluster loses or regains the right to run stored work.
+
+        ``others`` maps agent types to another live cluster that hosts them.
+        """
         was_ceded = self._view.is_ceded
         self._owner = owner
         self._others = others
@@ -97,10 +106,11 @@ class StoreOwnership:
         self.hosts_changed()
 
     def hosts_changed(self) -> None:
-        """This cluster may host other types now."""
+        """Recompute which agent types this cluster shares with other clusters on the store, and log new conflicts."""
         self.hosted = frozenset(name for name in self._view.hosted_types() if without_uuids(name) == name)
         self._view.foreign_types = self._others.keys() - self.hosted
         reported = set(self.shares_with.values())
+        # Without a claim, both clusters run the stored work of a type that both host. With one, only the owner does.
         shared = sorted(self._others.keys() & self.hosted) if self._owner is None else []
         self.shares_with = {name: self._others[name] for name in shared}
         for cluster in sorted(set(self.shares_with.values()) - reported):
