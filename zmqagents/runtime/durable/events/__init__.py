@@ -1,1 +1,1 @@
-"""Events that outlive their publisher: durable events, the outbox and stored dead letters."""
+"""Defines how an event outlives its publisher: durable events, the outbox and stored dead letters."""

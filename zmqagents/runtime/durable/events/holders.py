@@ -38,23 +38,26 @@ WARN_EVERY_S = 10.0
 HELD_EVENTS = OperationSpec[list[str], dict[str, bool]](
     Operation.HELD_EVENTS, list[str], dict[str, bool], background=True, detached=True
 )
-"""Responds with those of the keys that the receiver holds, and whether it has sent each event."""
+"""The request that asks a process which of the given stored events it is delivering.
+
+The response maps the key of each such event to whether the event has been sent.
+"""
 
 
 class Holdings:
-    """The records of the events that this process is delivering. ``held`` has the keys of those in its outbox."""
+    """Answers requests about which stored events this process is delivering. ``held`` has the keys in its outbox."""
 
     def __init__(self, held: Container[str]) -> None:
         self._held = held
         self._claimed: set[str] = set()
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves, also without a store."""
+        """Return the handler for HELD_EVENTS requests. Processes without a store serve it too."""
         return [HELD_EVENTS.served_by(self._among)]
 
     @contextmanager
     def claiming(self, key: str) -> Iterator[None]:
-        """In the block, the record may name this process before the event is in the outbox."""
+        """Report an event as held during the ``with`` block, while it is being claimed and is not yet in the outbox."""
         self._claimed.add(key)
         try:
             yield
@@ -66,7 +69,10 @@ class Holdings:
 
 
 class HolderAudit:
-    """Checks held events with their holders. ``announce`` schedules one that was released."""
+    """Verifies that the process named in a stored event (its holder) is delivering it, and requeues the event if not.
+
+    ``announce`` is called to schedule each requeued event.
+    """
 
     def __init__(
         self,
@@ -82,11 +88,17 @@ class HolderAudit:
         self._announce = announce
         self._tasks = tasks
         self._unchecked: dict[NodeId, dict[str, DurableMessage]] = {}
-        """By holder and key. A holder is listed while a task asks it."""
+        """The events that await verification, by holding process and key.
+
+        Each listed process has a task querying it.
+        """
         self._warned_s = -math.inf
 
     def check(self, event: DurableMessage) -> None:
-        """The store has this version of an event. A check that fails is repeated when the event is read again."""
+        """Verify in the background that the process named in a stored event is really delivering it.
+
+        Recent events and those of dead processes are skipped. A failed check is repeated when the event is read again.
+        """
         holder = event.runner
         if not self._view.is_member(holder) or event.due_ms > self._store.clock.now_ms() - MIN_AGE_MS:
             return
@@ -96,11 +108,12 @@ class HolderAudit:
         self._unchecked[holder][event.key] = event.header()
 
     async def is_sent(self, event: DurableMessage) -> bool:
-        """Whether its holder responds that it has sent it."""
+        """Ask the process that holds an event whether it has sent the event. Return False if there is no response."""
         held = await self._operations.try_ask(event.runner, HELD_EVENTS, [event.key], timeout_s=TIMEOUT_S)
         return not isinstance(held, NoResponse) and held.get(event.key, False)
 
     async def _check_all(self, holder: NodeId) -> None:
+        """Ask one process about all its unverified events, in batches, and requeue those that it isn't delivering."""
         unchecked = self._unchecked[holder]
         try:
             while events := [unchecked.pop(key) for key in list(islice(unchecked, MAX_KEYS))]:
@@ -118,7 +131,10 @@ class HolderAudit:
             del self._unchecked[holder]
 
     async def _release_in_order(self, denied: list[DurableMessage]) -> None:
-        """Of one agent and holder. A publisher's write that has landed late must not overtake its earlier events."""
+        """Requeue events that their recorded holder isn't delivering. All must have the same agent and holder.
+
+        An event whose publisher's write landed late is skipped while that publisher still holds earlier events.
+        """
         first = denied[0]
         keys = {event.key for event in denied}
         held_since_us = math.inf
@@ -132,14 +148,17 @@ class HolderAudit:
         await asyncio.gather(*map(self._release, sorted(free, key=attrgetter("rank"))))
 
     async def _release(self, event: DurableMessage) -> None:
-        """The condition on its version fails if the holder has finished or taken it since it was read."""
+        """Clear an event's holder in the store and schedule the event, unless its record has changed meanwhile."""
         is_applied, released = await self._store.swap(event, replace(event, runner=b""))
         if is_applied and released is not None:
             self.report(event)
             await self._announce(released)
 
     def report(self, event: DurableMessage) -> None:
-        """Log that the event's holder wasn't delivering it. One outage can leave many such events."""
+        """Log that an event is requeued because the process that held it wasn't delivering it.
+
+        One outage can leave many such events, so warnings are rate-limited, and the rest are logged at debug level.
+        """
         now_s = asyncio.get_running_loop().time()
         level = logging.WARNING if now_s - self._warned_s >= WARN_EVERY_S else logging.DEBUG
         if level == logging.WARNING:

@@ -1,4 +1,4 @@
-"""The events that this process is delivering and that must outlive it, each with a record for each recipient.
+"""Tracks the events that this process is delivering and that must survive its crash, with a record per recipient.
 
 They travel as any event does. The record is a fallback: it names this process as its ``runner``, which *holds* it, and
 is deleted when the recipient has finished. If the holder is lost, or *releases* the record, ``EventRelay`` takes over.
@@ -33,39 +33,45 @@ from zmqagents.state.records import Write
 
 @dataclass(slots=True, eq=False)
 class HeldEvent:
-    """One event for one recipient."""
+    """The state of a durable event that this process is delivering to one recipient."""
 
     token: str
     message: DurableMessage
     publisher: AgentKey | None
-    """The agent whose commits include it, until one has succeeded."""
+    """The agent whose next successful state commit also stores the event; None if the event is stored separately."""
     is_written: bool
-    """Whether the store may have it."""
+    """Whether the event's record may exist in the store."""
     crashes: int
-    """Unlike that of ``message``, it leaves out the attempt under way."""
+    """The number of crashes during earlier deliveries.
+
+    ``message.crashes`` may also count the current one in advance.
+    """
     is_finished: bool = False
     is_deferred: bool = False
-    """Whether it was not sent, and waits to be released."""
+    """Whether the event is unsent, and goes to the scheduler once its recipient's earlier events have ended."""
     writing: asyncio.Task[None] | None = None
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     is_first: asyncio.Event | None = None
-    """From its release until that is written: set once its recipient's earlier releases are."""
+    """A signal that the recipient's earlier events have been handed to the scheduler, so that this one may follow.
+
+    It is None except while this event's own handover is being written.
+    """
     place: ExitStack | None = None
-    """Holds that place in line."""
+    """The event's place in the line of handovers to its recipient's scheduler. Closing it leaves the line."""
 
     @property
     def is_released(self) -> bool:
-        """Whether it is left to its recipient's scheduler."""
+        """Whether this process has left the event's delivery to the recipient's scheduler."""
         return not self.is_finished and not self.message.runner
 
     @property
     def is_ending(self) -> bool:
-        """Whether it is finished or released, and only its last write remains."""
+        """Whether the event is finished or left to the scheduler, so that only its last write to the store remains."""
         return self.is_finished or self.is_released
 
 
 class Outbox:
-    """The held events of one started runtime."""
+    """Tracks the durable events that this process is delivering, and keeps their stored records up to date."""
 
     def __init__(self, node_id: NodeId, records: EventRecords, states: StateManager, tasks: Tasks) -> None:
         self._states = states
@@ -74,23 +80,23 @@ class Outbox:
         self._tasks = tasks
         self._held: dict[tuple[str, AgentKey], HeldEvent] = {}
         self.get = self._held.get
-        """By token and recipient."""
+        """A function that returns the held event for a (token, recipient) pair, or None."""
         self.keys: set[str] = set()
-        """The keys of the held events' records."""
+        """The store keys of all events in the outbox."""
         self._by_recipient: dict[AgentKey, OrderedDict[HeldEvent, None]] = {}
         self._releases = Lanes()
         self._failing: dict[AgentKey, set[HeldEvent]] = {}
-        """By recipient: the events whose writes are being retried."""
+        """The events whose writes to the store are being retried, by recipient."""
         self.left_behind: set[tuple[str, AgentKey]] = set()
-        """What ``release_all`` has released, by token and recipient."""
+        """The (token, recipient) pairs of the events that were left to other processes at shutdown."""
 
     def is_delivering(self, token: str, recipient: AgentKey) -> bool:
-        """Whether the event is held, and on its way to its recipient."""
+        """Return whether the event is in the outbox and on its way to the recipient."""
         held = self._held.get((token, recipient))
         return held is not None and not (held.is_ending or held.is_deferred)
 
     def would_be_overtaken(self, recipient: AgentKey) -> bool:
-        """Whether events are held that are yet to be released, or may be, so that parking a later one must wait."""
+        """Return whether scheduling a new event now could overtake the recipient's events in the outbox."""
         last = next(reversed(self._by_recipient.get(recipient, ())), None)
         if last is None:
             return False
@@ -99,7 +105,10 @@ class Outbox:
         return last.is_deferred or is_release_late or is_waiting
 
     def hold(self, token: str, message: DurableMessage, publisher: AgentKey | None) -> HeldEvent:
-        """Without a ``publisher``, the caller writes the record. Nothing changes if it ``is_delivering`` the event."""
+        """Add an event to the outbox, unless it is already being delivered, and return its entry.
+
+        The record is stored with the next state commit of ``publisher``. If that is None, the caller must store it.
+        """
         held = self._held.get((token, message.agent))
         if held is None:
             message = replace(message, runner=self._node_id, starts=max(message.starts, 1))
@@ -119,7 +128,7 @@ class Outbox:
         return held
 
     def finish(self, held: HeldEvent) -> None:
-        """The event needs no record any more."""
+        """Mark an event as done, and delete its stored record, if any, in the background."""
         held.is_finished = True
         held.is_deferred = False
         self._states.detach(held.publisher or "", held.message.key)
@@ -129,20 +138,26 @@ class Outbox:
             self._forget(held)
 
     def withdraw(self, held: HeldEvent) -> None:
-        """Publishing has failed. A record stays, since an earlier publication with the same token may rely on it."""
+        """Remove an event whose publication has failed.
+
+        If its record may be stored, the scheduler gets it: an earlier publication of the same event may rely on it.
+        """
         if held.is_written:
             self.release_in_order(held)
         else:
             self._forget(held)
 
     def count_attempt(self, held: HeldEvent, crashes: int) -> asyncio.Task[None]:
-        """Count the crash in advance: it may be this process that ends."""
+        """Store an increased crash count before the event is handled, and return the task that writes it.
+
+        The crash is counted in advance, because the handler may kill this very process.
+        """
         held.crashes = crashes
         held.message = replace(held.message, crashes=crashes + 1)
         return self._write_soon(held)
 
     def release(self, held: HeldEvent, crashes: int | None = None) -> asyncio.Task[None]:
-        """Leave it to the recipient's scheduler."""
+        """Leave the event's delivery to its recipient's scheduler, and return the task that stores this change."""
         held.is_deferred = False
         held.message = replace(held.message, runner=b"", crashes=crashes or held.crashes)
         if held.place is None:  # now, because its write may be asleep between two retries
@@ -151,7 +166,7 @@ class Outbox:
         return self._write_soon(held)
 
     def release_in_order(self, held: HeldEvent) -> None:
-        """As ``release``, for an event that was not sent: once its recipient's earlier events have ended."""
+        """Leave an unsent event to the scheduler, once its recipient's earlier events have left the outbox."""
         held.is_deferred = True
         self._release_deferred(held.message.agent)
 
@@ -160,7 +175,7 @@ class Outbox:
             self.release(held)
 
     def release_all(self) -> Sequence[asyncio.Task[None]]:
-        """This process stops, which is no event's fault."""
+        """Leave all events to their schedulers at shutdown, without counting a crash, and return the writing tasks."""
         self.left_behind.update(self._held)
         return [self.release(held) for held in self._held.values()]
 
@@ -171,7 +186,7 @@ class Outbox:
         return held.writing
 
     async def _write(self, held: HeldEvent) -> None:
-        """Bring the record up to date, also with what changes meanwhile."""
+        """Write or delete the event's record, repeating until the store matches the event's latest state."""
         written = None
 
         def note_failure(_error: Exception) -> bool:
@@ -198,12 +213,13 @@ class Outbox:
             held.place = held.is_first = None
 
     async def _try_write(self, held: HeldEvent, written: EventRequest | None) -> EventRequest:
-        """Returns what is written now."""
+        """Try once to bring the event's record up to date, and return the request that the store now reflects."""
         agent = held.message.agent
         if written is not None and written == _request_for(held):  # it has changed back while a write was failing
             return written
+        # Retried writes can land in any order, and a released event is delivered at once. So wait for earlier ones.
         if held.is_released and held.is_first is not None and agent in self._failing:
-            await held.is_first.wait()  # an event is delivered as soon as it is free
+            await held.is_first.wait()
         request = _request_for(held)
         # Through a peer, as after an outage here, it could overtake the commit that creates the record.
         follows_commit = self._states.is_committing(held.publisher or "", held.message.key)
@@ -223,6 +239,7 @@ class Outbox:
 
 
 def _write_with_state(held: HeldEvent) -> Write:
+    """Return the write that stores an event in its publisher's state commit, and mark the event as written."""
     held.is_written = True
     return Write(held.message.key, None, record_of(versioned(held.message)))
 

@@ -1,4 +1,4 @@
-"""Events that outlive their publisher: durable ones, those of persisted agents, and dead letters.
+"""Stores the events that must outlive their publisher: durable events, those of persisted agents, and dead letters.
 
 An event for a recipient that has a host is *held* (``outbox.py``) and sent at once. One for a recipient without a host
 is *parked*: stored for the scheduler. Later events for that recipient are parked behind it until it is under way.
@@ -61,24 +61,27 @@ FLUSH_S = 2.0  # at a stop, for each bit of progress of the last writes
 
 
 class Upkeep(Protocol):
-    """The periodic work for stored events; see ``housekeeping.py``."""
+    """The interface to the periodic maintenance of stored events; see ``EventUpkeep`` in ``housekeeping.py``."""
 
     def wake(self, *, has_lost_member: bool = False) -> None:
-        """Hosts or subscriptions have changed."""
+        """Run the maintenance soon, because hosts or subscriptions have changed."""
 
     async def save(self) -> None:
-        """Write our subscriptions and announcements a last time."""
+        """Store this process's subscriptions and handled message classes one last time before it stops."""
 
 
 class _Parked(NamedTuple):
-    """An event that later ones for its recipient must not overtake."""
+    """A reference to an event that waits in the store, and that later events for its recipient must not overtake."""
 
     created_us: int
     key: str
 
 
 class DurableEvents:
-    """The ``EventStorage`` of a started runtime. ``upkeep`` is None if it has no store."""
+    """Stores durable events when they are published, and stores failed events for a retry or as dead letters.
+
+    This implements ``EventStorage``. ``upkeep`` is None if the process has no store.
+    """
 
     def __init__(
         self,
@@ -105,9 +108,9 @@ class DurableEvents:
         self._tasks = tasks
         self._last_parked: OrderedDict[AgentKey, _Parked] = OrderedDict()
         self._last_certain: dict[AgentKey, _Parked | None] = {}
-        """While an agent's last event is being parked: the one that takes its place if that fails."""
+        """Each agent's last event known to be stored, as a fallback in case a newer event's write fails."""
         self._unannounced: set[AgentKey] = set()
-        """The agents whose last event was parked without their scheduler's knowledge."""
+        """The agents whose latest event was stored for later delivery without notifying their scheduler."""
         self._absent: dict[str, list[str]] = {}
         self._absent_version = -1
         self._unwritten: set[asyncio.Task[None]] = set()
@@ -117,11 +120,15 @@ class DurableEvents:
     # -- publishing --------------------------------------------------------------------------------------------
 
     def warn_of_absent(self, topic_type: str) -> None:
-        """See ``EventStorage``."""
+        """Warn about the topic's subscribers that have no host, and so miss a non-durable event."""
         self._subscribers.warn(topic_type)
 
     async def accept(self, event: Event, publisher: AgentKey | None) -> Accepted:
-        """See ``EventStorage``. For a durable event, raises StateError or MessageTooLargeError."""
+        """Store an event for each recipient: with the next state commit of ``publisher``, or at once if that is None.
+
+        The result lists the recipients that will get the event from the store; the caller sends it to the others. For a
+        durable event, raises StateError or MessageTooLargeError.
+        """
         token = event.token or ""
         added = list[HeldEvent]()
         if publisher is None:
@@ -167,6 +174,7 @@ class DurableEvents:
             self._outbox.withdraw(held)
 
     async def _absent_types(self, topic_type: str) -> list[str]:
+        """Return the subscribing agent types that have no host, asking a member if this process has no store."""
         if self._records.has_store:
             return self._subscribers.stored(topic_type)
         version = self._view.version
@@ -184,7 +192,7 @@ class DurableEvents:
         await self._at_any_store(message.agent, partial(self._records.ask, message.agent, EventRequest(put=message)))
 
     async def _at_any_store(self, agent: AgentKey, ask: Callable[[NodeId], Awaitable[T]]) -> T:
-        """Ask a process that has the store, preferably the agent's scheduler, and another if that is lost."""
+        """Return the result of ``ask`` for a process that has the store, trying another if it is unreachable."""
         rerouting = Rerouting(self._view.node, agent.strip("/"), asyncio.get_running_loop().time(), RETRY_S)
         while True:
             node_id = self._records.any_store(agent)
@@ -194,6 +202,10 @@ class DurableEvents:
                 await rerouting.failed(node_id, error)
 
     async def _must_park(self, agent: AgentKey) -> bool:
+        """Return whether a new event for the agent must wait in the store instead of being sent at once.
+
+        It must if the agent has no host, or if an earlier event is still waiting there.
+        """
         if not self._records.has_host(agent):
             return self._view.node.agents.event_target(agent) is None  # a process that stops still serves itself
         last = self._last_parked.get(agent)
@@ -202,13 +214,17 @@ class DurableEvents:
         with suppress(*UNAVAILABLE):
             key = last.key
             if key not in self._outbox.keys and not await self._records.ask(agent, EventRequest(is_parked=key)):
+                # The last parked event is under way. Forget it, unless another was parked during the request.
                 self._parked(agent, None if self._last_parked.get(agent) == last else self._last_parked.get(agent))
         return agent in self._last_parked
 
     async def _park(
         self, token: str, message: DurableMessage, publisher: AgentKey | None, added: list[HeldEvent]
     ) -> None:
-        """``added`` gets what has to be withdrawn if this fails."""
+        """Store an event for the scheduler to deliver later, behind its recipient's earlier events.
+
+        Outbox entries that the caller must withdraw after a failure are appended to ``added``.
+        """
         agent = message.agent
         rescan = agent in self._unannounced
         self._last_certain.setdefault(agent, self._last_parked.get(agent))
@@ -228,6 +244,7 @@ class DurableEvents:
     async def _park_behind_held(
         self, token: str, message: DurableMessage, publisher: AgentKey | None, added: list[HeldEvent]
     ) -> None:
+        """Put an event in the outbox unsent, to go to the scheduler after its recipient's earlier events there."""
         was_sent = self._outbox.is_delivering(token, message.agent)  # by an earlier publication, which then ends it
         held = self._outbox.hold(token, message, publisher)
         added += [] if was_sent else [held]
@@ -237,6 +254,7 @@ class DurableEvents:
             self._outbox.release_in_order(added.pop())
 
     def _confirm_parked(self, agent: AgentKey, parked: _Parked) -> None:
+        """Record that an event is stored for later delivery. Concurrent writes may confirm in any order."""
         last = self._last_parked.get(agent)
         if last is None or last < parked:
             self._parked(agent, parked)
@@ -263,6 +281,7 @@ class DurableEvents:
             self._outbox.release(self._outbox.hold(token, message, publisher))
 
     def _parked(self, agent: AgentKey, last: _Parked | None) -> None:
+        """Remember ``last`` as the agent's newest event that waits in the store, or forget the agent if it is None."""
         if last is None:
             self._last_parked.pop(agent, None)
             self._last_certain.pop(agent, None)
@@ -276,19 +295,22 @@ class DurableEvents:
     # -- how deliveries end ------------------------------------------------------------------------------------
 
     async def count_attempt(self, event: Event) -> None:
-        """See ``EventStorage``."""
+        """Store an increased crash count before handling an event that was running during an earlier crash.
+
+        Only the records that this process holds are updated, and the wait is limited to ``COUNT_S``.
+        """
         found = filter(None, (self._outbox.get((event.token or "", key)) for key in event.recipients))
         if writes := [self._outbox.count_attempt(held, event.crashes or 0) for held in found]:
             await asyncio.wait(writes, timeout=COUNT_S)
 
     def finished(self, token: str, recipient: AgentKey) -> None:
-        """See ``EventStorage``."""
+        """Delete the stored copy of an event that the recipient has handled, if this process holds that copy."""
         held = self._outbox.get((token, recipient))
         if held is not None and not self._closed:
             self._outbox.finish(held)
 
     def is_stored(self, event: Event) -> bool:
-        """See ``EventStorage``."""
+        """Return whether this single-recipient event can wait in the store if it can't be delivered now."""
         return self._can_have_record(event, event.recipients[0])
 
     def _can_have_record(self, event: Event, recipient: AgentKey) -> bool:
@@ -297,7 +319,10 @@ class DurableEvents:
         return self._records.has_store or self._outbox.get((event.token, recipient)) is not None
 
     def give_up(self, event: Event, reason: str, *, may_wait: bool = False) -> list[asyncio.Task[Any]]:
-        """See ``EventStorage``."""
+        """Turn an undeliverable event into a dead letter or, if it ``may_wait``, leave it in the store where possible.
+
+        Return the tasks that write to the store.
+        """
         writes: list[asyncio.Task[Any]] = []
         can_store = self._can_store()
         for key in event.recipients:
@@ -319,14 +344,17 @@ class DurableEvents:
         return writes
 
     async def must_block(self, recipient: AgentKey, type_name: str, token: str) -> bool:
-        """See ``EventStorage``."""
+        """Return whether a stored event that this process has no handler for should wait for a host that has one.
+
+        The lookup is retried during an outage of the store.
+        """
         if EventHistory.of(token).was_blocked:
             return True
         is_expected = partial(self._announcements.is_expected, recipient, type_name)
         return await retrying(is_expected, errors=UNAVAILABLE, essential_for=f"an event for {recipient!r}")
 
     async def block(self, event: Event, error: StateVersionError | None) -> None:
-        """See ``EventStorage``."""
+        """Store a single-recipient event until a host can handle it, or as a dead letter if it has waited too long."""
         await self._records.sync_clock()
         earlier = EventHistory.of(event.token)
         history = EventHistory(earlier.first_us or self._records.next_us(), was_blocked=True)
@@ -338,7 +366,7 @@ class DurableEvents:
         await self._store_copy(event, apply(message, blocking, now_ms=now_ms).message)
 
     async def retry(self, event: Event, cause: Cause, reason: str, error: BaseException) -> None:
-        """See ``EventStorage``."""
+        """Store a failed single-recipient event for another attempt, or as a dead letter if no attempts remain."""
         await self._records.sync_clock()
         now_us = self._records.next_us()
         earlier = EventHistory.of(event.token)
@@ -363,7 +391,10 @@ class DurableEvents:
         await self._store_copy(event, message)
 
     def _next_copy(self, event: Event, history: EventHistory) -> DurableMessage:
-        """The event's next copy. It has a record of its own, because the holder of the present one deletes that."""
+        """Return a new storable copy of the event for its next delivery, with ``history`` encoded in its token.
+
+        The copy needs its own record, because the sender deletes the current record once the event is acknowledged.
+        """
         token = history.token(event.token or "")
         return self._records.message_of(replace(event, token=token), event.recipients[0], token)
 
@@ -398,7 +429,10 @@ class DurableEvents:
         await self._store(event, apply(message, GivenUp(reason), now_ms=self._records.now_us() // 1_000).message)
 
     async def _store(self, event: Event, message: DurableMessage) -> None:
-        """Write what replaces the event for one recipient; at its scheduler if that is to run it."""
+        """Store ``message``, the retry copy or dead letter of an event, and then mark the original event as finished.
+
+        A retry copy is written through its scheduler if possible. If the write fails for good, a warning is logged.
+        """
         key = message.agent
         tries = 0
         at = None if message.dead else self._records.scheduler_of(key)
@@ -428,7 +462,7 @@ class DurableEvents:
     # -- the cluster and this process --------------------------------------------------------------------------
 
     def member_changed(self, change: MemberChange) -> None:
-        """A member that is gone leaves subscriptions behind, and perhaps stored events."""
+        """Track a change of membership: remember a departing member's subscriptions, and recover its events."""
         record = change.previous or change.record
         is_gone = change.change in (MemberEvent.LEFT, MemberEvent.DIED)
         has_store = self._records.has_our_store(record)
@@ -442,7 +476,7 @@ class DurableEvents:
             self._upkeep.wake(has_lost_member=True)
 
     async def flush(self) -> None:
-        """This process stops: release what it holds, and finish its writes for as long as they make progress."""
+        """Leave all undelivered events to other processes at shutdown, and wait for writes while they make progress."""
         writes: Collection[asyncio.Task[None]] = [*self._unwritten, *self._outbox.release_all()]
         if self._upkeep is not None:
             writes = [*writes, self._tasks.spawn(self._upkeep.save(), self._tasks.context)]
@@ -452,7 +486,7 @@ class DurableEvents:
                 break
 
     async def close(self) -> None:
-        """This process has left the cluster, which may have caused further dead letters."""
+        """Store any dead letters that leaving the cluster has caused, then cancel the remaining writes."""
         if self._records.has_store and self._tasks:
             await self.flush()
         self._closed = True

@@ -1,4 +1,4 @@
-"""Events as durable messages, and how a process reaches them: in its own store, or through a member that has one."""
+"""Converts events to stored messages, and accesses them in the local store or through a member that has one."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from zmqagents.runtime.operations.flow_control import limit_bytes
 from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec
 
 UNAVAILABLE = (ZmqAgentsError, UndeliverableException)
-"""The failures of a store or a member that a retry may outlast: ``NO_RESPONSE`` without a plain ValueError."""
+"""The exceptions from a store or a peer that are worth retrying: ``NO_RESPONSE`` without a plain ValueError."""
 RETRY_S = 0.5
 SYNC_US = 60_000_000  # how long a process without a store relies on its offset from the store's clock
 SYNC_TIMEOUT_S = 5.0
@@ -34,13 +34,13 @@ MAX_DRIFT_US = 1_000_000  # a smaller change of the offset doesn't disturb the o
 
 
 class EventRequest(Struct, omit_defaults=True):
-    """The argument of STORE_EVENT, with one of the first three members."""
+    """A request to store, delete or query an event's record. Exactly one of the first three fields is set."""
 
     put: DurableMessage | None = None
     delete: str | None = None
     is_parked: str | None = None
     rescan: bool = False
-    """Whether earlier events for the type were stored without the receiver's knowledge."""
+    """Whether the receiver must re-read the type's queue, because it wasn't told of earlier stored events."""
 
 
 STORE_EVENT = OperationSpec[EventRequest, bool](Operation.STORE_EVENT, EventRequest, bool, background=True)
@@ -49,7 +49,10 @@ STORE_TIME = OperationSpec[None, int](Operation.STORE_TIME, NoneType, int, backg
 
 
 class EventRecords:
-    """``identity`` is that of this process's store; None if it has none with records."""
+    """A client for stored events, which uses this process's store or that of another member.
+
+    ``identity`` identifies this process's store. It is None if there is no store that supports records.
+    """
 
     def __init__(
         self, view: ClusterView, operations: Operations, clock: Clock, identity: str | None, max_message_bytes: int
@@ -68,11 +71,11 @@ class EventRecords:
         self._created_us = 0
 
     def has_our_store(self, record: Record) -> bool:
-        """For a process without a store, any will do."""
+        """Return whether a member uses the same store as this process, or any store if this process has none."""
         return any(feature.startswith(self._feature) for feature in record.features)
 
     def members(self) -> set[NodeId]:
-        """The active members that have our store."""
+        """Return the ids of the active cluster members that use our store."""
         if self._members_version != self._view.members_version:
             self._members_version = self._view.members_version
             active = (record for record in self._view.members() if record.phase is Phase.ACTIVE)
@@ -80,22 +83,28 @@ class EventRecords:
         return self._members
 
     def has_host(self, agent: AgentKey) -> bool:
-        """Whether an active process can have the agent."""
+        """Return whether some active process can host the agent."""
         return bool(self._view.hosts(agent_type_of(agent)) or self._view.pinned_at(agent))
 
     def is_cut_off(self, agent: AgentKey) -> bool:
-        """Whether the agent's events wait here for a connection with its host."""
+        """Return whether the connection to the agent's host is down, so that the agent's events wait here."""
         node = self._view.node
         return node.is_cut_off(node.agents.event_target(agent) or b"")
 
     def scheduler_of(self, agent: AgentKey) -> NodeId | None:
-        """Who delivers the agent's stored events: its home, or a stand-in if that lacks the store."""
+        """Return the process that delivers the agent's stored events, or None if no member has the store.
+
+        This is the agent's home or, if the home lacks the store, the member with the lowest id that has it.
+        """
         home = self._view.home(agent)
         members = self.members()
         return home if home in members else min(members, default=None)
 
     def any_store(self, agent: AgentKey = "/") -> NodeId:
-        """A process that has the store. Raises StateError if there is none."""
+        """Return a process that has the store, preferring this process and then the agent's scheduler.
+
+        Raises StateError if there is none.
+        """
         own = self._view.own if self.has_store else None
         is_reachable = self.has_store and self.has_our_store(self._view.node.record)  # not while it has withdrawn
         node_id = own if is_reachable else self.scheduler_of(agent) or own
@@ -106,11 +115,15 @@ class EventRecords:
                 " publish while they are all down",
                 committed=False,
             )
+        # A member whose connection is down would stall the request, so prefer any other.
         is_cut_off = self._view.node.is_cut_off
         return min(filterfalse(is_cut_off, self.members()), default=node_id) if is_cut_off(node_id) else node_id
 
     async def ask(self, agent: AgentKey, request: EventRequest, at: NodeId | None = None) -> bool:
-        """Perform the request. Raises one of ``UNAVAILABLE``."""
+        """Send a request about an event's record to the process ``at``, or to any process that has the store.
+
+        Return the answer to an ``is_parked`` query, and True for a write. Raises one of ``UNAVAILABLE``.
+        """
         node_id = at or self.any_store(agent)
         limit = limit_bytes(self._max_message_bytes, self._view.member(node_id)) // 2  # it travels in JSON
         if request.put is not None and request.put.size_bytes > limit:
@@ -120,7 +133,10 @@ class EventRecords:
         return await self._operations.ask(node_id, STORE_EVENT, request)
 
     async def sync_clock(self) -> None:
-        """Without a store, learn its time from a member. Must precede ``now_us`` and ``message_of``."""
+        """Learn the store's time from a member if this process has no store.
+
+        Call this before ``now_us`` and ``message_of``.
+        """
         if self.has_store:
             return
         async with self._syncing:
@@ -131,21 +147,22 @@ class EventRecords:
             store_us = await self._operations.try_ask(member, STORE_TIME, None, timeout_s=SYNC_TIMEOUT_S)
             if not isinstance(store_us, NoResponse):  # an earlier release doesn't serve it
                 self._offset_us = store_us - self._clock.now_us()
+                # Earlier timestamps came from a clock that was ahead. Continuing from them would delay new events.
                 if self._created_us > store_us + MAX_DRIFT_US:
                     self._created_us = store_us
             self._synced = member, self._clock.now_us()
 
     def now_us(self) -> int:
-        """The store's time."""
+        """Return the current time on the store's clock, in microseconds."""
         return self._clock.now_us() + self._offset_us
 
     def next_us(self) -> int:
-        """As ``now_us``, but later than each earlier result, which orders this process's events."""
+        """Return a strictly increasing timestamp on the store's clock, which orders this process's events."""
         self._created_us = max(self.now_us(), self._created_us + 1)
         return self._created_us
 
     def message_of(self, event: Event, recipient: AgentKey, record_id: str) -> DurableMessage:
-        """An event for one recipient, queued behind all that this process has created before."""
+        """Convert an event to a storable message for one recipient, ordered after this process's earlier events."""
         created_us = self.next_us()
         payload = bytes(event.payload)
         header = EventHeader(event.topic_type, event.topic_source, event.message_id, event.token or record_id)
@@ -157,7 +174,7 @@ class EventRecords:
 
 
 class EventServer:
-    """The receiving end of ``EventRecords``."""
+    """Serves the requests of ``EventRecords`` clients from this process's store."""
 
     def __init__(self, scheduler: Scheduler, subscribers: Subscribers) -> None:
         self._store = scheduler.storage
@@ -165,7 +182,7 @@ class EventServer:
         self._subscribers = subscribers
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
+        """Return the handlers of requests to store events, list absent subscribers and read the store's clock."""
         return [
             STORE_EVENT.served_by(self._perform),
             ABSENT_SUBSCRIBERS.served_by(self._absent),
@@ -190,6 +207,7 @@ class EventServer:
             message = await self._store.put(request.put)
             agent_type = agent_type_of(message.agent)
             self._subscribers.recipients.add(agent_type)
+            # Earlier events were stored without notifying this scheduler, and this event must not overtake them.
             if request.rescan:
                 self._scheduler.queue(agent_type).rescan()
             if not message.runner:  # else its holder is delivering it
@@ -197,14 +215,14 @@ class EventServer:
         return True
 
     async def _add_dead_letter(self, letter: DurableMessage) -> None:
-        """Its id is the event's message id, unless another event has that too."""
+        """Store a dead letter under its event's message id, adding a suffix if another event already has that id."""
         _, stored = await self._store.insert(letter)
         if stored is None or stored.created_us != letter.created_us:
             await self._store.put(replace(letter, id=f"{letter.id}~{letter.created_us:x}"))
 
 
 def event_of(message: DurableMessage) -> Event:
-    """The frame of a stored event. Raises ValueError if its body is damaged."""
+    """Convert a stored event back to its wire frame. Raises ValueError if its body is damaged."""
     body = decode_body(message.body or b"")
     if body.event is None:
         raise ValueError("it has no topic")

@@ -1,4 +1,4 @@
-"""The scheduler's attempt at a stored event: hold its record, and send it as its publisher would have.
+"""Delivers stored events for the scheduler: claims each record, and sends the event as its publisher would have.
 
 So stored and live events share one path to their handlers, and a subscriber needs neither the store nor this release.
 """
@@ -39,7 +39,7 @@ from zmqagents.runtime.serialization.tagged.compiler import simplified
 
 
 class EventRelay:
-    """Delivers the stored events that nobody holds."""
+    """Delivers the stored events that no live process is delivering."""
 
     def __init__(
         self,
@@ -67,39 +67,49 @@ class EventRelay:
         self._dead_letters = dead_letters
         self._order = Lanes()
         self._claimed: set[asyncio.Event] = set()
-        """The places in ``_order`` of the claimed events that wait for an earlier one."""
+        """The wake-up signals of the claimed events that wait in line behind an earlier event."""
 
     def is_held(self, message: DurableMessage) -> bool:
-        """Whether a live process is delivering it."""
+        """Return whether a live process has claimed the stored event for delivery."""
         if message.runner == self._view.own:
             return message.key in self._outbox.keys
         return self._view.is_member(message.runner)
 
     def is_ours(self, message: DurableMessage) -> bool:
-        """Whether this process is to deliver it.
+        """Return whether this process is responsible for delivering the stored event.
 
-        If its holder is stopping, or has lost the store and may not know of its claim, it takes its place in line
-        already. So does one that a former scheduler has claimed: that may be lost before it has sent the event.
+        An event that another process holds counts too if it may soon be free, so that it keeps its place in line.
         """
         agent = message.agent
         records = self._records
         holder = self._view.member(message.runner)
+        # The holder may never send the event if it is stopping, has lost the store and with it the response to its
+        # claim, or is a former scheduler that dies first.
         is_passing_on = holder is not None and (holder.phase is Phase.LEAVING or has_withdrawn(holder, agent))
         is_free = not self.is_held(message) or is_passing_on or self._has_former_scheduler(message)
         return is_free and records.has_host(agent) and records.scheduler_of(agent) == self._view.own
 
     def _has_former_scheduler(self, message: DurableMessage) -> bool:
-        """Only a scheduler's claim sets ``started_ms``; a publisher's doesn't."""
+        """Return whether another process claimed the event as its scheduler, rather than as its publisher.
+
+        Only a scheduler's claim sets ``started_ms``.
+        """
         return message.started_ms > 0 and message.runner != self._view.own
 
     def passed_over(self, message: DurableMessage) -> None:
-        """An event that is not ours was read. Its holder, and whoever would deliver it instead, check on it."""
+        """Verify that an event which the scheduler skipped is really being delivered by the process that holds it.
+
+        Only the holder itself and the recipient's scheduler make this check.
+        """
         own = self._view.own
         if message.runner and own in (message.runner, self._records.scheduler_of(message.agent)):
             self._audit.check(message)
 
     async def deliver(self, message: DurableMessage) -> DurableMessage | None:
-        """Returns what the store holds once the event is finished, released, or taken by another process."""
+        """Claim a stored event, send it in order, and wait until it is handled, released or taken by another process.
+
+        Return the event's record afterwards, or None if it was deleted.
+        """
         with ExitStack() as reservation:
             with self._holdings.claiming(message.key), self._order.enter(message.agent) as is_first:
                 is_claimed, latest = await self._claim_patiently(message, is_first, reservation)
@@ -123,16 +133,20 @@ class EventRelay:
             self._claimed.remove(is_first)
 
     def _let_claimed_pass(self, agent: AgentKey, place: asyncio.Event) -> None:
-        """Another process is delivering the event in this place, and may need the agent that later ones have reserved.
+        """Let the agent's already claimed events overtake the event at ``place``, which another process is delivering.
 
-        The event in this place stays in line, or those that are read later would overtake it too.
+        This avoids a deadlock, since that process may need the agent that the claimed events have reserved. The event
+        at ``place`` stays in line, so that events read later don't overtake it too.
         """
         for later in dropwhile(lambda other: other is not place, self._order.busy[agent]):
             if later in self._claimed:
                 later.set()
 
     async def _claim_patiently(self, message: DurableMessage, is_first: asyncio.Event, reservation: ExitStack) -> Swap:
-        """The event keeps its place while it waits for the store, or for another side of a split."""
+        """Claim a stored event for delivery, waiting out store outages and other processes that hold it or its agent.
+
+        The event keeps its place in line meanwhile. Return whether it was claimed, and its latest record.
+        """
 
         async def try_claim() -> Swap | None:
             if self._view.is_split:  # an earlier one may wait for the other side, which must not wait for this one
@@ -148,11 +162,14 @@ class EventRelay:
         except StoreError as error:
             if error.is_permanent:
                 raise
-            return Swap(applied=False, latest=message)  # as after a withdrawal
+            return Swap(applied=False, latest=message)  # another process schedules it now, as after a withdrawal
         return swap
 
     async def _try_claim(self, key: str, place: asyncio.Event, reservation: ExitStack) -> Swap | None:
-        """None if it has to be tried again. ``reservation`` gets that of the agent, if the claim succeeds."""
+        """Try once to claim a stored event. Return the outcome, or None if the caller should try again later.
+
+        On success, the event's agent stays reserved until ``reservation`` is closed.
+        """
         latest = await self._store.get(key)
         if latest is None or not latest.is_pending or not self.is_ours(latest):
             return Swap(applied=False, latest=latest)
@@ -180,7 +197,10 @@ class EventRelay:
             return swap
 
     async def _claim(self, message: DurableMessage, *, is_orphan: bool) -> Swap:
-        """An orphan may be to blame for the loss of its holder. A holder that was being stopped leaves no orphans."""
+        """Record this process as the event's holder, or dead-letter the event if it is unreadable or keeps crashing.
+
+        ``is_orphan`` means that the previous holder died outside a shutdown, which counts against the event.
+        """
         try:
             event = event_of(message)
         except (ValueError, DecodeError) as error:
@@ -188,6 +208,7 @@ class EventRelay:
         if message.runner == self._view.own:
             self._audit.report(message)
         if message.crashes >= MAX_CRASHES or message.failures >= MAX_REPORTED_LOSSES:
+            # A receipt shows that the event was handled before the last crash, so only its record is left to delete.
             [receipt] = await self._store.store.get_records([RECEIPT.of(message.agent) + base_of(event.token or "")])
             return await (self.dead_letter(message, POISON) if receipt is None else self._store.swap(message, None))
         counted = replace(message, crashes=max(message.crashes, int(is_orphan)), failures=message.failures + is_orphan)
@@ -196,7 +217,7 @@ class EventRelay:
         return await self._store.swap(message, claimed)
 
     async def dead_letter(self, message: DurableMessage, reason: str) -> Swap:
-        """Make a stored event, which has its body, a dead letter. Raises StoreError."""
+        """Turn a stored event into a dead letter by compare-and-set. ``message`` needs its body. Raises StoreError."""
         released = replace(message, runner=b"", attempts=max(message.starts, message.crashes))
         letter = apply(released, GivenUp(reason), now_ms=self._store.clock.now_ms()).message
         swap = await self._store.swap(message, letter)
@@ -208,7 +229,7 @@ class EventRelay:
         return swap
 
     def _readable(self, event: Event) -> Event:
-        """The event in a content type that its recipient's host reads, which was not known when it was stored."""
+        """Return the event, re-encoded if its recipient's host can't read the content type in which it was stored."""
         host = self._view.member(self._view.home(event.recipients[0]) or b"")
         if host is None or event.content_type in (read_as(host.readable, event.type_name) or [event.content_type]):
             return event
