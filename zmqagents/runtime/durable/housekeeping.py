@@ -1,4 +1,4 @@
-"""The periodic work of a process: one ``Housekeeper``, and the chores that it runs.
+"""Runs a process's periodic maintenance tasks (chores), such as polling queues and deleting expired data.
 
 =====================  ===========================  ===============================================================
 Chore                  Interval                     Who is responsible
@@ -69,51 +69,51 @@ logger = logging.getLogger("zmqagents")
 
 
 class Chore(NamedTuple):
-    """Work that repeats. ``run`` may raise StoreError, and is then tried again after the interval."""
+    """A periodic maintenance task. If ``run`` raises StoreError, it is tried again after the interval."""
 
     name: str
     interval_s: float
-    """From the end of one run to the start of the next."""
+    """The time from the end of one run to the start of the next."""
     run: Callable[[], Awaitable[None]]
     is_responsible: Callable[[], bool] = lambda: True
-    """Whether this process has to run it now."""
+    """A function that returns whether this process should run the chore now. If not, the run is skipped."""
     first_delay_s: float = 0.0
     min_pause_s: float = 0.0
-    """Between two runs, however often the chore is woken."""
+    """The minimum time between two runs, however often the chore is woken."""
 
 
 class Housekeeper:
-    """Runs each chore in a task of its own, so that a slow one delays no other. ``warn`` gets the store's errors."""
+    """Runs periodic chores, each in its own task so that none delays another. Store errors are passed to ``warn``."""
 
     def __init__(self, tasks: Tasks, warn: Callable[[Exception], None]) -> None:
         self._tasks = tasks
         self._warn = warn
         self._woken: dict[str, asyncio.Event] = {}
-        """By the name of each chore that was added."""
+        """The event that wakes each chore early, by the chore's name."""
         self._started: set[str] = set()
-        """The names of the work that ``run_once`` has under way."""
+        """The names of the ``run_once`` tasks that are still running."""
         self.is_closed = False
 
     def add(self, chore: Chore) -> None:
-        """Repeat a chore from now on, unless one of its name was added before."""
+        """Start running a chore periodically, unless a chore with the same name was added before."""
         if chore.name not in self._woken:
             self._woken[chore.name] = asyncio.Event()
             self._tasks.spawn(self._repeat(chore, self._woken[chore.name]), self._tasks.context)
 
     def wake(self, name: str) -> None:
-        """End the chore's present interval. If it is running, it runs again afterwards."""
+        """Run the named chore without waiting for its interval to end. If it is running, it runs again afterwards."""
         if name in self._woken:
             self._woken[name].set()
 
     def run_once(self, name: str, work: Callable[[], Awaitable[None]]) -> None:
-        """Start work that a chore has found and must not wait for, unless work of this name is under way."""
+        """Run ``work`` once in the background, unless work with the same name is still running."""
         if name not in self._started:
             self._started.add(name)
             task = self._tasks.spawn(self._run(work), self._tasks.context)
             task.add_done_callback(lambda _: self._started.discard(name))
 
     def close(self) -> None:
-        """Start no further run. Those under way end when the tasks are cancelled."""
+        """Stop repeating the chores. Runs in progress continue until their tasks are cancelled."""
         self.is_closed = True
 
     async def _repeat(self, chore: Chore, woken: asyncio.Event) -> None:
@@ -146,7 +146,7 @@ COUNTED_PER_MS = 5  # records; paces the counting of long queues, which takes th
 
 
 class _Depth(NamedTuple):
-    """The due messages of one type in the whole cluster."""
+    """A cached measurement of how many messages of one agent type are due in the whole cluster, and since when."""
 
     length: int = 0
     oldest_due_ms: int | None = None
@@ -154,7 +154,7 @@ class _Depth(NamedTuple):
 
 
 class Sweeper:
-    """A host's look at its queues: it advances the readers, applies operators' changes, purges and measures.
+    """Polls the store to find due messages, apply operators' changes, purge expired records and measure queues.
 
     An idle host makes one query per sweep, and a second one every sixth, whose cost doesn't depend on what is stored.
     """
@@ -172,13 +172,13 @@ class Sweeper:
         self._count_blocked_at_ms = 0.0
 
     def start(self, agent_types: list[str]) -> None:
-        """Sweep these types from now on."""
+        """Set the agent types whose queues are polled, and start polling if it has not started yet."""
         self._types = agent_types
         self._depths = {name: depth for name, depth in self._depths.items() if name in agent_types}
         self._housekeeper.add(Chore("sweep", self._limits.sweep_s, self._sweep))
 
     async def _sweep(self) -> None:
-        """One query finds the head of every queue. What may take long runs apart, so the readers keep their pace."""
+        """Read the earliest due time of every queue in one query, and start any needed scans, counts and purges."""
         queues = self._scheduler.queues()
         now_ms = self._records.clock.now_ms()
         horizon_ms = now_ms + self._limits.lookahead_ms
@@ -187,6 +187,7 @@ class Sweeper:
         oldest_ms = dict(zip(names, await self._records.oldest(names, horizon_ms), strict=True))
         for queue in queues:
             self._sweep_type(queue, oldest_ms, now_ms, horizon_ms)
+        # Counts and purges can take long. They run in their own tasks, or they would delay the next sweep.
         if self._types and now_ms >= self._count_blocked_at_ms:
             self._housekeeper.run_once("count blocked", partial(self._count_blocked, self._types))
         if oldest_ms[NOTICES.name] is not None:
@@ -211,20 +212,24 @@ class Sweeper:
             self._depths[agent_type] = _Depth()
 
     def _must_purge(self, oldest_ms: dict[str, int | None], now_ms: int) -> bool:
-        """Leaders purge, so that hosts don't compete. Others step in if those are blocked or have lost the store."""
+        """Return whether there are expired records that this process should delete now.
+
+        Only the leaders of agent types purge promptly, so that hosts don't compete. The others step in after
+        ``OVERDUE_MS``, in case the leaders are blocked or have lost the store.
+        """
         is_leader = any(map(self._scheduler.is_leader, self._types))
         until_ms = now_ms if is_leader else now_ms - OVERDUE_MS
         heads = ((queue, oldest_ms[queue.name]) for queue in self._purged)
         return any(due_ms is not None and due_ms + queue.grace_ms <= until_ms for queue, due_ms in heads)
 
     async def _purge(self, now_ms: int) -> None:
-        """Jobs go first, or what they own would be postponed."""
+        """Delete expired records. Jobs go first, because the records that a job owns are kept while the job exists."""
         first = [queue for queue in self._purged if queue.expiry is Expiry.WHEN_DUE]
         for queues in (first, [queue for queue in self._purged if queue not in first]):
             await gather_all(purge(self._records.store, queue, now_ms) for queue in queues)
 
     async def _read_notices(self, queues: list[DueQueue]) -> None:
-        """A tool has changed these messages. One that it has retried or woken became due just before its notice."""
+        """Apply the changes that an external tool, such as the command line, has made to stored messages."""
         changed_ms: dict[str, int] = {}
         async for page in self._records.in_queue(NOTICES.name):
             for outdated in page:
@@ -233,11 +238,15 @@ class Sweeper:
                 changed_ms.setdefault(agent_type_of(outdated.agent), outdated.due_ms)
         for queue in queues:
             if queue.agent_type in changed_ms:
+                # A job that the tool retried or woke became due just before its notice, which is behind the cursor.
                 queue.reader.rewind(changed_ms[queue.agent_type] - NOTICE_MS)
                 queue.reader.scan()
 
     async def _inspect(self, queue: DueQueue, backlogs: Backlogs | None) -> None:
-        """Take over or dissolve the type's backlogs, and measure its depth."""
+        """Pick up an agent type's per-agent overflow queues (backlogs), and count the type's due messages.
+
+        If some host can't read backlogs, they are merged back into the type's queue instead.
+        """
         agent_type = queue.agent_type
         names = [queue_of(agent_type)]
         if backlogs is not None:
@@ -248,6 +257,7 @@ class Sweeper:
                 elif self._scheduler.is_leader(agent_type):  # a host of release 0.2.0 has joined
                     await backlogs.dissolve(agent)
         now_ms = self._records.clock.now_ms()
+        # Counting a long queue loads the store, so a count is reused for a time in proportion to its result.
         if self._depths.get(agent_type, _Depth()).valid_until_ms <= now_ms:
             sizes = await self._records.store.queue_sizes(names, now_ms)
             length = sum(size.length for size in sizes)
@@ -262,7 +272,7 @@ class Sweeper:
         self._count_blocked_at_ms = self._records.clock.now_ms() + pause_ms
 
     def backlogs(self) -> list[Backlog]:
-        """The due and the blocked messages of the types hosted here, as last measured."""
+        """Return the last measured numbers of due and blocked messages for each agent type hosted here."""
         found: dict[str, Backlog] = {}
         for agent_type in self._types:
             backlog = found.setdefault(without_uuids(agent_type), Backlog(without_uuids(agent_type)))
@@ -283,7 +293,7 @@ EVENT_EXPIRY_S = 60.0  # also the delay after a start, so that recovered events 
 
 
 class EventUpkeep:
-    """What a process with records does for stored events and blocked work (SPEC.md section 8.5).
+    """Runs the periodic maintenance of stored events and of messages that wait for a host (SPEC.md section 8.5).
 
     It persists subscriptions and announcements, recovers the events of lost holders, releases blocked work, and expires
     old events. The *first* member, that with the lowest id among those with the store, also acts for those without.
@@ -313,7 +323,10 @@ class EventUpkeep:
         self._has_lost_member = False
 
     async def start(self) -> None:
-        """Read the stored subscriptions, before anything is published, and start the chores. Raises StoreError."""
+        """Load the stored subscriptions and start the periodic tasks.
+
+        Call this before publishing. Raises StoreError.
+        """
         await self._subscribers.load(self._records.store)
         expiry_s = max(min(EVENT_EXPIRY_S, self._retention_ms / 1_000), UPKEEP_S)
         for chore in (
@@ -324,32 +337,40 @@ class EventUpkeep:
             self._housekeeper.add(chore)
 
     async def save(self) -> None:
-        """Write our subscriptions and announcements a last time."""
+        """Store this process's subscriptions and handled message classes one last time, ignoring store errors."""
         with suppress(StoreError):
             await self._subscribers.save(self._records.store)
             await self._announcements.save(self._records.store, [self._view.node.record])
 
     def wake(self, *, has_lost_member: bool = False) -> None:
-        """Hosts or subscriptions have changed."""
+        """Run the maintenance soon, because hosts or subscriptions have changed.
+
+        With ``has_lost_member``, that run also looks for events that a departed member was delivering.
+        """
         self._has_lost_member |= has_lost_member
         self._housekeeper.wake("upkeep")
 
     def _is_first(self) -> bool:
+        """Return whether this process has the lowest id among the members that use the store."""
         return min(self._events.members(), default=None) == self._view.own
 
     def _represented(self) -> list[Record]:
-        """The members without the store, if this process acts for them."""
+        """Return the members without the store on whose behalf this process does the maintenance."""
         with_store = self._events.members()
         return [one for one in self._view.members() if one.node_id not in with_store] if self._is_first() else []
 
     def _own_types(self) -> set[str]:
-        """The types whose blocked work this process releases: it is their leader, or the leader lacks the store."""
+        """Return the agent types whose blocked messages this process is responsible for requeuing.
+
+        These are the types that it leads, and those whose leader lacks the store.
+        """
         others = self._events.members() - {self._view.own}
         hosts = [self._view.node.record, *self._represented()]
         led = {name for host in hosts for name in hosted_types(host) if self._view.leader(name) not in others}
         return {name for name in led if not self._view.is_foreign(name)}
 
     async def _keep_up(self) -> None:
+        """Renew stored subscriptions, requeue blocked messages that can run, and look for orphaned events."""
         has_lost_member = self._has_lost_member
         self._has_lost_member = False
         own = self._view.node.record
@@ -388,7 +409,7 @@ class EventUpkeep:
                 await store.transact([Transaction([Write(record.key, record.version, None)])])
 
     async def _expire_events(self, agent_type: str) -> bool:
-        """Give up the events that have waited too long. Returns whether none is left."""
+        """Dead-letter the type's events that have waited too long for a host, and return whether no event is left."""
         reason = f"no process has hosted its type within event_retention_s={self._retention_ms / 1_000:g}"
         async for page in self._records.in_queue(queue_of(agent_type)):
             for header in page:
@@ -397,6 +418,7 @@ class EventUpkeep:
                 is_recent = header.due_ms > self._records.clock.now_ms() - self._retention_ms
                 if is_recent:
                     return False
+                # A live process may still deliver the event. If it denies holding it, a later run expires the event.
                 if self._relay.is_held(header):
                     self._relay.passed_over(header)
                     return False
@@ -434,7 +456,7 @@ class AgentExpiry:
         self._types: set[str] = set()
 
     def poll(self) -> None:
-        """Start the chores of the types that are new."""
+        """Start the periodic expiry tasks for agent types that were newly registered with ``expire_s``."""
         if len(self._types) == len(self._usage.expire_ms) or not self._view.is_active:
             return
         for agent_type in self._usage.expire_ms.keys() - self._types:
@@ -473,6 +495,7 @@ class AgentExpiry:
             await gather_all(self._delete_if_unused(store, usage, used_since_ms) for usage in own)
 
     async def _drop_unused(self, agent_type: str, expire_ms: int) -> None:
+        """Close this process's instances of the agent type that have been unused for ``expire_ms``."""
         used = self._usage.used_ms[agent_type]
         now_ms = self._clock.now_ms()
         for agent, used_ms in list(takewhile(lambda item: item[1] < now_ms - expire_ms // 2, used.items())):
@@ -500,7 +523,10 @@ class AgentExpiry:
                 deleted.set()
 
     async def _unrecorded_use_ms(self, store: GroupCommit, agent: AgentKey) -> int:
-        """The last use that the agent's usage record may lack. A pending message counts as a use now."""
+        """Return when the agent was last used, judging by its stored state and messages instead of its usage record.
+
+        This is now if the agent has a pending message, else the time when its state was last loaded, or 0.
+        """
         # A row's version is the time of its last load, also by a process that records no usage.
         rows = await store.raw_rows(agent, "", 1)
         loaded_ms = next((row.version // 1_000 for row in rows if row.key == agent), 0)
@@ -510,7 +536,10 @@ class AgentExpiry:
         return loaded_ms
 
     async def _scan_usage(self, store: GroupCommit, agent_type: str) -> None:
-        """Now and then, start the clock for rows that were imported, or written without ``expire_s``."""
+        """Create the missing last-use records of an agent type, unless that was done recently.
+
+        States that were imported, or written without ``expire_s``, have no such record and would never expire.
+        """
         key = USAGE_SCAN.prefix + agent_type
         [last] = await store.get_records([key])
         pause_ms = max(self._usage.expire_ms[agent_type], MIN_USAGE_SCAN_MS)
@@ -523,6 +552,9 @@ class AgentExpiry:
 
 
 def _first_usage(row: Row, now_ms: int) -> Transaction:
-    """Adds a missing usage record, unless another host has deleted or loaded the row since it was read."""
+    """Return a transaction that creates an agent's last-use record if it is missing.
+
+    The transaction fails if another host has deleted or loaded the agent's row since it was read.
+    """
     record = usage_record(row.key, now_ms)
     return Transaction([Write(record.key, ABSENT, record)], [Change(row.key, row.version, None)])

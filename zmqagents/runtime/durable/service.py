@@ -1,4 +1,4 @@
-"""The durable work of one started runtime: its lifecycle, taking over queues when hosts change, and forgetting."""
+"""Starts and stops a runtime's durable work, takes over queues when hosts change, and deletes agents and users."""
 
 from __future__ import annotations
 
@@ -40,13 +40,16 @@ RETRY_S = 1.0
 FORGET_MESSAGES = OperationSpec[tuple[AgentKey, str], None](
     Operation.FORGET_MESSAGES, tuple[str, str], NoneType, background=True
 )
-"""Its argument is the agent, and the key of a message whose handler must go on, since it is the caller."""
+"""The request to delete an agent's jobs, reminders and stored events.
+
+Its argument is the agent, and the key of the calling job or reminder, if any, whose handler must not be interrupted.
+"""
 FORGET_USER = OperationSpec[str, int](Operation.FORGET_USER, str, int, background=True)
 
 
 @dataclass(frozen=True, slots=True)
 class RecordWork:
-    """The parts that exist only if the store has records."""
+    """The components for jobs and stored events, which exist only if the store implements ``RecordStore``."""
 
     scheduler: Scheduler
     sweeper: Sweeper
@@ -55,7 +58,10 @@ class RecordWork:
 
 
 class StoreWork:
-    """What a process with a store does as a home. ``records`` is None for a custom store that has only rows."""
+    """Manages the schedulers of a process that has a store, and deletes the stored data of agents and users.
+
+    ``records`` is None for a custom store that doesn't implement ``RecordStore``.
+    """
 
     def __init__(
         self,
@@ -74,14 +80,14 @@ class StoreWork:
         self._schedulers = [legacy.scheduler] if records is None else [records.scheduler, legacy.scheduler]
         self._seen: object = None
         self._placements: dict[str, object] = {}
-        """Who hosted each of our types when its queue was last read."""
+        """A snapshot of each local agent type's hosts from when its queue was last read, used to detect changes."""
         self._stale: set[str] = set()
-        """The types that have yet to be taken over."""
+        """The agent types whose hosts have changed, and that ``_take_over`` has yet to process."""
         self._taking_over: asyncio.Task[None] | None = None
         self._is_closed = False
 
     def hosts_changed(self) -> None:
-        """Read the queues of our types again if their homes may have changed."""
+        """Read the stored queue of each local agent type again if its agents may have moved between schedulers."""
         seen = self._view.version, self._view.is_ceded, self._view.is_split, self._view.refutations
         if seen == self._seen or not self._view.is_active:
             return
@@ -101,7 +107,10 @@ class StoreWork:
             self._taking_over = self._services.tasks.spawn(self._take_over(), self._services.tasks.context)
 
     def _current_placements(self) -> dict[str, object]:
-        """For each type that has agents at home here, all that determines who may be storing its messages."""
+        """Return a snapshot of the hosts and the connectivity for each agent type that this process schedules.
+
+        If a type's snapshot changes, other processes may have stored messages that this process doesn't know of.
+        """
         view = self._view
         contact = view.is_split, view.refutations
         pins: dict[str, set[AgentKey]] = {}
@@ -123,6 +132,7 @@ class StoreWork:
             records.sweeper.start(list(self._placements))
 
     async def _take_over(self) -> None:
+        """Finish a change of hosts: redirect waiters, hand back misplaced messages, and load legacy reminders."""
         while self._stale and not self._is_closed:
             if self.records is not None:
                 self.records.scheduler.watchers.homes_changed()
@@ -138,7 +148,10 @@ class StoreWork:
                     await asyncio.sleep(RETRY_S)
 
     async def forget(self, agent: AgentKey, spared: str, *, with_state: bool = False) -> None:
-        """Delete all that the agent owns, and stop its handlers except that of the key ``spared``."""
+        """Delete an agent's stored messages and related records, and interrupt the handlers that are running them.
+
+        The handler of the message with the key ``spared`` continues. ``with_state`` also deletes the agent's state.
+        """
         await self._services.liveness.require_own()
         records = self.records
         running: list[DurableMessage] = []
@@ -148,6 +161,7 @@ class StoreWork:
             running.extend(one for one in messages if one.is_running and one.key != spared)
 
         storage = None if records is None else records.scheduler.storage
+        # The backlog's marker is deleted too. A job added later must write a new one, or no other home would find it.
         if records is not None and records.scheduler.backlogs is not None:
             records.scheduler.backlogs.release(agent)
         try:
@@ -161,7 +175,10 @@ class StoreWork:
             await records.job_server.interrupt_all(running)
 
     async def forget_unhosted(self, agent: AgentKey) -> bool:
-        """Delete an agent whose type has no host. False if this store has nothing of it: its own may be another."""
+        """Delete an agent whose type has no host, and return whether this store had any of its data.
+
+        After False, the agent may still exist in a different store.
+        """
         try:
             if self.records is None or not await owns_anything(self._store, agent):
                 return False
@@ -171,7 +188,11 @@ class StoreWork:
         return True
 
     async def forget_user(self, user_id: str, drop: Callable[[AgentKey], Awaitable[None]]) -> int:
-        """As ``UserDeletion.run``."""
+        """Delete a user's agents, jobs and events from the store, and return how many agents and messages it found.
+
+        ``drop`` removes an agent's instance from its host. Messages count only if they belong to other agents than
+        the user's. Raises StateError if the deletion is incomplete.
+        """
         await self._services.liveness.require_own()
         records = self.records
 
@@ -193,7 +214,7 @@ class StoreWork:
                 self.records.scheduler.invalidate(message)
 
     def close(self) -> None:
-        """Start nothing more; the next homes do."""
+        """Stop all schedulers, leaving unstarted messages to the processes that take over."""
         self._is_closed = True
         for scheduler in self._schedulers:
             scheduler.close()
@@ -201,7 +222,10 @@ class StoreWork:
 
 @dataclass(kw_only=True)
 class DurableService:
-    """Jobs, reminders and stored events. They run in ``tasks``, which don't count for idleness."""
+    """A started runtime's entry point to jobs, reminders and stored events.
+
+    Their background work runs in ``tasks``, which don't keep the runtime from counting as idle.
+    """
 
     view: ClusterView
     operations: Operations
@@ -214,40 +238,43 @@ class DurableService:
     housekeeper: Housekeeper
     expiry: AgentExpiry
     stored: StoreWork | None
-    """None without a store."""
+    """The schedulers and deletion logic that need a store; None if this process has no store."""
     withdrawal: Withdrawal | None
-    """None without a store, and in a guest."""
+    """The monitor that hands work over if this process loses the store; None without a store, or in a guest."""
     session_checks: SessionChecks | None
-    """None unless the store is a server."""
+    """The component that asks peers to check for lost writes after a failover; None unless the store is a server."""
     served: list[Handler]
-    """The operation handlers of its parts."""
+    """The request handlers that the service's components provide to other processes."""
     delete_instance: Callable[[AgentKey], Awaitable[None]]
-    """Has an agent's host delete its instance and its state."""
+    """A function that asks an agent's host to delete the agent's instance and state."""
 
     @property
     def records(self) -> RecordWork | None:
-        """None without a store that has records."""
+        """The components for jobs and stored events; None unless this process's store implements ``RecordStore``."""
         return None if self.stored is None else self.stored.records
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
+        """Return the handlers of all requests about jobs, reminders, stored events and their deletion."""
         forgetting = [FORGET_MESSAGES.served_by(self._forget_here), FORGET_USER.served_by(self._forget_user_here)]
         return [*forgetting, *self.served]
 
     def backlogs(self) -> list[Backlog]:
-        """The due and the blocked messages of the types hosted here, as last measured."""
+        """Return the last measured numbers of due and blocked messages for each agent type hosted here."""
         return [] if self.records is None else self.records.sweeper.backlogs()
 
     # -- start and stop ----------------------------------------------------------------------------------------
 
     async def open(self) -> None:
-        """Prepare what must precede this process's join. Raises StoreError or ConfigError."""
+        """Write the first heartbeat and load stored subscriptions, before this process joins the cluster.
+
+        Raises StoreError or ConfigError.
+        """
         await self.liveness.open()
         if self.records is not None:
             await self.records.upkeep.start()
 
     def start(self) -> None:
-        """This process has joined."""
+        """Start scheduling, heartbeats and store monitoring, once this process has joined the cluster."""
         self.liveness.hosts_changed()
         if self.stored is not None:
             self.stored.hosts_changed()
@@ -256,7 +283,7 @@ class DurableService:
             self.withdrawal.start()
 
     def hosts_changed(self) -> None:
-        """Our registrations or the hosts have changed, or the store's owner."""
+        """Update the components after a change of the registered agent types, their hosts, or the store's owner."""
         self.liveness.hosts_changed()
         if self.view.is_ceded:
             self.executor.return_unstarted()
@@ -265,14 +292,14 @@ class DurableService:
         self.expiry.poll()
 
     def member_changed(self, change: MemberChange) -> None:
-        """A member has joined, changed or gone."""
+        """Tell the components that a cluster member has joined, changed or gone."""
         self.events.member_changed(change)
         self.liveness.member_changed(change)
         if self.session_checks is not None:
             self.session_checks.member_changed(change)
 
     def close(self) -> None:
-        """The runtime begins to stop: start nothing more."""
+        """Stop starting new work, as the first step of a shutdown. Running handlers continue."""
         self.housekeeper.close()
         if self.stored is not None:
             self.stored.close()
@@ -290,7 +317,10 @@ class DurableService:
     # -- forgetting --------------------------------------------------------------------------------------------
 
     async def forget(self, agent: AgentKey) -> bool:
-        """Have the agent's home delete all that it owns. Returns whether its host has yet to delete its state."""
+        """Delete an agent's jobs, reminders and stored events, through the process that schedules them.
+
+        Return True if the agent's host has yet to delete its state, or False if it has no host and the state is gone.
+        """
         try:
             home = await self.view.home_of(agent)
         except AgentNotFound:  # its type may be retired
@@ -316,6 +346,8 @@ class DurableService:
         deleters: dict[str, list[NodeId]] = {}
         for member in (view.node.record, *view.members()):
             for store in (feature for feature in member.features if feature.startswith(STORES_EVENTS)):
+                # Releases before 0.4.0 can't delete users. Their store is still listed, so that it isn't silently
+                # skipped.
                 deleters.setdefault(store, []).extend(() if view.lacks_replay(member.node_id) else [member.node_id])
         if not deleters:
             raise StateError("a user can't be deleted while no process with a store is running")

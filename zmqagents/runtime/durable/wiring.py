@@ -1,4 +1,4 @@
-"""Constructs the parts of durable work. This is the one place that asks what this process's store can do.
+"""Constructs the components for jobs, reminders and stored events, according to what this process's store supports.
 
 Every process can submit jobs, set reminders and publish durable events, through a member that has the store. Only one
 with a store acts as a home, and only one whose store has records as the home of jobs and events.
@@ -68,14 +68,14 @@ from zmqagents.state.group_commit import GroupCommit
 
 
 class Core(Struct, frozen=True, kw_only=True):
-    """What durable work needs of the rest of a started runtime."""
+    """The runtime components that jobs, reminders and stored events depend on."""
 
     config: RuntimeConfig
     driver: Driver
     view: ClusterView
     record: MemberRecord
     refuses: Callable[[str], Awaitable[bool]]
-    """As in ``Transport``."""
+    """A function that tests whether an endpoint refuses connections."""
     client: RpcClient
     operations: Operations
     long_polls: LongPolls
@@ -84,9 +84,9 @@ class Core(Struct, frozen=True, kw_only=True):
     limiter: Limiter
     catalog: Catalog
     drop: Callable[[AgentKey], None]
-    """Closes an instance."""
+    """A function that closes an agent's instance in this process."""
     delete_instance: Callable[[AgentKey], Awaitable[None]]
-    """As in ``DurableService``."""
+    """A function that asks an agent's host to delete the agent's instance and state."""
     dead_letters: DeadLetters
     payloads: PayloadRegistry
     exceptions: ExceptionRegistry
@@ -97,19 +97,23 @@ class Core(Struct, frozen=True, kw_only=True):
     background: Tasks
     store: GroupCommit | None
     record_store: GroupCommit | None
-    """The same, if it has records."""
+    """The same object as ``store`` if that supports records, which jobs and stored events need; otherwise None."""
     create_legacy: Callable[[GroupCommit, SchedulerServices, Housekeeper, Scheduler | None], LegacyReminders]
+    """A factory for the component that handles reminders in the format of release 0.1.0."""
     send_as_call: Callable[[RpcClient, Codec, RunningHandler, Delivery], Awaitable[Outcome]]
-    """Both are of ``legacy/reminders.py``, which stands on this package."""
+    """A function that delivers a reminder as an ordinary call, for hosts that can't run durable messages.
+
+    It is passed in, like ``create_legacy``, because ``legacy/reminders.py`` imports this package.
+    """
 
 
 def wire_durable(core: Core) -> DurableService:
-    """The durable work of a runtime that starts."""
+    """Build the service for jobs, reminders and stored events for a runtime that is starting."""
     return _Wiring(core).service()
 
 
 class _Wiring:
-    """Its constructor builds the parts that every process has and that others need."""
+    """A builder for ``DurableService``. The constructor creates the shared components, and ``service`` the rest."""
 
     def __init__(self, core: Core) -> None:
         config = core.config
@@ -277,7 +281,10 @@ class _Wiring:
     # -- with records ------------------------------------------------------------------------------------------
 
     def _refusing_ceded(self, handler: Handler) -> Handler:
-        """An operation that changes a stored job must not reach another cluster's. The scheduler checks new jobs."""
+        """Wrap a handler that changes a stored job, so that it fails while another cluster has claimed the store.
+
+        Other handlers are returned unchanged. Submissions of new jobs are checked separately.
+        """
         if handler.spec not in (CANCEL_JOB, RETRY_JOB, RESUME_JOB, SIGNAL_JOB):
             return handler
 
