@@ -149,8 +149,6 @@ class Driver:
 
     async def close(self) -> None:
         """Close the sockets and stop the timer. Idempotent."""
-        if self.closed:
-            return
         self._flush()
         self.closed = True
         if self._timer is not None:
@@ -173,6 +171,11 @@ class Driver:
         for path, parts in self.node.transmit(self.loop.time()):
             with contextlib.suppress(RuntimeError):  # a closed event loop can't read responses; the message was sent
                 self._transport.send(path, parts)
+        self._transport.close_now()
+
+    def abort(self) -> None:
+        """Close the sockets without a goodbye, as the death of the process would. Idempotent."""
+        self.closed = True
         self._transport.close_now()
 
     # -- called by the runtime ---------------------------------------------------------------------------------

@@ -84,3 +84,23 @@ class RuntimeInternals:
             return frozenset()
         running.record.refresh()
         return frozenset(running.node.directory.hosts(agent_type))
+
+    # -- for crash tests -----------------------------------------------------------------------------------------------
+
+    async def ensure_started(self) -> set[str]:
+        """Start the runtime unless the application has, wait until it has joined, and return its agent types."""
+        await (self._lifecycle.wait_until_joined() if self._lifecycle.started else self._lifecycle.start())
+        return self._lifecycle.hosted_types
+
+    def is_idle(self) -> bool:
+        """Return whether no call or event is being handled here, and all that the runtime has sent is handled."""
+        return self._lifecycle.running is None or self._lifecycle.running.is_idle()
+
+    def skip_crash_pauses(self) -> None:
+        """Retry the messages of a lost process without a pause. Call this before the start."""
+        self._registry.pauses_after_crashes = False
+
+    def disconnect(self) -> None:
+        """Close the sockets without a goodbye, so that peers see a crash. The runtime must still be closed."""
+        self._lifecycle.require_running().driver.abort()
+        self._registry.counts.watchdog.close()  # without the driver's ticks, it would report a blocked event loop

@@ -141,6 +141,8 @@ class Registry:
         """The concurrency limits of each agent type that has any."""
         self.counts = Counts()
         self.job_warnings = WarningLog(self.counts.job_warnings)
+        self.pauses_after_crashes = True
+        """Whether a message that was running in a lost process pauses before its retry."""
 
 
 class Services:
@@ -171,7 +173,7 @@ class Services:
         """Tasks that don't keep the runtime from being idle, or from stopping."""
         self.record = MemberRecord(config, self.driver, registry.catalog, registry.subscriptions, registry.payloads)
         self.dead_letters = DeadLetters(registry.on_dead_letter, registry.counts, registry.payloads)
-        self._quarantine = Quarantine()
+        self._quarantine = Quarantine(pauses=registry.pauses_after_crashes)
         self._wire_dispatch()
         self._wire_calls()
         self._wire_limits()

@@ -79,7 +79,7 @@ def test_quick_start_lists_every_extra_for_users() -> None:
 def test_examples_of_tests_pass_in_two_runs_at_once(programs: Programs, tmp_path: Path) -> None:
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "BROKER_URL": "http://"}  # invalid, and ignored
     environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"  # they take longer than the test
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "pytest_asyncio.plugin"]
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "pytest_asyncio.plugin", "--ignore=test_shop.py"]
     runs = [
         subprocess.Popen([*command, f"--asyncio-mode={mode}"], cwd=tmp_path, env=environment, stdout=PIPE, text=True)
         for mode in ("auto", "strict")
@@ -89,3 +89,22 @@ def test_examples_of_tests_pass_in_two_runs_at_once(programs: Programs, tmp_path
         assert run.returncode == 0, shown
         assert "2 passed" in shown
         assert "warning" not in shown
+
+
+def test_crash_test_of_the_guide_fails_as_printed_and_passes_with_its_key(programs: Programs, tmp_path: Path) -> None:
+    guide = (ROOT / "docs/testing.md").read_text()
+    [mended] = re.findall(r"With `(step.*)`, it passes", guide)
+    code = (tmp_path / "test_shop.py").read_text()
+    (tmp_path / "test_mended.py").write_text(code.replace('step("charge", charge, message)', mended))
+    environment = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "pytest_asyncio.plugin", "test_shop.py", "test_mended.py"]
+
+    shown = subprocess.run(
+        command, cwd=tmp_path, env=environment, stdout=PIPE, text=True, timeout=4 * DEADLINE_S, check=False
+    ).stdout
+
+    for line in guide.partition("```text")[2].partition("```")[0].splitlines():
+        assert line in shown
+    assert "test_mended.py::test_order_survives_crashes: crash_test passed" in shown
+    assert "1 failed, 1 passed in" in shown
+    assert "Captured" not in shown

@@ -99,7 +99,7 @@ def test_tutorial_refunds_once_after_a_kill(installation: str, tmp_path: Path, e
     write_files(text, folder)
     commands[commands.index(DEV)] = DEV_IN_ANOTHER_TERMINAL + CHAT_AND_STOP_DEV
 
-    printed = run_shell("".join(commands), folder, environment)
+    printed = run_shell("".join(commands).replace("  # fails", " && exit 1"), folder, environment)
 
     for promised in blocks(text, "text"):
         assert promised.strip() in printed

@@ -13,7 +13,7 @@ from tests.integration.clusters import Cluster, eventually, joined_peers, within
 from tests.integration.messages import Text
 from tests.internals import lifecycle_of
 from zmqagents import ZmqAgentRuntime
-from zmqagents.testing import _ReservedPort
+from zmqagents.testing.cluster import _ReservedPort
 
 pytestmark = pytest.mark.integration
 

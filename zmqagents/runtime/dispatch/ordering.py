@@ -217,9 +217,10 @@ class _Suspect(NamedTuple):
 
 
 class Quarantine:
-    """The suspects of one process."""
+    """The suspects of one process. Without ``pauses``, none of them waits for ``PAUSE_S``."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, pauses: bool = True) -> None:
+        self._pauses = pauses
         self._staggered = _Rounds(STAGGER_S, lambda rounds, _: 1 << rounds, is_isolating=False)
         self._isolated = _Rounds(
             MAX_ROUND_S, lambda _, age_s: 1 if age_s < ONE_BY_ONE_S else math.inf, is_isolating=True
@@ -227,7 +228,7 @@ class Quarantine:
 
     async def enter(self, crashes: int, *, max_group: float = 1, pauses: bool = True) -> Clearance:
         """Wait until a suspect may start. After two crashes, it runs in a group of at most ``max_group``."""
-        await asyncio.sleep(PAUSE_S * crashes if pauses else 0)
+        await asyncio.sleep(PAUSE_S * crashes if pauses and self._pauses else 0)
         return await (self._staggered.enter(math.inf) if crashes == 1 else self._isolated.enter(max_group))
 
 

@@ -1,19 +1,4 @@
-"""A pytest plugin that gives each test an isolated cluster, and always stops its runtimes.
-
-Enable it with ``pytest_plugins = ["zmqagents.testing"]`` in a conftest.py or a test module::
-
-    async def test_worker_responds(agent_cluster):
-        host, caller = agent_cluster.runtime(), agent_cluster.runtime()
-
-    async def test_refund_expires(agent_runtime, agent_cluster):
-        ...
-        await agent_cluster.advance(timedelta(days=2))
-
-The runtimes communicate as separate processes would. They find each other at reserved ports, without multicast, so
-concurrent test runs never meet.
-
-(PYTEST_DONT_REWRITE: there are no assertions here, and a conftest.py may import this before pytest does.)
-"""
+"""An isolated cluster for one test, with a temporary store and a clock that can skip."""
 
 from __future__ import annotations
 
@@ -23,7 +8,6 @@ import sys
 import tempfile
 import uuid
 import warnings
-from collections.abc import AsyncIterator
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -39,16 +23,6 @@ if TYPE_CHECKING:
 
     from zmqagents.runtime.durable.service import DurableService
     from zmqagents.runtime.runtime import ZmqAgentRuntime
-
-try:
-    from pytest_asyncio import fixture
-except ModuleNotFoundError:
-    try:  # anyio's plugin takes pytest's own
-        from pytest import fixture  # type: ignore[no-redef]  # noqa: PT013
-    except ModuleNotFoundError:  # AgentCluster also serves other test frameworks
-        from contextlib import asynccontextmanager as fixture  # type: ignore[no-redef]
-
-__all__ = ["AgentCluster", "ReplayWarning", "agent_cluster", "agent_runtime"]
 
 
 class ReplayWarning(UserWarning):
@@ -140,7 +114,7 @@ class AgentCluster:
 
     def _services(self) -> list[DurableService]:
         joined = [runtime._lifecycle.joined for runtime in self._runtimes]  # noqa: SLF001
-        return [one.durable for one in joined if one is not None and one.durable.view.is_active]
+        return [one.durable for one in joined if one and one.durable.view.is_active and not one.driver.closed]
 
     @property
     def environment(self) -> dict[str, str]:
@@ -197,16 +171,3 @@ class _ReservedPort:
 
     def release(self) -> None:
         self._socket.close()
-
-
-@fixture
-async def agent_cluster() -> AsyncIterator[AgentCluster]:
-    """An ``AgentCluster`` that is closed after the test."""
-    async with AgentCluster() as cluster:
-        yield cluster
-
-
-@fixture
-async def agent_runtime(agent_cluster: AgentCluster) -> AsyncIterator[ZmqAgentRuntime]:
-    """A runtime of ``agent_cluster`` that has a store. Register its agents, then start it."""
-    yield agent_cluster.runtime(state=agent_cluster.store)

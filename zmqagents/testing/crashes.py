@@ -1,0 +1,77 @@
+"""The public function ``crash_test``. It imports the runtime only when it is called; see ``search.py``."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TYPE_CHECKING
+
+from typing_extensions import Unpack
+
+from zmqagents.config import Settings
+from zmqagents.testing import effects
+from zmqagents.testing.cluster import AgentCluster, ReplayWarning
+from zmqagents.testing.outcomes import Outcome
+
+if TYPE_CHECKING:
+    from zmqagents.runtime.runtime import ZmqAgentRuntime
+
+SUMMARY_PREFIX = "crash_test passed"
+
+
+class CrashTestWarning(UserWarning):
+    """A crash test has passed, but has not tried or compared everything."""
+
+
+async def crash_test(
+    setup: Callable[[ZmqAgentRuntime], object],
+    scenario: Callable[[ZmqAgentRuntime, AgentCluster], Awaitable[object]],
+    *,
+    check: Callable[[Outcome], object] | None = None,
+    ignore: Sequence[str] = (),
+    faults: int = 1,
+    max_runs: int = 200,
+    seed: int = 0,
+    only: str | None = None,
+    timeout_s: float = 30.0,
+    **settings: Unpack[Settings],
+) -> None:
+    """Run a scenario once for each place at which its worker can die, and compare each outcome with an undisturbed one.
+
+    A test that passes prints a summary. It issues a ``CrashTestWarning`` if it saw no ``effect``, left out crashes, or
+    could not compare a value, and a ``ReplayWarning`` for each warning of a job.
+
+    Args:
+        setup: Registers the agents, as for ``zmqagents run``. It is called for each new worker.
+        scenario: Takes a client's runtime and the ``AgentCluster``, and returns the result to compare. Each run has a
+            new cluster and an empty store.
+        check: Replaces the comparison. It gets each run's ``Outcome``, and fails by raising or returning False.
+        ignore: Paths of values not to compare, such as ``"result[*]['created']"``.
+        faults: The greatest number of crashes in one run.
+        max_runs: The limit for each number of crashes. Beyond it, a random sample is tried.
+        seed: Chooses that sample.
+        only: Repeats one run from a report, such as ``"kill@after-effect-1"``.
+        timeout_s: The limit for one run, in real time.
+        **settings: Settings for the workers and the client, except ``state``.
+
+    Raises:
+        AssertionError: A crash changes the outcome, or the scenario has no place for a crash.
+        ValueError: The options are invalid.
+        RuntimeError: Another crash test is running in this process.
+    """
+    from zmqagents.testing.run import Subject  # noqa: PLC0415 - AutoGen only where it is used
+    from zmqagents.testing.search import Search  # noqa: PLC0415
+
+    __tracebackhide__ = True
+    if min(faults, max_runs) < 1:
+        raise ValueError(f"faults={faults!r}, max_runs={max_runs!r}: both must be at least 1")
+    if effects.listeners:
+        raise RuntimeError("crash tests can't overlap in one process, since effect() reports to the one that runs")
+    paths = [ignore] if isinstance(ignore, str) else ignore
+    search = Search(Subject(setup, scenario, check, timeout_s, dict(settings)), paths)
+    await (search.repeat(only) if only else search.explore(faults, max_runs, seed))
+    for text in search.job_warnings.values():
+        warnings.warn(text, ReplayWarning, stacklevel=2)
+    for text in search.gaps():
+        warnings.warn(text, CrashTestWarning, stacklevel=2)
+    print(SUMMARY_PREFIX, search.summary())  # noqa: T201 - for the test's reader

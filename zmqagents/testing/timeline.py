@@ -1,0 +1,106 @@
+"""The record of one run of a crash test, and the report of its failure."""
+
+from __future__ import annotations
+
+import linecache
+import os
+import re
+import textwrap
+from collections.abc import Iterable, Sequence
+from datetime import timedelta
+from pathlib import Path
+from types import FrameType
+
+from zmqagents.runtime.telemetry.watchdog import is_library_file
+from zmqagents.state.clock import SkippedTime
+from zmqagents.testing.outcomes import Difference
+
+MAX_DIFFERENCES = 5
+_EFFECT_PATH = re.compile(r"effects\[([^]]*)]")
+
+
+class Timeline:
+    """The writes, effects and faults of a run, in order."""
+
+    def __init__(self, skipped: SkippedTime) -> None:
+        self._skipped = skipped
+        self._noted_us = 0
+        self._lines: list[str] = []
+
+    def add(self, label: str, text: str, sources: Sequence[str] = ()) -> None:
+        """Append an event with the application's lines, after the time that was skipped since the last event."""
+        skipped_s = round((self._skipped.total_us - self._noted_us) / 1e6)
+        if skipped_s and label != "warning":  # warnings are listed last, whenever they arose
+            # A jump lacks the real time that the run has taken, which would turn two days into "1 day, 23:59:59".
+            skipped = timedelta(seconds=skipped_s if skipped_s < 600 else round(skipped_s / 60) * 60)
+            self._lines.append(f"  {'...':8} {str(skipped).removesuffix(', 0:00:00')} later")
+        self._noted_us = self._skipped.total_us
+        text = re.sub(r"\b([0-9a-f]{8})[0-9a-f-]{24,}", r"\1...", text)  # shortens random ids
+        self._lines += [f"  {label:8} {text}", *(f"{'':11}{line}" for line in sources)]
+
+    def __str__(self) -> str:
+        return "\n".join(self._lines)
+
+
+def source_lines(frames: Iterable[tuple[FrameType, int]]) -> list[str]:
+    """Return the file, line number and source of each frame that belongs to the application."""
+    sites = dict.fromkeys((frame.f_code.co_filename, line) for frame, line in frames)
+    return [
+        f"  {file.removeprefix(f'{Path.cwd()}{os.sep}')}:{line}: {linecache.getline(file, line).strip()}"
+        for file, line in sites
+        if not is_library_file(file) and not file.startswith("<")
+    ]
+
+
+def describe(differences: Sequence[Difference]) -> str:
+    """Return the first few differences, each with both of its values."""
+    lines = []
+    for path, expected, actual in differences[:MAX_DIFFERENCES]:
+        if (name := _EFFECT_PATH.fullmatch(path)) is not None:
+            lines.append(f"effect {name[1]} happened {_times(len(actual))} instead of {_times(len(expected))}")
+        else:
+            lines += [f"{path} differs", *_contrast(expected, actual)]
+    if len(differences) > MAX_DIFFERENCES:
+        lines.append(f"and {len(differences) - MAX_DIFFERENCES} more")
+    return "\n".join(lines)
+
+
+def _times(count: int) -> str:
+    return {1: "once", 2: "twice"}.get(count, f"{count} times")
+
+
+def _contrast(*values: object) -> list[str]:
+    """Return a line for the expected value and one for the actual. Long ones start shortly before they diverge."""
+    texts = ["(missing)" if value is ... else repr(value) for value in values]
+    start = max(len(os.path.commonprefix(texts)) - 60, 0)  # noqa: RUF071 - these are no paths
+    expected, actual = ("..." * (start > 0) + one[start:][:200] + "..." * (len(one) > start + 200) for one in texts)
+    return [f"  undisturbed: {expected}", f"  this run:    {actual}"]
+
+
+def advice_for(difference: Difference) -> str:
+    """Return the rule whose violation usually causes such a difference."""
+    path, expected, actual = difference
+    if _EFFECT_PATH.fullmatch(path) and len(actual) > len(expected) > 0:
+        rule = (
+            "A step or tool that is cut off runs again, and so does all code outside steps. Put the effect into a step,"
+            " with an idempotency key that is the same in every attempt: build it from ctx.message_id, or in a tool"
+            " from current_turn().idempotency_key."
+        )
+    elif path.startswith("states"):
+        rule = (
+            "A replay skips finished steps, and repeats all other code. Change an agent's state with"
+            " step.options(commit=True), and put calls to other agents into steps."
+        )
+    else:
+        rule = (
+            "A replay skips finished steps, and repeats all other code. Give each action, read and random value a step"
+            " of its own, also in except and finally blocks, and pass data on only through the steps' results."
+        )
+    return f"{rule} If both outcomes are correct, use the option check or ignore."
+
+
+def report(problem: str, timeline: Timeline, advice: str, schedule: Sequence[str]) -> str:
+    """Return the text of a failed crash test."""
+    title = "The earliest failing run:" if schedule else "This run had no crash:"
+    repeat = f"Repeat this run with only={' '.join(schedule)!r}" if schedule else ""
+    return "\n\n".join(filter(None, [problem, title, str(timeline), textwrap.fill(advice, 100), repeat]))

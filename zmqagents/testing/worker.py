@@ -1,0 +1,126 @@
+"""A worker that runs in the test's event loop, and can be killed there.
+
+Sharing the loop lets mocks, threads and sockets work as in any test. But asyncio can't end a task without running its
+``except`` and ``finally`` blocks, which a real kill skips. So a killed worker is frozen instead: every step of a task
+is scheduled with ``call_soon``, and those in the worker's context are held back until the run has been judged.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextvars import Context, ContextVar, copy_context
+from functools import partial
+from itertools import takewhile
+from types import FrameType
+from typing import Any
+from unittest import mock
+
+from zmqagents._tasks import create_task
+from zmqagents.runtime.durable.introspection import suspended_frames
+from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
+
+_LOOPS = ("asyncio.base_events", "asyncio.runners", "uvloop")  # the frames beyond these belong to the test runner
+
+current_worker: ContextVar[Worker | None] = ContextVar("zmqagents_crash_worker", default=None)
+
+
+class Worker:
+    """Stands for one process of ``zmqagents run``. It starts at once, and needs ``freezable_loop``."""
+
+    def __init__(self, runtime: ZmqAgentRuntime, setup: Callable[..., Any]) -> None:
+        self.internals = internals_of(runtime)
+        self.started: asyncio.Future[set[str]] = asyncio.get_running_loop().create_future()
+        """Gives the worker's agent types once it has joined."""
+        self.is_dead = False
+        """Whether it was killed or has stopped. A thread or a clean-up of a dead worker has no effects."""
+        self._held: list[Callable[[], object]] | None = None
+        """The callbacks that are held back; None unless the worker is frozen."""
+        self._tasks: dict[asyncio.Task[Any], None] = {}  # in the order of their start
+        self._thread_id = threading.get_ident()
+        self._stop_requested = asyncio.Event()
+        self.main = create_task(self._serve(runtime, setup))
+
+    async def _serve(self, runtime: ZmqAgentRuntime, setup: Callable[..., Any]) -> None:
+        current_worker.set(self)
+        self.internals.skip_crash_pauses()
+        async with AsyncExitStack() as stack:
+            entered = (asynccontextmanager(setup) if inspect.isasyncgenfunction(setup) else setup)(runtime)
+            await (entered if inspect.isawaitable(entered) else stack.enter_async_context(entered))
+            stack.push_async_callback(runtime.close)
+            self.started.set_result(await self.internals.ensure_started())
+            await self._stop_requested.wait()
+
+    def kill(self) -> None:
+        """Freeze the worker and close its sockets, from any thread. A running task continues to its next suspension."""
+        self._held = []
+        self.is_dead = True
+        if threading.get_ident() == self._thread_id:  # at once, or that task could still send a response
+            self.internals.disconnect()
+        else:
+            self.main.get_loop().call_soon_threadsafe(self.internals.disconnect)
+
+    async def halt_if_frozen(self) -> None:
+        """Freeze the calling task too. A few tasks of the runtime have an empty context, and so escape ``kill``."""
+        if self._held is not None:
+            current_worker.set(self)
+            await asyncio.sleep(0)
+
+    async def stop(self) -> None:
+        """Close the runtime without a drain, run the clean-up of ``setup``, and end the tasks that remain."""
+        self._stop_requested.set()
+        if not self.started.done():
+            self.main.cancel()
+        if (held := self._held) is not None:
+            self._held = None
+            self._cancel_tasks()  # first, so that they only unwind, and send no request that the next run would see
+            for schedule in held:
+                schedule()
+        await asyncio.wait([self.main])
+        self.is_dead = True
+        await asyncio.gather(*self._cancel_tasks(), return_exceptions=True)
+
+    def _cancel_tasks(self) -> list[asyncio.Task[Any]]:
+        return [task for task in self._tasks if task is not self.main and task.cancel()]
+
+    def frames(self) -> list[FrameType]:
+        """Return the frames of the worker's tasks and then of all threads, outermost first, for display.
+
+        A synchronous tool runs in one thread, and the fake server that it calls in another, which comes last.
+        """
+        stacks = [suspended_frames(task) for task in list(self._tasks)]
+        threads = sys._current_frames()  # noqa: SLF001 - there is no other way
+        for thread_id in sorted(threads, key=lambda one: one == threading.get_ident()):
+            outwards = (frame for frame, _ in traceback.walk_stack(threads[thread_id]))
+            stacks.append(list(takewhile(lambda frame: frame.f_globals.get("__name__") not in _LOOPS, outwards)))
+        return [frame for stack in stacks for frame in reversed(stack)]
+
+    def run_or_hold(self, context: Context, callback: Callable[..., object], *arguments: object) -> None:
+        """Run a callback of the event loop, unless the worker is frozen."""
+        if isinstance(task := getattr(callback, "__self__", None), asyncio.Task):
+            self._tasks[task] = None
+        if self._held is None:
+            callback(*arguments)
+        else:
+            self._held.append(partial(self.main.get_loop().call_soon, callback, *arguments, context=context))
+
+
+@contextmanager
+def freezable_loop() -> Iterator[None]:
+    """Route the callbacks that the running loop schedules in a worker's context through that worker."""
+    loop = asyncio.get_running_loop()
+    call_soon = loop.call_soon
+
+    def route(callback: Callable[..., object], *arguments: object, context: Context | None = None) -> asyncio.Handle:
+        context = copy_context() if context is None else context
+        if (worker := context.get(current_worker)) is None:
+            return call_soon(callback, *arguments, context=context)
+        return call_soon(worker.run_or_hold, context, callback, *arguments, context=context)
+
+    with mock.patch.object(loop, "call_soon", route):
+        yield
