@@ -43,6 +43,7 @@ _STARTS_QUEUE = "@starts"
 _INVALIDATION = f"{INTERNAL}invalidation"
 _INDEXING = 2  # the version of a cluster's record whose header has its ``unindexed_until_ms``
 _CLUSTER_RETENTION_MS = 30 * 86_400_000  # after its last start; then a renamed cluster no longer causes a warning
+NO_STORE = "it holds no data of zmqagents"
 _GONE = "its data has gone, or other data has taken its place; restore it, or restart all processes that use it"
 
 
@@ -85,6 +86,8 @@ class Engine(Store, RecordStore):
 
     def __init__(self) -> None:
         self.clock = StoreClock()
+        self.is_read_only = False
+        """Whether it must change nothing, not even to create, migrate or repair the store. Set it before ``open``."""
         self._identity = ""
         """The identity of the data that was opened first. No other data is migrated, read or written."""
         self.chunks = ChunkedRows(self._read)

@@ -23,7 +23,7 @@ from zmqagents._platform.forking import close_in_children
 from zmqagents.errors import StoreError
 from zmqagents.state.chunked_rows import chunk_prefix
 from zmqagents.state.confirmed import ConfirmedRow
-from zmqagents.state.engine import FullError, GoneError, LockedError, RejectedError, SeveralIdentitiesError
+from zmqagents.state.engine import NO_STORE, FullError, GoneError, LockedError, RejectedError, SeveralIdentitiesError
 from zmqagents.state.postgresql_client import Client, Parameter, Statement, bigint, bigints, byteas, texts
 from zmqagents.state.postgresql_connection import connect
 from zmqagents.state.postgresql_path import SearchPath
@@ -287,8 +287,13 @@ class PostgresqlStore(ServerEngine):
             close_in_children(self._client, Client.descriptors)
             await self._path.connected(self._client, is_first=not self._identity)
             self._incomplete = ""
-            if statements := await self._pending_migrations():
+            statements = await self._pending_migrations()
+            if statements and not self.is_read_only:
                 await self._migrate(statements)
+            elif LAYOUTS[0] in statements:
+                raise StoreError(NO_STORE)
+            elif ADDITIONS in statements:  # release 0.1.0 has no records
+                self._incomplete = _READ_ONLY
             await self._path.resolve(self._client)
         sent_us = self.clock.uptime_us()
         [(identity, now_us, table, database, is_subscriber), *_] = await self._run(_ORIGIN)

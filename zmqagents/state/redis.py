@@ -24,7 +24,7 @@ from zmqagents.errors import ConfigError, StoreError
 from zmqagents.state import redis_scripts as scripts
 from zmqagents.state.chunked_rows import chunk_prefix
 from zmqagents.state.confirmed import ConfirmedRow
-from zmqagents.state.engine import FullError, GoneError, RejectedError, needs_space
+from zmqagents.state.engine import NO_STORE, FullError, GoneError, RejectedError, needs_space
 from zmqagents.state.reads import (
     CountQueues,
     GetOutcomes,
@@ -289,6 +289,8 @@ class RedisStore(ServerEngine):
                 return str(identity, "ascii")
             if not layout and self._topology.has_database_name:
                 raise ConfigError("Redis databases have numbers, not names: write redis://host/0, redis://host/1, ...")
+            if self.is_read_only:
+                raise StoreError(NO_STORE)
             await self._evaluate(scripts.MIGRATE % LAYOUTS[layout], [TAG], layout, environment.current.token_hex(8))
 
     async def _risks(self) -> list[str]:

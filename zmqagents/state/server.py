@@ -238,6 +238,8 @@ class ServerEngine(Engine):
             raise StoreError(str(error)) from None
 
     def _ticket(self, *, writes: bool = True) -> Ticket:
+        if writes and self.is_read_only:  # even a read would finish a dead process's repair of a failover
+            raise StoreError("it was opened only for reading", committed=False)
         return Ticket(self._session, next(self._numbers) if writes else 0, self._confirmed)
 
     async def _send(self, request: Callable[[Ticket, Any], Awaitable[T]], ticket: Ticket, items: Sequence[Any]) -> T:

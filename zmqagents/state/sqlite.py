@@ -28,7 +28,7 @@ from zmqagents.state.reads import (
     key_range,
 )
 from zmqagents.state.records import ABSENT, StoredRecord, Transaction, Write
-from zmqagents.state.sqlite_file import NOW_MS, PURGE_OUTCOMES, DatabaseFile
+from zmqagents.state.sqlite_file import NOW_MS, PURGE_OUTCOMES, DatabaseFile, ReadOnlyFile
 from zmqagents.state.sqlite_thread import SqliteThread
 from zmqagents.state.store import OUTCOMES_KEPT_S, Change, Row, check_layout
 
@@ -102,7 +102,8 @@ class SqliteStore(Engine):
 
     async def open(self) -> str:
         """As in ``Store``."""
-        self._file = DatabaseFile(self._path, self._identity, self._prepare)
+        file, prepare = (ReadOnlyFile, _prepare_reading) if self.is_read_only else (DatabaseFile, self._prepare)
+        self._file = file(self._path, self._identity, prepare)
         self._thread = SqliteThread(f"zmqagents {self._path.name}")
         self._identity = await self._thread.run(self._file.open)
         await self.measure_clock()
@@ -299,6 +300,15 @@ def _write_outcomes(db: sqlite3.Connection, changes: Iterable[Change], now_s: in
         return
     _for_all(db, "INSERT OR REPLACE INTO outcomes VALUES {}", outcomes)
     db.execute(PURGE_OUTCOMES.format("?"), (2 * len(outcomes), now_s))
+
+
+def _prepare_reading(db: sqlite3.Connection) -> None:
+    """Check the layout of a file that must not be migrated."""
+    names = {name for (name,) in db.execute("SELECT name FROM sqlite_master")}
+    query = f"SELECT layout FROM {_GUEST_LAYOUT}" if _GUEST_LAYOUT in names else "PRAGMA user_version"
+    check_layout(db.execute(query).fetchone()[0], len(LAYOUTS))
+    if "records" not in names:  # release 0.1.0 has none, so listings read an empty table outside the file
+        db.execute(_ADDITIONS[0].replace("TABLE", "TEMP TABLE"))
 
 
 def _migrate(db: sqlite3.Connection) -> None:

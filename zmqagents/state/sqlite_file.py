@@ -18,11 +18,11 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import TypeAlias, TypeVar
+from typing import NoReturn, TypeAlias, TypeVar
 
 from zmqagents._platform.locks import FileLock
 from zmqagents.errors import StoreError
-from zmqagents.state.engine import FullError, GoneError, RejectedError, SeveralIdentitiesError
+from zmqagents.state.engine import NO_STORE, FullError, GoneError, RejectedError, SeveralIdentitiesError
 from zmqagents.state.sqlite_reserve import DiskReserve
 
 T = TypeVar("T")
@@ -227,6 +227,29 @@ class DatabaseFile:
         self._db.execute("PRAGMA wal_checkpoint(TRUNCATE)")
         Path(self._log_path).unlink(missing_ok=True)
         Path(self._log_path.removesuffix("wal") + "shm").unlink(missing_ok=True)
+
+
+class ReadOnlyFile(DatabaseFile):
+    """A connection through which SQLite changes nothing, not even by a checkpoint. It takes no lock."""
+
+    def open(self) -> str:
+        """Connect, and return the identity of the data."""
+        with _as_store_errors():
+            self._db = sqlite3.connect(f"{self._path.resolve().as_uri()}?mode=ro", timeout=_LOCKED_S, uri=True)
+            self._resources.callback(self._db.close)
+            if not (identity := _identity_of(self._db)):
+                raise StoreError(NO_STORE)
+            self._prepare(self._db)
+        return identity
+
+    def read(self, work: Callable[[sqlite3.Connection], T]) -> T:
+        """Run ``work`` on the file that was opened, even if another has replaced it."""
+        with _as_store_errors():
+            return work(self._db)
+
+    def write(self, *_arguments: object, **_options: object) -> NoReturn:
+        """Raise StoreError."""
+        raise StoreError("it was opened only for reading", committed=False)
 
 
 def _file_id(path: Path | str) -> _FileId:
