@@ -159,3 +159,19 @@ class PostgresqlServer(Server):
         with psycopg.connect(self._url) as connection:
             connection.execute(f"CREATE SCHEMA test{self._schemas}")
         return f"{self._url}&options=-csearch_path%3Dtest{self._schemas}"
+
+
+def contents_of(url: str) -> list[object]:
+    """Return all that a store holds, read without zmqagents. For SQLite, that is the bytes of the file and its log."""
+    if url.startswith("sqlite"):
+        files = [Path(url.removeprefix("sqlite://") + suffix) for suffix in ("", "-wal")]
+        return [file.read_bytes() for file in files if file.exists() and file.stat().st_size]
+    if url.startswith("unix"):
+        with redis.Redis.from_url(url) as client:
+            keys = sorted(client.keys())
+            return keys and [*keys, client.info("persistence")["rdb_changes_since_last_save"]]
+    with psycopg.connect(url) as db:
+        tables = db.execute("SELECT tablename FROM pg_tables WHERE schemaname = current_schema ORDER BY 1").fetchall()
+        functions = db.execute("SELECT proname, xmin FROM pg_proc WHERE pronamespace = current_schema::regnamespace")
+        rows = [db.execute(f"SELECT xmin, * FROM {name} ORDER BY ctid").fetchall() for (name,) in tables]
+        return [*tables, *functions, *rows]

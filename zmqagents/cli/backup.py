@@ -75,7 +75,23 @@ async def _documents(store: GroupCommit, prefix: str, damaged: list[str]) -> Asy
 
 
 async def import_states(target: StoreTarget, path: str, *, partial: bool, max_line_chars: int, as_json: bool) -> None:
-    """Check all lines of a file, then write them to the store. Raises CommandError or StoreError."""
+    """Import a file, and print what it held. Raises CommandError or StoreError."""
+    name, counts = await load_export(target, path, partial=partial, max_line_chars=max_line_chars)
+    if as_json:
+        print_json({"store": name, **counts})
+    else:
+        typer.echo(f"imported {counts['agents']:,} agents and {counts['reminders']:,} reminders to {name}")
+        if "records" in counts:
+            typer.echo(f"imported {counts['records']:,} jobs, dead letters and other records")
+
+
+async def load_export(
+    target: StoreTarget, path: str, *, partial: bool, max_line_chars: int, is_private: bool = False
+) -> tuple[str, dict[str, int]]:
+    """Check all lines of a file, write them to the store, and return its name and the count of each kind of line.
+
+    If the store ``is_private``, no cluster will use it, so a change of its claim is not reported.
+    """
     counts = {"agents": 0, "reminders": 0}
     with contextlib.ExitStack() as stack:
         file = sys.stdin.buffer if path == "-" else stack.enter_context(_open(path))
@@ -91,19 +107,14 @@ async def import_states(target: StoreTarget, path: str, *, partial: bool, max_li
             done = stack.enter_context(progress("imported"))
             for rows, records in _batches(stack.enter_context(gzip.GzipFile(fileobj=spool, mode="rb"))):
                 if records:
-                    await _write_records(store, records)
+                    await _write_records(store, records, reports_claim=not is_private)
                     counts["records"] = counts.get("records", 0) + len(records)
                 await _write_rows(store, rows)
                 done(len(rows) + len(records))
                 reminder_count = sum(key.startswith(REMINDER_ROWS) for key in rows)
                 counts["reminders"] += reminder_count
                 counts["agents"] += len(rows) - reminder_count
-    if as_json:
-        print_json({"store": name, **counts})
-    else:
-        typer.echo(f"imported {counts['agents']:,} agents and {counts['reminders']:,} reminders to {name}")
-        if "records" in counts:
-            typer.echo(f"imported {counts['records']:,} jobs, dead letters and other records")
+    return name, counts
 
 
 def _open(path: str) -> BinaryIO:
@@ -177,12 +188,12 @@ def _row(document: Any) -> tuple[str, bytes | StoredRecord]:
     return str(parse_agent(str(document["agent"]))), join_state(document["state"], document.get("types"))
 
 
-async def _write_records(store: GroupCommit, records: dict[str, StoredRecord]) -> None:
+async def _write_records(store: GroupCommit, records: dict[str, StoredRecord], *, reports_claim: bool) -> None:
     """Write the records, and report a changed claim at once: it takes effect even if the import is interrupted."""
     owner = owner_in(records.values())
     earlier = None if owner is None else owner_in(await store.get_records([CLAIM_KEY]))
     await durable.import_records(store, records.values())
-    if owner != earlier:
+    if reports_claim and owner != earlier:
         print_note(
             f"the store is now claimed by cluster {owner!r}{'' if earlier is None else f' instead of {earlier!r}'}, as"
             " the exported one was. Other clusters can't use it; `zmqagents state claim` moves or releases the claim"

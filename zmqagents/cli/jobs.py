@@ -9,11 +9,12 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
 from enum import Enum
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from zmqagents.cli.options import AgentArgument, AsJson, Verbose, takes_options
+from zmqagents.cli.options import AgentArgument, AppDir, AsJson, Setup, Verbose, takes_options
 from zmqagents.cli.session import run
 from zmqagents.cli.state import Cluster, Prefix, StoreUrl
 
@@ -27,7 +28,7 @@ def _group(text: str) -> typer.Typer:
     return typer.Typer(no_args_is_help=True, rich_markup_mode=None, help=text)
 
 
-jobs = _group("List, show, signal, cancel, retry and resume the jobs in a store.")
+jobs = _group("List, show, check, signal, cancel, retry and resume the jobs in a store.")
 dead_letters = _group("List, show, retry, resume and delete the messages that could not be handled.")
 events = _group("List and show the stored events that have not been handled yet.")
 reminders = _group("Show and cancel the reminders in a store, which `state list --reminders` lists.")
@@ -169,6 +170,49 @@ def list_jobs(
     """List jobs, in the order of their submission."""
     selection = filters.select(prefix)
     run(_actions(jobs, url, cluster, as_json=as_json).list(selection, limit), as_json=as_json, verbose=verbose)
+
+
+@jobs.command("check", epilog=_examples("jobs check app:setup", "jobs check app:setup shop/ --export backup.jsonl"))
+def check_jobs(
+    *,
+    setup: Setup,
+    prefix: Prefix = "",
+    export: Annotated[
+        str | None, typer.Option(metavar="FILE", help="Read this output of `state export`; - for the standard input.")
+    ] = None,
+    timeout: Annotated[float, typer.Option(metavar="S", min=0.5, help="Seconds for each replay.")] = 30.0,
+    app_dir: AppDir = Path(),
+    url: StoreUrl = None,
+    cluster: Cluster = None,
+    as_json: AsJson = False,
+    verbose: Verbose = False,
+) -> None:
+    """Check whether new code would break unfinished jobs.
+
+    Replays each job on a private copy, up to its last stored step or wait. Fails if a stored step is skipped or has
+    other arguments, a value no longer loads, or the handler raises.
+
+    It runs no step, sends nothing, joins no cluster and writes nothing to the store. But the setup function and all
+    code outside steps DO run, including `finally` blocks. If the last stored step or wait was removed, so does the
+    code after it. The setup gets default settings, and its calls are refused.
+
+    To tell an added step from a renamed one, it gives the step a stand-in result: None, then a stored step's. Where it
+    can't go on, as at a new wait or just before a running job's last stored step, it fails: use patched() there.
+
+    It counts as not checked: turns of hosted agents, unregistered types, empty journals, steps inside an unfinished
+    step, and what follows a failed step that runs again, a call outside steps, an unsuitable stand-in or the timeout.
+    It misses a changed job_id of a child that isn't awaited.
+    """
+    from zmqagents.cli import job_check
+    from zmqagents.cli.store import StoreTarget
+
+    if export is not None and url:
+        raise typer.BadParameter("pass either --export or --state")
+    target = StoreTarget(url, cluster)
+    work = job_check.check_jobs(
+        setup, app_dir.resolve(), target, export=export, prefix=prefix, timeout_s=timeout, as_json=as_json
+    )
+    run(work, as_json=as_json, verbose=verbose)
 
 
 @dead_letters.command("list", epilog=_examples("dead-letters list", "dead-letters list parser/ --kind event --json"))

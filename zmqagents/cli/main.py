@@ -20,7 +20,17 @@ from zmqagents._secrets import without_arguments
 from zmqagents._version import __version__
 from zmqagents.cli import approvals, jobs, state
 from zmqagents.cli.join_options import accept_join_options
-from zmqagents.cli.options import AgentArgument, AsJson, Cluster, KeyFile, MessageType, Verbose, takes_options
+from zmqagents.cli.options import (
+    AgentArgument,
+    AppDir,
+    AsJson,
+    Cluster,
+    KeyFile,
+    MessageType,
+    Setup,
+    Verbose,
+    takes_options,
+)
 from zmqagents.cli.serve import DEFAULT_BIND, ServeOptions, serve_agents
 from zmqagents.cli.session import run
 from zmqagents.cli.target import Target, takes_target
@@ -169,12 +179,6 @@ DiscoveryWait = Annotated[float, typer.Option("--wait", metavar="S", min=0.0, he
 FallbackStore = Annotated[
     str | None,
     typer.Option("--state", metavar="URL", help="The store to read if no host can. Default: as for `zmqagents state`."),
-]
-Setup = Annotated[
-    str, typer.Argument(metavar="MODULE:FUNCTION", help="An `async def setup(runtime)` that registers agents.")
-]
-AppDir = Annotated[
-    Path, typer.Option(metavar="PATH", exists=True, file_okay=False, help="Where to import MODULE from.")
 ]
 Message = Annotated[str, typer.Argument(metavar="MESSAGE", help="The message as JSON; - reads the standard input.")]
 

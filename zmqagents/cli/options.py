@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import wraps
 from inspect import Parameter, Signature, signature
+from pathlib import Path
 from typing import Annotated, Any
 
 import typer
@@ -45,6 +46,12 @@ KeyFile = Annotated[
         metavar="PATH",
         help="File with the cluster key. Default: ZMQAGENTS_CLUSTER_KEY_FILE or ZMQAGENTS_CLUSTER_KEY.",
     ),
+]
+Setup = Annotated[
+    str, typer.Argument(metavar="MODULE:FUNCTION", help="An `async def setup(runtime)` that registers agents.")
+]
+AppDir = Annotated[
+    Path, typer.Option(metavar="PATH", exists=True, file_okay=False, help="Where to import MODULE from.")
 ]
 AsJson = Annotated[bool, typer.Option("--json", help="Print one JSON document and nothing else.")]
 Verbose = Annotated[bool, typer.Option("--verbose", "-v", help="Show tracebacks of remote exceptions, and the log.")]

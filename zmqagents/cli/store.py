@@ -38,13 +38,15 @@ class StoreTarget:
             raise ConfigError(f"this user has no directory for states ({error}): name a store with --state") from None
 
     @asynccontextmanager
-    async def opened(self, *, new: bool = False) -> AsyncIterator[tuple[GroupCommit, str]]:
+    async def opened(self, *, new: bool = False, read_only: bool = False) -> AsyncIterator[tuple[GroupCommit, str]]:
         """The store, and its name without credentials. An SQLite file must exist already, unless ``new``.
 
         Raises ConfigError, or MissingStoreError.
         """
         url = self.url()
         store = open_store(url)
+        if store.engine is not None:
+            store.engine.is_read_only = read_only
         file = file_of(url)
         if file is not None and not new and not file.exists():
             raise MissingStoreError(

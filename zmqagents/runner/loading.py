@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import inspect
 import sys
 import traceback
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
 from importlib import import_module
 from typing import Any
 
@@ -12,7 +14,7 @@ from zmqagents._secrets import quoted
 from zmqagents._text import printable
 from zmqagents.errors import ConfigError, ZmqAgentsError
 
-_LAUNCHERS = ("__main__", "zmqagents.runner.", "importlib.", "asyncio.", "contextlib.")
+_LAUNCHERS = ("__main__", "zmqagents.runner.", "zmqagents.cli.", "importlib.", "asyncio.", "contextlib.")
 
 
 def parse_reference(reference: str) -> tuple[str, str]:
@@ -38,6 +40,17 @@ def load(reference: str) -> Callable[..., Any]:
     if not callable(function):
         raise ConfigError(f"module {module_name!r} has no function {name!r}")
     return function
+
+
+async def enter_setup(stack: AsyncExitStack, setup: Callable[..., Any], runtime: object, reference: str) -> None:
+    """Run the application's setup, and leave any clean-up to ``stack``. Raises ConfigError if it is synchronous."""
+    result = (asynccontextmanager(setup) if inspect.isasyncgenfunction(setup) else setup)(runtime)
+    if inspect.isawaitable(result):
+        await result
+    elif isinstance(result, AbstractAsyncContextManager):
+        await stack.enter_async_context(result)
+    else:
+        raise ConfigError(f"{reference} must be a coroutine function: async def setup(runtime)")
 
 
 def describe_error(error: BaseException) -> str:

@@ -7,7 +7,7 @@ import gc
 import inspect
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, suppress
 from typing import Any
 
 from zmqagents._logging import get_logger, log_to_stderr
@@ -17,6 +17,7 @@ from zmqagents._tasks import create_task
 from zmqagents.errors import ConfigError, StoreError
 from zmqagents.runner.control import HEARTBEAT_S, Inventory, Launch, Report
 from zmqagents.runner.footprint import FootprintRecorder
+from zmqagents.runner.loading import enter_setup
 from zmqagents.runner.tracebacks import fold_logged_tracebacks
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
@@ -42,13 +43,7 @@ async def serve(
     if not isinstance(runtime, ZmqAgentRuntime) or runtime.config.instance_id != launch.settings["instance_id"]:
         raise ConfigError(f"{launch.application.factory} must return create_distributed_runtime(**settings, ...)")
     async with AsyncExitStack() as stack:
-        result = (asynccontextmanager(setup) if inspect.isasyncgenfunction(setup) else setup)(runtime)
-        if inspect.isawaitable(result):
-            await result
-        elif isinstance(result, AbstractAsyncContextManager):
-            await stack.enter_async_context(result)
-        else:
-            raise ConfigError(f"{launch.application.setup} must be a coroutine function: async def setup(runtime)")
+        await enter_setup(stack, setup, runtime, launch.application.setup)
         # After the set-up, so that the application's own configuration wins.
         log_to_stderr(
             "%(asctime)s %(levelname)s [%(process)d] %(name)s: %(message)s", verbose=launch.application.verbose

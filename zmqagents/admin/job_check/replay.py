@@ -1,0 +1,407 @@
+"""A dry run of one job: the real attempt, replay and audit, with everything new held back.
+
+A task that asks for anything without a stored outcome is *parked*, so no step runs and no wait ends. The handler is
+cancelled, as at a suspension, once it has asked for all that the journal holds. An outcome is delivered only if a
+stored entry follows it, because the code after the last one may never have run.
+
+A step that the journal lacks was added or renamed, and only the code after it can show which. So, while stored steps
+lie ahead, it gets a *stand-in* result: None in a first run, and in a second the outcome of the step that it may have
+replaced. It was added if either run reaches every stored step.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable
+from traceback import walk_tb
+from typing import Any, Literal, NamedTuple, NoReturn, TypeAlias
+
+from typing_extensions import override
+
+from zmqagents._tasks import create_task
+from zmqagents.errors import JobError, SerializationError
+from zmqagents.runtime.context import RunningHandler
+from zmqagents.runtime.dispatch.delivery import Delivery, Status
+from zmqagents.runtime.durable.attempt.attempt import Attempt
+from zmqagents.runtime.durable.attempt.handler import AttemptHandler
+from zmqagents.runtime.durable.attempt.record import AttemptServices
+from zmqagents.runtime.durable.core.endings import Interruption
+from zmqagents.runtime.durable.core.entries import Entry, EntryKind, label_of
+from zmqagents.runtime.durable.core.message import DurableMessage
+from zmqagents.runtime.durable.core.warnings import FATAL, Doubt
+from zmqagents.runtime.durable.introspection import Site, _is_application
+from zmqagents.runtime.durable.replay.identities import Identities
+from zmqagents.runtime.durable.replay.journal import Journal
+from zmqagents.runtime.durable.replay.order import MAX_PAUSE_S, PAUSE_S
+from zmqagents.runtime.durable.replay.scopes import Scope
+from zmqagents.runtime.durable.replay.steps import StepRunner
+from zmqagents.runtime.durable.store.storage import MessageStore
+
+TICK_S = 0.05  # time is counted in ticks, so a handler that blocks the event loop costs the others only one
+MAX_ADDED_STEPS = 1_000  # a loop that polls with a new step would take stand-ins for ever
+_BREAKING = (Doubt.OTHER_ARGUMENTS, Doubt.OTHER_MESSAGE, *FATAL)
+
+Level: TypeAlias = Literal["error", "note", "unchecked"]
+
+
+class Finding(NamedTuple):
+    """One thing that the check has found in a job, or could not check."""
+
+    level: Level
+    kind: str
+    text: str
+    site: Site | None = None
+
+
+class _Request(NamedTuple):
+    """A step, wait or operation that the handler has asked for, and the line that did so."""
+
+    entry: Entry
+    site: Site | None
+
+
+def expected_of(entries: Iterable[Entry]) -> list[Entry]:
+    """Return the entries that a replay must ask for outside all steps, in the journal's order."""
+    expected: dict[object, Entry] = {}
+    for entry in entries:
+        has_outcome = entry.has_ended and entry.kind not in ("job", "cancel", "note")
+        is_operation = entry.is_operation and not (entry.is_set_aside or entry.released)
+        if len(entry.path) > 1:  # its enclosing step has no entry until it ends
+            outer = Entry("step", entry.path[:1], 0, index=entry.index, seen=entry.seen[:1])
+            expected.setdefault(("step", outer.path), outer)
+        elif _is_open_wait(entry) or has_outcome or is_operation or entry.calls:
+            expected[entry.kind, entry.path] = entry
+    return sorted(expected.values(), key=lambda entry: entry.index)
+
+
+class DryRun(AttemptHandler):
+    """The handler of an attempt that only replays. With ``lends_outcomes``, stand-ins are stored outcomes, not None."""
+
+    def __init__(
+        self,
+        services: AttemptServices,
+        storage: MessageStore,
+        job: DurableMessage,
+        entries: list[Entry],
+        *,
+        timeout_s: float,
+        lends_outcomes: bool,
+    ) -> None:
+        self._attempt = Attempt(services, storage, job, self._dispatch)
+        super().__init__(services, self._attempt.record)
+        self._attempt.handler = self
+        self._job, self._timeout_s, self._lends_outcomes = job, timeout_s, lends_outcomes
+        self._reruns = [one for one in entries if one.is_rerun and len(one.path) == 1]
+        self.horizon = max(map(_seen_by, entries))
+        """The index of the last outcome that a stored entry follows."""
+        self.missing = {(one.kind, one.path): one for one in expected_of(entries)}
+        """The expected entries that the handler has not asked for yet."""
+        self.passed: list[_Request] = []
+        """The new steps and operations that the handler was let past."""
+        self.findings: list[Finding] = []
+        self._lent: set[int] = set()
+        self._parked: list[Site | None] = []
+        """The line of each parked task."""
+        self._obstacle: _Request | None = None
+        """The first new step, wait or operation that the handler was not let past."""
+        self._progress = -1
+        """The index of the last outcome that precedes a stored entry which the handler has asked for."""
+        self._has_ended = asyncio.Event()
+        self._quiet_s = self._blocking_s = 0.0
+
+    # -- running and stopping ----------------------------------------------------------------------------------
+
+    async def run(self) -> None:
+        """Replay the job until it has caught up, is stuck or runs out of time, and fill ``findings``."""
+        task, elapsed_s = create_task(self._attempt.run(self._job)), 0.0
+        try:
+            while not (await asyncio.wait([task], timeout=TICK_S))[0]:
+                elapsed_s += TICK_S
+                self._quiet_s += TICK_S
+                if elapsed_s > self._timeout_s + PAUSE_S:  # the handler suppresses its cancellation
+                    return
+                if self._is_stuck():
+                    self.stop()
+                elif elapsed_s > self._timeout_s:
+                    self._time_out()
+            if not self.is_interrupted():
+                raise JobError(f"{self._job.label} could not be replayed") from task.exception()
+        finally:
+            self.interrupt(Interruption.STOP)
+            self._has_ended.set()
+
+    def charge_blocking(self, duration_s: float) -> None:
+        """Count time for which the handler has blocked the event loop. Raises CancelledError beyond the limit."""
+        self._blocking_s += duration_s
+        if self._blocking_s > self._timeout_s:
+            self._time_out()
+            raise asyncio.CancelledError
+
+    def _time_out(self) -> None:
+        self.stop(Finding("unchecked", "timeout", f"the replay takes over {self._timeout_s:g} s", self.site()))
+
+    def _is_stuck(self) -> bool:
+        """Return whether a task is parked, and no other can be expected to ask for the missing entries."""
+        if not self._parked or self.steps is None:
+            return False
+        ahead = self._ahead()
+        is_blocked_alone = (
+            self._obstacle is not None and self._job.was_suspended and self.steps.control.order.is_sequential
+        )
+        has_no_other_task = not ahead or ahead[0].is_sequential or is_blocked_alone
+        if has_no_other_task and not self._job.is_cleaning_up:  # whose cancellation may be on its way
+            return self._quiet_s > TICK_S
+        # Code outside steps takes its time again, as in ``Order``.
+        needed_s = ahead[0].elapsed_ms / 1_000 if ahead else 0
+        return self._quiet_s > 2 * PAUSE_S + (needed_s if self.timers() else min(needed_s, MAX_PAUSE_S))
+
+    async def _dispatch(self, running: RunningHandler, delivery: Delivery) -> NoReturn:
+        """Run the handler, judge how it has ended, and abort the attempt before it can commit."""
+        outcome = await self._services.dispatcher.dispatch(running, delivery)
+        error, reason = outcome.error, None
+        # An exception proves nothing after a stand-in, and a cancelled job ends with its cancellation.
+        if error is not None and not self.passed and outcome.status is not Status.INTERRUPTED:
+            subject = "the handler raises" if delivery.started else "the agent can't be activated:"
+            kind = "raises" if outcome.status is Status.RAISED else "unreadable"
+            reason = Finding("error", kind, f"{subject} {type(error).__name__}: {error}", _site_of(error))
+        self.stop(reason)
+        if running.is_exclusive and self.activation is not None:
+            self._services.states.discard(self.activation, "a dry run has ended")
+        raise asyncio.CancelledError
+
+    def stop(self, reason: Finding | None = None) -> None:
+        """Record the verdict and cancel the handler, once. ``reason`` says why the replay can't go on."""
+        if not self.is_interrupted():
+            # A possible rename must not pass as a mere timeout.
+            is_cut_short = reason is not None and not (self._obstacle and self._job.was_suspended)
+            self.findings += filter(None, [reason, self._verdict(is_cut_short=is_cut_short)])
+            self.interrupt(Interruption.STOP)
+
+    async def park(self) -> NoReturn:
+        """Hold the calling task until it is cancelled, at the latest when the run ends."""
+        self._parked.append(site := self.site())
+        self._quiet_s = 0
+        try:
+            if not self.missing:
+                self.stop()
+            elif self.steps is not None and self.steps.journal.entries.find("cancel", (("cancel", 0),)):
+                await self.steps.control.admit()  # lets the stored cancellation through, so that the clean-up replays
+            await self._has_ended.wait()
+        finally:
+            self._parked.remove(site)
+        raise asyncio.CancelledError
+
+    # -- what the handler asks for -----------------------------------------------------------------------------
+
+    async def reached(self, stored: Entry) -> None:
+        """Tick a stored entry off. Parks the caller if it is the last."""
+        self._quiet_s = 0
+        self._progress = max(self._progress, _seen_by(stored))
+        self.missing.pop((stored.kind, stored.path), None)
+        if not self.missing:
+            await self.park()
+
+    async def pass_new(self, entry: Entry) -> Entry:
+        """Return the entry whose outcome stands in for a new one's, itself for None. Parks the caller if none may."""
+        request, ahead = _Request(entry, self.site()), [one for one in self._ahead() if one.has_ended]
+        if entry.kind not in ("step", "note") or not self._may_pass(ahead):
+            self._obstacle = self._obstacle or request
+            await self.park()
+        self.passed.append(request)
+        steps = [one for one in ahead if one.kind == entry.kind == "step" and self._lends_outcomes]
+        lent = min(steps, key=lambda one: (one.arguments != entry.arguments, one.index in self._lent), default=entry)
+        self._lent.add(lent.index)
+        return lent
+
+    def _may_pass(self, ahead: list[Entry]) -> bool:
+        """Return whether the code after a new step has run before, even if the step replaces one of ``ahead``."""
+        # In a journal of release 0.3.0, it may be an old step that has failed.
+        if not ahead or not ahead[0].seen:
+            return False
+        # A real replay of a cancelled job also ends at a new step.
+        if self._job.is_cleaning_up or len(self.passed) > len(self.missing) + MAX_ADDED_STEPS:
+            return False
+        if self._job.was_suspended and any(map(_is_open_wait, self.missing.values())):
+            return True
+        # Beside other tasks, it may be an old step that was running, and so has no entry yet.
+        is_new = self._job.was_suspended or ahead[0].is_sequential
+        unexplained = sum(_seen_by(one.entry) >= self._progress for one in self.passed)
+        return is_new and unexplained < len(ahead) and ahead[unexplained].index <= self.horizon
+
+    def _ahead(self) -> list[Entry]:
+        """Return the missing entries that the handler has not got past."""
+        return [one for one in self.missing.values() if not one.outcome or one.index > self._progress]
+
+    # -- findings ----------------------------------------------------------------------------------------------
+
+    def _verdict(self, *, is_cut_short: bool) -> Finding | None:
+        """Return what the missing and the new entries mean; None if there is nothing to say."""
+        # Unless the job was suspended, a step without an entry may simply have been running.
+        is_obstacle_new = self._job.was_suspended or not all(map(self._follows_rerun, self.missing.values()))
+        new = [*self.passed, *([self._obstacle] if self._obstacle and is_obstacle_new else [])]
+        missing = [one for one in self.missing.values() if new or _matters_if_removed(one)]
+        if not missing:
+            return Finding("note", "added", f"{label_of(new[0].entry)} is new", new[0].site) if new else None
+        stored, is_ahead = label_of(missing[0]), missing[0] in self._ahead()
+        if is_cut_short and is_ahead:
+            return None
+        if not new:
+            site = self._parked[-1] if self._parked else None
+            if all(map(self._follows_rerun, missing)):
+                return Finding("unchecked", "rerun", f"{stored} followed a failure whose step runs again", site)
+            return Finding("error", "skipped", f"{stored} is stored, but the handler skips it", site)
+        return self._added_or_renamed(new, missing)
+
+    def _added_or_renamed(self, new: list[_Request], missing: list[Entry]) -> Finding:
+        """Return the finding for a replay that has both new and missing entries."""
+        stored = label_of(missing[0])
+        entry, site = next((one for one in new if _seen_by(one.entry) >= _seen_by(missing[0])), new[-1])
+        label = label_of(entry)
+        if not missing[0].seen:
+            text = f"{label} is new, or else release 0.3.0 has not stored it, as it stores no failure"
+            return Finding("unchecked", "undecided", text, site)
+        if missing[0] not in self._ahead():  # the handler has gone on to what followed it
+            return Finding("error", "skipped", f"{stored} is stored but skipped, and {label} would run instead", site)
+        if self._obstacle is None:  # the handler has ended after a stand-in
+            text = f"{label} is new, and its result decides whether the stored {stored} is reached"
+            return Finding("unchecked", "undecided", text, site)
+        # Every stored step was reached, so the new one can't be a renamed one.
+        lacks_only_waits = all(map(_is_open_wait, missing))
+        if lacks_only_waits and self._obstacle.entry.kind in ("step", "note") and not self._job.is_cleaning_up:
+            return Finding("note", "added", f"{label} is new; the replay ends there, before {stored}", site)
+        text = f"{stored} is stored, but the replay ends at the new {label}, which replaces or precedes it"
+        return Finding("error", "skipped", text, site)
+
+    def _follows_rerun(self, entry: Entry) -> bool:
+        """Return whether the entry followed a failure that was released, so that unchanged code may not reach it."""
+        return any(
+            (one.index if one.replaces is None else one.replaces) <= _seen_by(entry)
+            and entry.index < (one.released or one.index)
+            for one in self._reruns
+        )
+
+    @override
+    def warn(self, doubt: Doubt, name: str, site: Site | None = None) -> None:
+        """Turn a warning of the audit into a finding. As in a job, each line gets one of each kind."""
+        site, kind, text = site or self.site(), doubt.name.lower(), doubt.about(name, "").text
+        if self.is_interrupted() or any((one.kind, one.site) == (kind, site) for one in self.findings):
+            return
+        if any(one.text.startswith(text) for one in self._job.warnings):  # its line may have moved
+            self.findings.append(Finding("note", kind, f"the job already has this warning: {text}", site))
+        else:
+            if self.passed:
+                text += f". The cause may be the stand-in result of the new {label_of(self.passed[-1].entry)}"
+            self.findings.append(Finding("error" if doubt in _BREAKING else "note", kind, text, site))
+
+    @override
+    def _create_steps(self, journal: Journal | None = None) -> StepRunner | None:
+        if journal is None or self.parts is None:  # only a closed attempt has no journal, and it runs no step
+            return super()._create_steps()
+        self._record.journal = journal
+        self.steps = self.running.parts = _DrySteps(self, journal, self._services.codec, self.parts, self.running.task)
+        control = self.steps.control
+        control.identities = _DryIdentities(journal, self)
+        self.steps.root.inside = control.order, control.identities
+        return self.steps
+
+
+class _DrySteps(StepRunner):
+    """Lets a step or a wait continue only with a stored outcome or a stand-in."""
+
+    attempt: DryRun
+
+    @override
+    async def begin(
+        self, scope: Scope, kind: EntryKind, name: str, function: Callable[[], Any] | None = None
+    ) -> tuple[Entry, Entry]:
+        entry, stored = await super().begin(scope, kind, name, function)
+        run = self.attempt
+        if kind == "step" and not (stored and stored.has_ended) and self.journal.entries.names_in(entry.path):
+            text = f"{label_of(entry)} is unfinished, and the steps inside it can't be replayed without running it"
+            run.findings.append(Finding("unchecked", "inner_steps", text, run.site()))
+            stored = stored or entry
+        if stored is None:
+            lent = await run.pass_new(entry)
+            return entry, _NONE if lent is entry else lent
+        try:
+            self._load_values(stored)
+        except SerializationError as error:  # reported here, since the handler might catch it
+            run.stop(Finding("error", "unreadable", f"a value no longer loads: {error}", run.site()))
+            await run.park()
+        await run.reached(stored)
+        if not stored.has_ended:
+            await run.park()
+        return entry, stored
+
+    def _load_values(self, stored: Entry) -> None:
+        """Decode the entry's outcome, or all signals of its name, which the handler may not get to see."""
+        name, count = stored.path[-1]
+        if stored.has_output:
+            result, error, _ = self.outcomes.decode(stored, self.journal.body_of(stored))
+            if stored.kind == "result" and error is None:
+                self.codec.decode(result, response=True)
+        elif stored.kind == "signal" and not count and self.journal.mailbox is not None:
+            for signal in (one for one in self.journal.mailbox.signals if one.name == name):
+                self.codec.decode(signal.value, response=True)
+
+    @override
+    async def has_replayed(self, scope: Scope, stored: Entry) -> bool:
+        # A job that was suspended has acted on all of its outcomes.
+        is_last = stored.index > self.attempt.horizon and not self.journal.job.was_suspended
+        if not await super().has_replayed(scope, stored) or is_last:
+            await self.attempt.park()
+        return True
+
+    @override
+    def outcome_of(self, scope: Scope, stored: Entry) -> Any:
+        return None if stored is _NONE else super().outcome_of(scope, stored)
+
+    @override
+    async def _admit(self, scope: Scope, entry: Entry, task: asyncio.Task[Any] | None) -> None:
+        """Refuse to run a step's function, should a change of ``StepRunner`` ever lead here."""
+        await self.attempt.park()
+
+
+class _DryIdentities(Identities):
+    """Reports the submits and signals without ids, which don't pass through ``StepRunner.begin``."""
+
+    def __init__(self, journal: Journal, run: DryRun) -> None:
+        super().__init__(journal, (), run.running.task, run.warn)
+        self._run = run
+
+    @override
+    async def claim_operation(self, entry: Entry, name: str) -> Entry | None:
+        stored = await super().claim_operation(entry, name)
+        if stored is not None:
+            if stored.arguments != entry.arguments:  # the replay may be stopped before it compares them
+                self._run.warn(Doubt.OTHER_MESSAGE, name)
+            await self._run.reached(stored)
+        elif self._journal.job.has_operations:  # else an earlier release has not recorded it
+            await self._run.pass_new(entry)
+        return stored
+
+
+_NONE = Entry("step", (("", 0),), 0, outcome="done", index=-1)
+"""Stands in for a step that returns None."""
+
+
+def _seen_by(entry: Entry) -> int:
+    """Return the index of the last outcome that the handler had when the entry began. Release 0.3.0 stores none."""
+    return entry.seen[0] if entry.seen else entry.index - 1
+
+
+def _is_open_wait(entry: Entry) -> bool:
+    return entry.kind in ("signal", "sleep", "result") and not entry.outcome
+
+
+def _matters_if_removed(entry: Entry) -> bool:
+    """Return False for a finished wait or a failed step, which a deploy may delete without a warning."""
+    return not entry.has_ended or (entry.kind in ("step", "note") and entry.outcome == "done")
+
+
+def _site_of(error: BaseException) -> Site | None:
+    """Return the application's innermost line in the exception's traceback."""
+    lines = [
+        Site(frame.f_code.co_filename, line) for frame, line in walk_tb(error.__traceback__) if _is_application(frame)
+    ]
+    return lines[-1] if lines else None
