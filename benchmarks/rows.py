@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from . import backlog_measures, chat_measures, job_measures, measures, step_measures, stores
+from . import backlog_measures, chat_measures, check_measures, job_measures, measures, step_measures, stores
 from .contenders import DISTANCE_S, MODEL_LIMIT, STEPS, STORES
 from .measures import AT_ONCE, ECHO_IN_FLIGHT, IN_FLIGHT, STEP_JOBS_IN_FLIGHT, TEXT_SIZE, TURNS_AT_ONCE
 from .release_rows import RELEASE_ROWS
@@ -512,6 +512,15 @@ _ALL = (
         ("zmqagents-waits",),
         how_alone=step_measures.waiting_cpu,
         goals=(Goal("zmqagents-waits", "", must=1.5, aim=1),),
+        most_rounds=1,
+    ),
+    Row(
+        "jobs-check",
+        "`jobs check` of {tenth} waiting jobs: CPU time",
+        "s",
+        LESS,
+        ("zmqagents-waits",),
+        how_alone=check_measures.check_waiting_jobs,
         most_rounds=1,
     ),
     Row(
