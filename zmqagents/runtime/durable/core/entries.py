@@ -83,6 +83,8 @@ class Entry(Struct, omit_defaults=True, gc=False):
     """The file and the line that have asked for it; only with ``always_replay``."""
     token: str = ""
     """The id that an operation has given to its job or signal."""
+    is_patched: bool = False
+    """The result of ``patched``, in the note that stores it."""
     is_in_except: bool = False
     """Whether an operation was made while an exception was handled, as in ``except`` or ``finally``."""
     is_set_aside: bool = False

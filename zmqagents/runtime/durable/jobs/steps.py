@@ -29,6 +29,7 @@ from zmqagents.runtime.durable.core.message import NEVER_MS
 from zmqagents.runtime.durable.core.warnings import Doubt
 from zmqagents.runtime.durable.jobs.client import Retry, policy_of
 from zmqagents.runtime.durable.replay.outcomes import NO_POLICY, StepPolicy, StoredJournal
+from zmqagents.runtime.durable.replay.patches import decide_patch
 from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.replay.waits import WaitRunner
 from zmqagents.runtime.durable.store.approvals import ApprovalAsked, Content, JobRun, check_group, to_json
@@ -206,6 +207,24 @@ async def sleep_until(name: str, when: datetime) -> None:
         return min(max(math.ceil((when - _EPOCH) / timedelta(milliseconds=1)), now_ms), NEVER_MS)
 
     await WaitRunner(_steps_for("sleep_until", name, deadline_of)).wait("sleep", name, deadline_of)
+
+
+@must_be_awaited
+async def patched(name: str) -> bool:
+    """Return False in a job that had passed this line before the call was deployed, and True in any other.
+
+    The result is decided once for each job and name, and stored. Outside a job it is True. Delete the call and the old
+    branch once no job needs that branch.
+
+    Args:
+        name: Identifies the change. Call this before the first step or wait that the change adds.
+
+    Raises:
+        RuntimeError: It was called inside a step.
+    """
+    check_name(name)
+    steps = current_steps()
+    return steps is None or decide_patch(steps, name)
 
 
 def deadline_after(argument: str, timeout_s: float | None) -> Callable[[int], int]:

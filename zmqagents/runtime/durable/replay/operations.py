@@ -162,6 +162,7 @@ class JobOperations:
         """The child's entry is written first, so that no crash hides it from ``cancel(children=True)``."""
         control, journal = self._control, self._journal
         scope = self._steps.current_scope()
+        self._steps.reached_children.add(key)
         entry = journal.entries.find("job", ((key, 0),))
         child = Entry("job", ((key, 0),), journal.now_ms(), seen=scope.seen[:1] or (control.order.seen,))
         scope.note_beginning(child, self._steps.inside(scope)[0].seen)

@@ -99,6 +99,8 @@ class StepRunner:
         self.notes = AdapterNotes(journal, self.outcomes, self.control)
         self.audit = ReplayAudit(attempt, journal, self.control)
         self.has_begun_step = False
+        self.reached_children: set[str] = set()
+        """The keys of the child jobs whose submission this attempt has reached."""
         self._has_finished_step = False
         self._undelivered: dict[Path, bytes] = {}
         self.running: dict[Scope, Entry] = {}
@@ -159,14 +161,14 @@ class StepRunner:
                 error = await self.end(scope, entry, result, error, parts, may_refuse=policy.is_of_adapter)
                 break
             retrying = await self._count_try(entry, error, pause_ms, retrying)
-        if self.attempt.replays_always and self._is_outermost(scope) and entry.is_ordered and not inner.is_discarded:
+        if self.attempt.replays_always and self.is_outermost(scope) and entry.is_ordered and not inner.is_discarded:
             control.check_running()
             await control.force_replay()
         if error is not None:
             raise error
         return result
 
-    def _is_outermost(self, scope: Scope) -> bool:
+    def is_outermost(self, scope: Scope) -> bool:
         """Whether it is outside all steps, and no node of a graph is waiting for its steps."""
         return scope is self.root and not step_prefix.get()()
 
@@ -183,7 +185,7 @@ class StepRunner:
             await self.flush()
         if scope is self.root:
             self.control.check_may_begin(task)
-        await self.control.admit(is_between_steps=self._has_finished_step and self._is_outermost(scope))
+        await self.control.admit(is_between_steps=self._has_finished_step and self.is_outermost(scope))
         self.check_capacity(entry)
         self.control.begin_effect()
 
@@ -409,7 +411,7 @@ class StepRunner:
     @property
     def is_repeating(self) -> bool:
         """Whether the calling code is outside all steps, and an earlier attempt has got further."""
-        return self.journal.loaded_count > 0 and self._is_outermost(self.current_scope()) and self.audit.is_behind
+        return self.journal.loaded_count > 0 and self.is_outermost(self.current_scope()) and self.audit.is_behind
 
     def asked(self, scope: Scope) -> AbstractContextManager[None]:
         """Surrounds a step or a wait. Raises CancelledError unless it may begin."""
