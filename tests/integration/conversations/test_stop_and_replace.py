@@ -3,6 +3,7 @@
 import asyncio
 
 import pytest
+from autogen_core import AgentId
 
 from tests.integration.clusters import endpoint_of, eventually, within
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
@@ -114,6 +115,22 @@ async def test_stopping_a_later_turn_leaves_the_earlier_one_its_steps(ann, clerk
     assert await first.cancel(keep=True)
     assert await remembered(ann) == "refund fail, <refund>, refund hang"
     assert clerk.calls == ["refund", "fail"]
+
+
+async def test_failed_turn_that_has_submitted_a_job_can_be_kept(hosted, there, clerk):
+    async def respond(turn):
+        if "fail" in turn.input.text:
+            await turn.step("delegate", delegate)
+        return await clerk.respond(turn)
+
+    async def delegate():
+        await there.submit("work", AgentId("plain", "other"))
+
+    ann = await hosted(respond, adapter=KeepingAdapter)
+    turn = await failed_once(await ann.submit("refund fail", retry=LATER))
+
+    assert await turn.cancel(keep=True)
+    assert await remembered(ann) == "refund fail, <refund>"
 
 
 async def test_failed_turn_can_be_kept_and_a_finished_one_needs_no_keeping(ann):

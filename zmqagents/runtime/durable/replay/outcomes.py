@@ -128,7 +128,10 @@ class StoredJournal:
         self._codec = codec
         self.steps = [entry for entry, _ in entries if entry.kind == "step" and entry.has_ended]
         """Those whose outcomes stand."""
-        self.notes = [codec.decode_note(body) for entry, body in entries if entry.kind == "note"]
+        self.notes = [
+            codec.decode_note(body) for entry, body in entries if entry.kind == "note" and not entry.path[-1][0]
+        ]
+        """The adapter's notes. Operations and patches are stored as notes too, but have names and no JSON."""
 
     def replay(self, step: Entry) -> Any:
         """Return the step's result, or raise its exception."""
