@@ -8,6 +8,7 @@ from collections import Counter
 from pathlib import Path
 
 from zmqagents.conversations.history.phases import LIFE_CYCLE
+from zmqagents.runtime.durable.core import handler_life
 from zmqagents.runtime.durable.core.life_cycle import TABLE
 from zmqagents.runtime.durable.core.message import JobPhase
 
@@ -45,6 +46,13 @@ def test_diagram_of_a_job_has_the_edges_of_its_table():
     }
     assert box_of.keys() == set(JobPhase)
     assert edges_in(diagram) == {edge for edge in edges if edge[0] != edge[2]}
+
+
+def test_diagram_of_a_handler_has_the_edges_of_its_table():
+    rows = handler_life.TABLE.items()
+    edges = {(before.name, event.name, after.name) for before, row in rows for event, after in row.items()}
+    assert edges_in(diagram_under("A handler's life")) == edges
+    assert {after for _, _, after in edges} == set(handler_life.HandlerPhase.__members__)
 
 
 def test_diagram_of_a_conversation_has_the_edges_of_its_table():

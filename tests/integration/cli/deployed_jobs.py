@@ -13,7 +13,7 @@ from contextlib import suppress
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubscription, message_handler
 from pydantic import BaseModel
 
-from zmqagents import Retry, ZmqAgentRuntime, concurrency, durable_sleep, step, wait_for_job, wait_for_signal
+from zmqagents import Retry, ZmqAgentRuntime, concurrency, durable_sleep, patched, step, wait_for_job, wait_for_signal
 
 IS_NEW = bool(os.environ.get("DEPLOYED"))
 V2 = "-v2" if IS_NEW else ""
@@ -64,6 +64,12 @@ async def steps(*names):
 @workflow()
 async def gathered(agent):
     await asyncio.gather(steps("a", "b"), *(step("item", work, number) for number in range(3)))
+
+
+@workflow()
+async def guarded_rename(agent):
+    await steps("a")
+    await steps("pay" if IS_NEW and await patched("billing") else "charge")
 
 
 @workflow()
