@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from zmqagents._text import abridged
 from zmqagents.admin.job_check.isolation import IsolatedRuntime
-from zmqagents.admin.job_check.replay import DryRun, Finding, Level, expected_of
+from zmqagents.admin.job_check.replay import DryRun, JobFinding, Level, expected_of
 from zmqagents.conversations.hosting.agent import ConversationAgent
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.ids import agent_type_of
@@ -84,7 +84,7 @@ class JobChecker:
         try:
             findings = await self._findings_of(record)
         except DecodeError as error:
-            findings = [Finding("unchecked", "damaged", f"the job is damaged, or from a newer release: {error}")]
+            findings = [JobFinding("unchecked", "damaged", f"the job is damaged, or from a newer release: {error}")]
         agent, _, job_id = split_key(key)
         for level, kind, text, site in {(one.level, one.kind, one.site): one for one in reversed(findings)}.values():
             file, line = site or (None, None)
@@ -93,7 +93,7 @@ class JobChecker:
         levels = {one.level for one in findings}
         self.counts["broken" if "error" in levels else "unchecked" if "unchecked" in levels else "passed"] += 1
 
-    async def _findings_of(self, record: StoredRecord) -> list[Finding]:
+    async def _findings_of(self, record: StoredRecord) -> list[JobFinding]:
         """Replay a job, twice if a new step leaves stored ones unreached. Raises DecodeError."""
         if (job := message_of(record)) is None:
             raise DecodeError("its header can't be read")
@@ -102,23 +102,23 @@ class JobChecker:
         journal = await self._read_journal(job)
         first = await self._replay(job, journal, lends_outcomes=False)
         if first is None:
-            return [Finding("unchecked", "empty", "the job has stored no step or wait to compare")]
+            return [JobFinding("unchecked", "empty", "the job has stored no step or wait to compare")]
         second = await self._replay(job, journal, lends_outcomes=True) if first.passed and first.missing else None
         return min(second or first, first, key=lambda run: len(run.missing)).findings
 
-    def _obstacle_to(self, job: DurableMessage) -> Finding | None:
+    def _obstacle_to(self, job: DurableMessage) -> JobFinding | None:
         """Return why the job's handler can't be started, if anything prevents that."""
         agent_type = agent_type_of(job.agent)
         if not self._runtime.hosts(agent_type):
-            return Finding("unchecked", "not_hosted", f"the setup registers no agent type {agent_type!r}")
+            return JobFinding("unchecked", "not_hosted", f"the setup registers no agent type {agent_type!r}")
         if issubclass(self._services.class_of(job.agent) or object, ConversationAgent):
-            return Finding("unchecked", "turn", "the job is a turn of a hosted agent")
+            return JobFinding("unchecked", "turn", "the job is a turn of a hosted agent")
         if self._services.announcements.is_unhandled(job.agent, job.type_name):
-            return Finding("error", "no_handler", f"{agent_type!r} has no handler for {job.type_name!r}")
+            return JobFinding("error", "no_handler", f"{agent_type!r} has no handler for {job.type_name!r}")
         try:
             self._services.codec.decode(decode_body(job.body or b"").message)
         except SerializationError as error:
-            return Finding("error", "unreadable", f"the job's message doesn't load: {error}")
+            return JobFinding("error", "unreadable", f"the job's message doesn't load: {error}")
         return None
 
     async def _read_journal(self, job: DurableMessage) -> list[StoredRecord]:

@@ -11,7 +11,7 @@ from opentelemetry.trace import NoOpTracerProvider
 from typing_extensions import override
 
 from zmqagents._platform import environment
-from zmqagents.admin.job_check.replay import DryRun, Finding
+from zmqagents.admin.job_check.replay import DryRun, JobFinding
 from zmqagents.config import VARIABLES, Concurrency, RuntimeConfig
 from zmqagents.errors import UnsupportedError
 from zmqagents.protocol.wire.frames import Operation
@@ -77,7 +77,7 @@ def _refuse(request: str) -> NoReturn:
     run = current_attempt.get()
     if not isinstance(run, DryRun):
         raise UnsupportedError(f"`jobs check` sends nothing, so it refuses {request}: check a setup without it")
-    run.stop(Finding("unchecked", "call", f"the replay ends at {request} outside a step", run.site()))
+    run.stop(JobFinding("unchecked", "call", f"the replay ends at {request} outside a step", run.site()))
     raise asyncio.CancelledError
 
 

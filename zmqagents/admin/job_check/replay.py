@@ -44,7 +44,7 @@ _BREAKING = (Doubt.OTHER_ARGUMENTS, Doubt.OTHER_MESSAGE, *FATAL)
 Level: TypeAlias = Literal["error", "note", "unchecked"]
 
 
-class Finding(NamedTuple):
+class JobFinding(NamedTuple):
     """One thing that the check has found in a job, or could not check."""
 
     level: Level
@@ -98,7 +98,7 @@ class DryRun(AttemptHandler):
         """The expected entries that the handler has not asked for yet."""
         self.passed: list[_Request] = []
         """The new steps and operations that the handler was let past."""
-        self.findings: list[Finding] = []
+        self.findings: list[JobFinding] = []
         self._lent: set[int] = set()
         self._parked: list[Site | None] = []
         """The line of each parked task."""
@@ -138,7 +138,7 @@ class DryRun(AttemptHandler):
             raise asyncio.CancelledError
 
     def _time_out(self) -> None:
-        self.stop(Finding("unchecked", "timeout", f"the replay takes over {self._timeout_s:g} s", self.site()))
+        self.stop(JobFinding("unchecked", "timeout", f"the replay takes over {self._timeout_s:g} s", self.site()))
 
     def _is_stuck(self) -> bool:
         """Return whether a task is parked, and no other can be expected to ask for the missing entries."""
@@ -163,13 +163,13 @@ class DryRun(AttemptHandler):
         if error is not None and not self.passed and outcome.status is not Status.INTERRUPTED:
             subject = "the handler raises" if delivery.started else "the agent can't be activated:"
             kind = "raises" if outcome.status is Status.RAISED else "unreadable"
-            reason = Finding("error", kind, f"{subject} {type(error).__name__}: {error}", _site_of(error))
+            reason = JobFinding("error", kind, f"{subject} {type(error).__name__}: {error}", _site_of(error))
         self.stop(reason)
         if running.is_exclusive and self.activation is not None:
             self._services.states.discard(self.activation, "a dry run has ended")
         raise asyncio.CancelledError
 
-    def stop(self, reason: Finding | None = None) -> None:
+    def stop(self, reason: JobFinding | None = None) -> None:
         """Record the verdict and cancel the handler, once. ``reason`` says why the replay can't go on."""
         if not self.is_interrupted():
             # A possible rename must not pass as a mere timeout.
@@ -234,43 +234,45 @@ class DryRun(AttemptHandler):
 
     # -- findings ----------------------------------------------------------------------------------------------
 
-    def _verdict(self, *, is_cut_short: bool) -> Finding | None:
+    def _verdict(self, *, is_cut_short: bool) -> JobFinding | None:
         """Return what the missing and the new entries mean; None if there is nothing to say."""
         # Unless the job was suspended, a step without an entry may simply have been running.
         is_obstacle_new = self._job.was_suspended or not all(map(self._follows_rerun, self.missing.values()))
         new = [*self.passed, *([self._obstacle] if self._obstacle and is_obstacle_new else [])]
         missing = [one for one in self.missing.values() if new or _matters_if_removed(one)]
         if not missing:
-            return Finding("note", "added", f"{label_of(new[0].entry)} is new", new[0].site) if new else None
+            return JobFinding("note", "added", f"{label_of(new[0].entry)} is new", new[0].site) if new else None
         stored, is_ahead = label_of(missing[0]), missing[0] in self._ahead()
         if is_cut_short and is_ahead:
             return None
         if not new:
             site = self._parked[-1] if self._parked else None
             if all(map(self._follows_rerun, missing)):
-                return Finding("unchecked", "rerun", f"{stored} followed a failure whose step runs again", site)
-            return Finding("error", "skipped", f"{stored} is stored, but the handler skips it", site)
+                return JobFinding("unchecked", "rerun", f"{stored} followed a failure whose step runs again", site)
+            return JobFinding("error", "skipped", f"{stored} is stored, but the handler skips it", site)
         return self._added_or_renamed(new, missing)
 
-    def _added_or_renamed(self, new: list[_Request], missing: list[Entry]) -> Finding:
+    def _added_or_renamed(self, new: list[_Request], missing: list[Entry]) -> JobFinding:
         """Return the finding for a replay that has both new and missing entries."""
         stored = label_of(missing[0])
         entry, site = next((one for one in new if _seen_by(one.entry) >= _seen_by(missing[0])), new[-1])
         label = label_of(entry)
         if not missing[0].seen:
             text = f"{label} is new, or else release 0.3.0 has not stored it, as it stores no failure"
-            return Finding("unchecked", "undecided", text, site)
+            return JobFinding("unchecked", "undecided", text, site)
         if missing[0] not in self._ahead():  # the handler has gone on to what followed it
-            return Finding("error", "skipped", f"{stored} is stored but skipped, and {label} would run instead", site)
+            return JobFinding(
+                "error", "skipped", f"{stored} is stored but skipped, and {label} would run instead", site
+            )
         if self._obstacle is None:  # the handler has ended after a stand-in
             text = f"{label} is new, and its result decides whether the stored {stored} is reached"
-            return Finding("unchecked", "undecided", text, site)
+            return JobFinding("unchecked", "undecided", text, site)
         # Every stored step was reached, so the new one can't be a renamed one.
         lacks_only_waits = all(map(_is_open_wait, missing))
         if lacks_only_waits and self._obstacle.entry.kind in ("step", "note") and not self._job.is_cleaning_up:
-            return Finding("note", "added", f"{label} is new; the replay ends there, before {stored}", site)
+            return JobFinding("note", "added", f"{label} is new; the replay ends there, before {stored}", site)
         text = f"{stored} is stored, but the replay ends at the new {label}, which replaces or precedes it"
-        return Finding("error", "skipped", text, site)
+        return JobFinding("error", "skipped", text, site)
 
     def _follows_rerun(self, entry: Entry) -> bool:
         """Return whether the entry followed a failure that was released, so that unchanged code may not reach it."""
@@ -287,11 +289,11 @@ class DryRun(AttemptHandler):
         if self.is_interrupted() or any((one.kind, one.site) == (kind, site) for one in self.findings):
             return
         if any(one.text.startswith(text) for one in self._job.warnings):  # its line may have moved
-            self.findings.append(Finding("note", kind, f"the job already has this warning: {text}", site))
+            self.findings.append(JobFinding("note", kind, f"the job already has this warning: {text}", site))
         else:
             if self.passed:
                 text += f". The cause may be the stand-in result of the new {label_of(self.passed[-1].entry)}"
-            self.findings.append(Finding("error" if doubt in _BREAKING else "note", kind, text, site))
+            self.findings.append(JobFinding("error" if doubt in _BREAKING else "note", kind, text, site))
 
     @override
     def _create_steps(self, journal: Journal | None = None) -> StepRunner | None:
@@ -318,7 +320,7 @@ class _DrySteps(StepRunner):
         run = self.attempt
         if kind == "step" and not (stored and stored.has_ended) and self.journal.entries.names_in(entry.path):
             text = f"{label_of(entry)} is unfinished, and the steps inside it can't be replayed without running it"
-            run.findings.append(Finding("unchecked", "inner_steps", text, run.site()))
+            run.findings.append(JobFinding("unchecked", "inner_steps", text, run.site()))
             stored = stored or entry
         if stored is None:
             lent = await run.pass_new(entry)
@@ -326,7 +328,7 @@ class _DrySteps(StepRunner):
         try:
             self._load_values(stored)
         except SerializationError as error:  # reported here, since the handler might catch it
-            run.stop(Finding("error", "unreadable", f"a value no longer loads: {error}", run.site()))
+            run.stop(JobFinding("error", "unreadable", f"a value no longer loads: {error}", run.site()))
             await run.park()
         await run.reached(stored)
         if not stored.has_ended:
