@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from enum import Enum
 from functools import partial
@@ -155,6 +156,8 @@ class Faults:
         self._hindrances = 0
         self.over_at_s = 0.0
         """When the last of them ends, if no more start."""
+        self.deceptive_from_s = 0.0 if self._kinds & (TOPOLOGIES | {Fault.QUIET}) else math.inf
+        """When the first fault began that can make a live process look dead."""
         self._sudden = [kind for kind in Fault if kind in self._kinds and kind in _DO]
         self._set_stage()
 
@@ -182,6 +185,8 @@ class Faults:
             kind = self._random.choice(self._sudden)
             if _DO[kind](self, kind):
                 self._count(kind)
+                if kind not in LIVES | STORE | {Fault.FORWARDER}:
+                    self.deceptive_from_s = min(self.deceptive_from_s, self._network.now_s)
 
     def end(self) -> None:
         """Stop injecting faults, repair everything, and start a process at every port."""

@@ -204,6 +204,11 @@ class World:
         return faults <= GENTLE or faults <= MOVES
 
     @property
+    def deceptive_from_s(self) -> float:
+        """When the first fault began that can make a live process look dead."""
+        return self._faults.deceptive_from_s
+
+    @property
     def kills_only(self) -> bool:
         """Whether no live process may be declared dead."""
         return self.scenario.faults - STORE - {Fault.FORWARDER, Fault.CASCADES} <= LIVES

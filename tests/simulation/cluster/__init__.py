@@ -10,7 +10,9 @@ without. Both runs must satisfy the oracle, finish all their work, and show the 
 ``plan``         What a seed stands for, and the simpler plans that shrinking tries.
 ``fleet``        Workers under a supervisor, and clients.
 ``faults``       Injects a plan's faults, mostly between a chosen write and its response.
+``incidents``    What the faults did, to whom and when, and which waivers follow.
 ``failovers``    What the oracle expects after a lagging replica has taken over.
+``days``         Skips idle days, and checks the retention of every record.
 ``agents``       The application, in two releases. ``stories/`` has its users. Both use only the public API.
 ``office``       More of it: the examples of docs/steps.md, and the textbook workflows.
 ``oracle``       The rules, and the sentences of the manual that waive them.

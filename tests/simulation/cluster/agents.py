@@ -6,19 +6,36 @@ Its second release has a new message class, a new state version, and a workflow 
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, TypeSubscription, event, rpc
 
+from tests.simulation.cluster.days import DAY_S
+from tests.simulation.cluster.incidents import StepRun
 from tests.simulation.cluster.oracle import PlannedError, Waiver
-from zmqagents import Retry, concurrency, durable_sleep, idempotent, persistent, step, wait_for_job, wait_for_signal
+from zmqagents import (
+    Retry,
+    User,
+    concurrency,
+    current_user,
+    durable_sleep,
+    idempotent,
+    persistent,
+    send_part,
+    step,
+    wait_for_job,
+    wait_for_signal,
+)
 from zmqagents.conversations import Adapter, TurnResponse, TurnResult, ask, host
 
 TYPES = ("ledger", "tally", "billing", "archive", "shop")
 FOREVER_S = 1e6
 FANOUT = 4
+ANN = User("ann", {"customers"})
+ROUNDING_S = 0.01  # of a stored deadline
+WAKE_UP_S = 1.5  # from a deadline to the end of the replay, if nothing is in the way
 
 
 class FlakyError(PlannedError):
@@ -35,6 +52,8 @@ class Item:
     work_s: float = 0.0
     flaky: bool = False
     moves: list[str] = field(default_factory=list)
+    is_anns: bool = False
+    """Whether its handler must see Ann as the current user, rather than nobody."""
 
 
 class Deposit(Item):
@@ -43,6 +62,14 @@ class Deposit(Item):
 
 class Refund(Item):
     """Only the second release handles it."""
+
+
+class Unserializable:
+    """No state can hold it."""
+
+
+def check_user(oracle, expected, label):
+    oracle.check(current_user() == expected, "wrong user", f"{label}: {current_user()} instead of {expected}")
 
 
 # -- lists of ids --------------------------------------------------------------------------------------------------
@@ -65,6 +92,11 @@ class Book(RoutedAgent):
     async def work(self, item):
         runs = self.begin(item)
         await asyncio.sleep(item.work_s)
+        check_user(self.oracle, ANN if item.is_anns else None, item.id)
+        if "fail" in item.moves:
+            raise BrokenError
+        if "spoil" in item.moves and item.id not in self.oracle.resumable:
+            self.ids.append(Unserializable())
         if item.flaky and runs == 1:
             raise FlakyError
 
@@ -145,42 +177,68 @@ class Archive(Book):
 class Replay:
     """One attempt at a job. It checks that a step or wait which has returned is replayed, with the same value."""
 
-    def __init__(self, world, job_id, work_s, *, is_job=True):
+    def __init__(self, world, job_id, work_s, *, is_job=True, user=None):
         self.id = job_id
         self.work_s = work_s
         self._world = world
         self._is_job = is_job
+        self._user = user
+        self._began_s = world.kernel.now_s
         self._returned = world.returned[job_id]
         self._returned_before = set(self._returned)
 
-    async def work(self, name, failures=0, factor=1.0):
-        """The function of a step. Each run has another result."""
+    async def work(self, name, failures=0, factor=1.0, times=1):
+        """The function of a step, which may finish ``times`` times. Each run has another result."""
         world, label = self._world, f"{self.id} {name}"
-        waiver = Waiver.RESUMED if name in self._returned_before and world.oracle.has_moved(self.id) else None
-        world.oracle.check(name not in self._returned_before, "step runs after it has returned", label, unless=waiver)
+        if name in self._returned_before:
+            may_have_moved = world.incidents.why_job_moves(world.kernel.current, self._began_s, world.kernel.now_s)
+            waiver = Waiver.RESUMED if may_have_moved and world.oracle.has_moved(self.id) else None
+            world.oracle.check(False, "step runs after it has returned", label, unless=waiver)
         runs = world.oracle.ran(label)
         await asyncio.sleep(self.work_s * factor)
+        check_user(world.oracle, self._user, label)
         if runs <= failures:
             raise FlakyError
         world.kernel.note(f"finishes {label}")
-        processes = world.finished[label]
-        processes.append(world.kernel.current)
-        if self._is_job:
-            world.oracle.at_end(partial(self._check_once, label, processes))
+        finished = world.finished[label]
+        finished.append(StepRun(world.kernel.current, self._began_s, world.kernel.now_s))
+        if self._is_job and len(finished) == 1:
+            world.oracle.at_end(partial(self._check_count, label, finished, times))
+        for callback in world.on_step_end:
+            world.kernel.after(0, callback, world.kernel.current)
         return runs
 
-    def _check_once(self, label, processes):
-        """Each run but one needs an excuse. A frozen process may finish its run last."""
-        oracle = self._world.oracle
-        excuses = [oracle.excuses[process] for process in processes if process in oracle.excuses]
-        waiver = excuses[0] if excuses and len(excuses) >= len(processes) - 1 else None
-        oracle.check(len(processes) == 1, "finished step runs again", label, unless=waiver)
+    def _check_count(self, label, finished, times):
+        """Each further run needs an excuse. A frozen process may finish its run last."""
+        excuses = list(filter(None, map(self._world.incidents.why_step_repeats, finished)))
+        waiver = excuses[0] if excuses and len(excuses) >= len(finished) - times else None
+        self._world.oracle.check(len(finished) <= times, "finished step runs again", label, unless=waiver)
 
     async def value(self, name, awaitable):
         value = await awaitable
-        is_same = self._returned.setdefault(name, value) == value
-        self._world.oracle.check(is_same, "replay changes a value", f"{self.id} {name}")
+        first = self._returned.setdefault(name, value)
+        self._world.oracle.check(first == value, "replay changes a value", f"{self.id} {name}: {first}, then {value}")
         return value
+
+    def reach(self, name):
+        """Return when any attempt first reached this point."""
+        return self._world.reached_s.setdefault((self.id, name), self._world.kernel.wall_s)
+
+    @contextmanager
+    def lasting(self, name, duration_s):
+        """Check the duration of the enclosed wait, from the first attempt that began it to the first that ended it."""
+        world, began_s = self._world, self.reach(name)
+        yield
+        lasted_s = self.reach(f"end of {name}") - began_s
+        example = f"{self.id} {name}: {lasted_s:.3f} s instead of {duration_s} s"
+        tolerance_s = ROUNDING_S + 2 * world.database.clock_error_s
+        world.oracle.check(lasted_s >= duration_s - tolerance_s, "wait ends early", example)
+        if world.is_unhindered(self.id) and not world.calendar.day:
+            world.oracle.check(lasted_s <= duration_s + WAKE_UP_S, "wait ends late", example)
+
+    async def sleep(self, name, duration_s):
+        with self.lasting(name, duration_s):
+            await durable_sleep(name, duration_s)
 
     def step(self, name, **options):
         return self.value(name, step(name, self.work, name, **options))
@@ -192,29 +250,36 @@ class Shop(Book):
 
     @rpc
     async def on_item(self, message: Item, ctx: MessageContext) -> list:
-        replay = Replay(self.world, message.id, message.work_s)
+        replay = Replay(self.world, message.id, message.work_s, user=ANN)
         self.begin(message)
         self.book(message, ctx)
         await self.reserve(replay)
         try:
-            results = [
-                await getattr(self, f"move_{move}")(replay, f"{move}{number}")
-                for number, move in enumerate(message.moves)
-            ]
+            results = [await self.move(replay, move, f"{move}{number}") for number, move in enumerate(message.moves)]
         except asyncio.CancelledError:
             await replay.step("release")
             raise
+        replay.reach("end")
         if message.flaky and self.oracle.ran(f"{message.id} end") == 1:
             raise FlakyError
         return results
 
     async def reserve(self, replay):
+        replay.reach(f"reserve in {type(self).__name__}")
         await replay.step("reserve")
+
+    async def move(self, replay, move, name):
+        replay.reach(name)
+        result = await getattr(self, f"move_{move}")(replay, name)
+        replay.reach(f"after {name}")
+        check_user(self.oracle, ANN, f"{replay.id} {name}")
+        return result
 
     def partner(self, agent_type):
         return AgentId(agent_type, f"of-{self.id.key}")
 
     def submit_child(self, item, agent=None):
+        item.is_anns = True
         return self.runtime.submit(item, agent or self.partner("ledger"), job_id=item.id)
 
     # Steps
@@ -237,6 +302,46 @@ class Shop(Book):
         finally:
             for task in tasks:
                 task.cancel()
+
+    async def move_ranking(self, replay, name):
+        """Steps end in another order than they began in. The sleep causes a replay, which must see the same order."""
+
+        async def compete(side, factor):
+            await replay.step(f"{name}{side}", factor=factor)
+            ranking.append(side)
+
+        async def rank():
+            await asyncio.gather(*map(compete, "abc", (1, 0.1, 0.5)))
+            return ranking
+
+        ranking = []
+        await replay.value(name, rank())
+        await replay.sleep(f"{name}pause", 0.5)
+
+    async def move_exhausted(self, replay, name):
+        """A step fails in each of its tries, and the backoff between them suspends the job."""
+
+        async def fail():
+            await replay.work(name, factor=0, times=2)
+            raise FlakyError
+
+        with suppress(FlakyError):
+            await step.options(retry=Retry(attempts=2, on=FlakyError, backoff_s=2))(name, fail)
+        self.oracle.check(self.oracle.runs[f"{replay.id} {name}"] >= 2, "step is given up early", replay.id)
+        await replay.step(f"{name}fallback", factor=0)
+
+    async def move_parts(self, replay, name):
+        """A replay sends the first part again, and takes the others from the journal."""
+
+        async def write():
+            await send_part(second)
+            runs = await replay.work(name)
+            await send_part(third)
+            return runs
+
+        first, second, third = parts_of(name)
+        await send_part(first)
+        await replay.value(name, step(name, write))
 
     async def move_caught(self, replay, name):
         try:
@@ -264,13 +369,30 @@ class Shop(Book):
     async def move_approval(self, replay, name):
         return await replay.value(name, wait_for_signal(name, approvers="managers"))
 
+    async def move_prompt(self, replay, name):
+        """Its signal comes at about the moment of the suspension."""
+        return await replay.value(name, wait_for_signal(name))
+
+    async def move_contest(self, replay, name):
+        """Several users try to decide, and either of two managers may win."""
+        decider = await self.move_approval(replay, name)
+        self.oracle.check(decider in ("bob", "cat"), "outsider decides", f"{replay.id} {name}: {decider}")
+
     async def move_timeout(self, replay, name):
-        with suppress(TimeoutError):
+        with replay.lasting(name, 2), suppress(TimeoutError):
             return await wait_for_signal("never", timeout_s=2)
         return "timed out"
 
     async def move_sleep(self, replay, name):
-        await durable_sleep(name, 3)
+        await replay.sleep(name, 3)
+
+    async def move_timers(self, replay, name):
+        """The end of the shorter sleep causes a replay, which must not restart the longer one."""
+        await asyncio.gather(replay.sleep(f"{name}a", 3), replay.sleep(f"{name}b", 2))
+
+    async def move_days(self, replay, name):
+        self.oracle.asleep_until_s[replay.id] = replay.reach(name) + 2 * DAY_S
+        await replay.sleep(name, 2 * DAY_S)
 
     # Other agents
 
@@ -289,10 +411,11 @@ class Shop(Book):
     async def move_hang(self, replay, name):
         """Only ``cancel(children=True)`` ends this child."""
         item = Item(f"{replay.id}.{name}", FOREVER_S)
+        self.world.endless.add(item.id)
         await wait_for_job(await self.submit_child(item, AgentId("ledger", item.id)))
 
     async def move_call(self, replay, name):
-        item = Item(f"{replay.id}.{name}", replay.work_s)
+        item = Item(f"{replay.id}.{name}", replay.work_s, is_anns=True)
         await replay.value(name, step(name, self.send_message, item, self.partner("ledger"), message_id=item.id))
 
     async def move_announce(self, replay, name):
@@ -301,8 +424,7 @@ class Shop(Book):
 
     async def move_remind(self, replay, name):
         async def remind():
-            if self.oracle.ran(f"{replay.id} {name}") > 1:
-                self.oracle.repeatable[item.id] = Waiver.SET_AGAIN
+            self.oracle.reminded[item.id] = self.oracle.ran(f"{replay.id} {name}")
             await self.runtime.remind(self.partner("ledger"), item, in_s=1, name=item.id)
 
         item = Item(f"{replay.id}.{name}")
@@ -312,8 +434,13 @@ class Shop(Book):
         await self.publish_message(Item(f"{replay.id}.{name}"), TopicId("bills", self.partner("archive").key))
 
 
+def parts_of(name):
+    return [f"{name}{letter}" for letter in "abc"]
+
+
 class NewShop(Shop):
     async def reserve(self, replay):
+        replay.reach("audit")
         await step("audit", asyncio.sleep, 0.01)
         await super().reserve(replay)
 
@@ -340,7 +467,8 @@ class ParrotAdapter(Adapter):
     async def run(self, turn):
         data = turn.input.data
         move = data["move"]
-        replay = Replay(self.agent.world, turn.input.text, data["work_s"], is_job=move != "send")
+        is_job = move != "send"
+        replay = Replay(self.agent.world, turn.input.text, data["work_s"], is_job=is_job, user=ANN if is_job else None)
         self._turn, self._finished_tools = turn, []
 
         async def refund():
@@ -353,6 +481,7 @@ class ParrotAdapter(Adapter):
         if move in ("stop", "cancel"):
             await replay.value("pay", turn.step("pay", partial(replay.work, "pay")))
             self._finished_tools.append("paid")
+            self.agent.world.endless.add(replay.id)
             await turn.step("think", partial(asyncio.sleep, FOREVER_S))
         words = await self.stopped(turn)
         return TurnResult(words, TurnResponse(" ".join(words)))

@@ -1,18 +1,24 @@
 """What must hold after a lagging replica has taken over: the cluster restores all that the primary had.
 
 It can't if a process ends before its lost writes are replayed, or is out of reach meanwhile. Then only the rules in
-``DESPITE_LOST_WRITES`` remain.
+``DESPITE_LOST_WRITES`` remain. No work may hang even then, but an operator has to end what waits for lost input.
 """
 
 from __future__ import annotations
 
+from contextlib import suppress
 from itertools import chain
 
+from autogen_core import AgentId
+
+from tests.simulation.cluster.incidents import Harm
 from tests.simulation.cluster.internals import Kind
-from tests.simulation.cluster.plan import CRASHES, PARTITIONS, PERMANENT
+from tests.simulation.cluster.oracle import TRANSIENT
+from zmqagents.errors import JobError
 from zmqagents.state.reads import INTERNAL
 
-HINDRANCES = (*CRASHES, *PERMANENT, *PARTITIONS, "block", "store_lost", "store_hangs", "store_slow", "store_full")
+PATIENCE_S = 30  # without progress, until the operator steps in
+HINDRANCES = Harm.SILENT | Harm.SPLIT | Harm.SLOW_STORE
 """The faults that can keep a live process from taking part in a repair."""
 _LOGS = f"{INTERNAL}lost/"
 
@@ -28,10 +34,14 @@ class Failovers:
         self._posters = {}
         """By the key of a posted log: its process."""
         self._is_oracle_ahead = False
+        self._times_s = []
+        self.has_given_up = False
+        """Whether users have stopped waiting for the effects of lost writes."""
 
     def took_place(self, losers):
         oracle = self._oracle
         self._is_oracle_ahead = True
+        self._times_s.append(self._world.kernel.now_s)
         self._unrepaired.update(dict.fromkeys(losers))
         for process in losers:
             process.on_death.append(self._note_deaths)
@@ -52,12 +62,30 @@ class Failovers:
         for key in logs:
             self._unrepaired.pop(self._posters[key], None)
         if self._unrepaired:  # this write or replay has not waited for them
-            self._oracle.has_lost_writes |= any(fault.kind in HINDRANCES for fault in self._world.plan.faults)
+            self._oracle.has_lost_writes |= self._is_hindered()
         if logs or self._is_oracle_ahead:
             self._is_oracle_ahead = False
             self._oracle.reload(*self._world.database.contents())
         else:
             self._oracle.committed(process, transaction)
+
+    def clear_up(self, idle_s):
+        """Cancel the work that only a signal or a cancellation can end, if those may have been lost."""
+        if not self._oracle.has_lost_writes or idle_s < (1 if self.has_given_up else PATIENCE_S):
+            return
+        self.has_given_up = True
+        client = self._world.fleet.clients[0]
+        for one in self._oracle.messages.values():
+            needs_input = (
+                one.repeats or one.id in self._world.endless or any(wait.kind == "signal" for wait in one.waits)
+            )
+            if one.is_pending and needs_input:
+                client.process.spawn(_cancel(client.runtime, one))
+
+    def _is_hindered(self):
+        """Whether another fault has overlapped the repair. A failover's own outage doesn't count."""
+        incidents = self._world.incidents.between(HINDRANCES, self._times_s[0])
+        return any(one.from_s not in self._times_s for one in incidents)
 
     def _note_deaths(self):
         self._oracle.has_lost_writes |= not all(process.is_alive for process in self._unrepaired)
@@ -71,3 +99,11 @@ class Failovers:
             now = oracle.messages.get(job.key, job)
             is_final = job.id not in oracle.resumable and not job.is_cleaning_up
             oracle.check(now.version == job.version or not is_final, "failover revives a job", job.label)
+
+
+async def _cancel(runtime, message):
+    agent = AgentId.from_str(message.agent)
+    with suppress(JobError, *TRANSIENT):
+        await (
+            runtime.cancel_reminder(agent, message.id) if message.repeats else runtime.job(agent, message.id).cancel()
+        )

@@ -5,13 +5,10 @@ from __future__ import annotations
 import math
 import re
 
-from msgspec.structs import replace
-
-from tests.simulation.cluster.oracle import Waiver
-from tests.simulation.cluster.plan import PARTITIONS
+from tests.simulation.cluster.incidents import Harm
+from tests.simulation.cluster.plan import PARTITIONS, STEP_END
 from tests.simulation.cluster.store import SLOWDOWN, Outage, Trouble, text_of
 
-BEAT_S, LEASE_S = 3.0, 10.0  # of a heartbeat in the store
 REPAIR_S = 5.0  # for idle processes to notice a failover
 AIM_S = 2.0  # then an aimed fault strikes without its write
 
@@ -22,22 +19,23 @@ class Injector:
         self._kernel = world.kernel
         self._network = world.network
         self._fleet = world.fleet
+        self._incidents = world.incidents
 
     def arm(self, fault):
-        """Strike now, or at the next write of a worker that the fault aims at."""
-        watchers = self._world.database.on_commit
+        """Strike now, or at the next write or step of a worker that the fault aims at."""
+        watchers = self._world.on_step_end if fault.aim == STEP_END else self._world.database.on_commit
 
-        def on_commit(process, transaction):
+        def watch(process, transaction=None):
             writer = next((one for one in self._fleet.workers if one.process is process), None)
-            if writer is not None and re.search(fault.aim, text_of(transaction)):
+            if writer is not None and (transaction is None or re.search(fault.aim, text_of(transaction))):
                 strike(writer)
 
         def strike(worker=None):
-            if on_commit in watchers:
-                watchers.remove(on_commit)
+            if watch in watchers:
+                watchers.remove(watch)
                 self._inject(fault, worker or _chosen(self._fleet.workers, fault))
 
-        watchers.append(on_commit)
+        watchers.append(watch)
         if fault.aim is None:
             strike()
         self._kernel.after(AIM_S, strike)
@@ -45,13 +43,9 @@ class Injector:
     def _inject(self, fault, worker):
         self._kernel.note(f"FAULT {fault.kind} of {worker.process.name} for {fault.for_s} s")
         self._world.disturb_for(fault.for_s)
+        if fault.kind in PARTITIONS:
+            self._incidents.add(Harm.SPLIT, None, fault.for_s)
         getattr(self, fault.kind)(fault, worker)
-
-    def _excuse_silence(self, fault, worker):
-        """Beyond a split, only its heartbeat in the store shows that a worker is alive."""
-        may_split = any(one.kind in (*PARTITIONS, "isolate_for_good") for one in self._world.plan.faults)
-        if may_split and fault.for_s > LEASE_S - BEAT_S:
-            self._world.oracle.excuses[worker.process] = Waiver.SILENT_IN_SPLIT
 
     # -- processes ---------------------------------------------------------------------------------------------
 
@@ -77,11 +71,11 @@ class Injector:
         self._kernel.after(fault.for_s / 10, lambda: worker.process is process and self._fleet.kill(worker, 1))
 
     def freeze(self, fault, worker):
-        self._world.oracle.excuses[worker.process] = Waiver.TAKEN_FOR_LOST
+        self._incidents.add(Harm.FROZEN, worker.process, fault.for_s)
         self._network.freeze(worker.process, fault.for_s)
 
     def block(self, fault, worker):
-        self._excuse_silence(fault, worker)
+        self._incidents.add(Harm.BLOCKED, worker.process, fault.for_s)
         worker.process.blocked_until_s = max(worker.process.blocked_until_s, self._kernel.now_s + fault.for_s)
 
     def clock_step(self, fault, worker):
@@ -117,6 +111,7 @@ class Injector:
 
     def isolate_for_good(self, _fault, worker):
         if self._has_spare_worker:
+            self._incidents.add(Harm.SPLIT, None, math.inf)
             self._network.partition({worker.machine}, math.inf)
 
     def isolate_client(self, fault, _worker):
@@ -151,24 +146,17 @@ class Injector:
         self._outage(Trouble.FULL, None, fault.for_s)
 
     def store_lost(self, fault, worker):
-        self._excuse_silence(fault, worker)
         self._outage(Trouble.DOWN, worker.machine, fault.for_s)
 
     def store_lost_for_good(self, fault, worker):
         if self._has_spare_worker:
-            self._excuse_silence(replace(fault, for_s=math.inf), worker)
             self._outage(Trouble.DOWN, worker.process, math.inf)
 
     def store_hangs(self, fault, worker):
-        self._excuse_silence(fault, worker)
         self._outage(Trouble.HUNG, _chosen((None, worker.machine), fault), fault.for_s)
 
     def store_slow(self, fault, worker):
-        victim = _chosen((None, worker.machine), fault)
-        if SLOWDOWN * self._world.database.latency_s >= 1:  # a heartbeat waits behind several such requests
-            for one in self._fleet.workers if victim is None else [worker]:
-                self._excuse_silence(fault, one)
-        self._outage(Trouble.SLOW, victim, fault.for_s)
+        self._outage(Trouble.SLOW, _chosen((None, worker.machine), fault), fault.for_s)
 
     def failover(self, fault, _worker):
         """The replica lags for a while, the primary dies, and the replica takes over."""
@@ -192,6 +180,12 @@ class Injector:
     def _outage(self, trouble, victim, duration_s):
         self._kernel.note(f"the store is {trouble.name} for {'all' if victim is None else 'that worker'}")
         self._world.database.outages.append(Outage(trouble, victim, self._kernel.now_s + duration_s))
+        if trouble is not Trouble.SLOW:
+            self._incidents.add(Harm.NO_STORE, victim, duration_s)
+            return
+        self._incidents.add(Harm.SLOW_STORE, victim, duration_s)
+        if (request_s := SLOWDOWN * self._world.database.latency_s) >= 1:  # a heartbeat waits behind several requests
+            self._incidents.add(Harm.NO_STORE, victim, duration_s + request_s)
 
 
 def _chosen(options, fault):

@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 from tests.internals import lifecycle_of, registry_of
 from tests.simulation.cluster import agents, office
+from tests.simulation.cluster.incidents import Harm
 from tests.simulation.cluster.kernel import Machine, Process
 from tests.simulation.cluster.network import SimulatedTransport, endpoint_of
-from tests.simulation.cluster.oracle import Waiver
 from tests.simulation.cluster.store import ENGINES
 from zmqagents import ZmqAgentRuntime, ZmqAgentsError
 
@@ -128,6 +128,7 @@ class Fleet:
     def _boot(self, worker):
         name = f"w{self.workers.index(worker)}.{len(self._kernel.processes)}"
         worker.process, worker.runtime, worker.is_stopping = Process(self._kernel, name, worker.machine), None, False
+        self._world.incidents.add(Harm.STARTED, worker.process)
         worker.process.spawn(self._serve(worker))
 
     def _restart(self, worker):
@@ -156,7 +157,7 @@ class Fleet:
             worker.runtime = runtime
 
     def kill(self, worker, down_s):
-        self._world.oracle.excuses[worker.process] = Waiver.CUT_OFF
+        self._world.incidents.add(Harm.KILLED, worker.process)
         self._end(worker, down_s)
 
     def _end(self, worker, down_s):
@@ -184,6 +185,7 @@ class Fleet:
         name = f"stop of {worker.process.name}"
         self._kernel.note(name)
         self._world.unfinished[name] = None
+        self._world.incidents.add(Harm.STOPPED, worker.process, self._settings.drain_s)
         worker.is_stopping = True
         worker.process.on_death += [partial(self._world.unfinished.pop, name), partial(self._kernel.after, 0, then)]
         worker.process.spawn(stop())

@@ -28,6 +28,8 @@ class Kernel:
     def __init__(self, seed, trace=None):
         self.seed = seed
         self.now_s = 0.0
+        self.skipped_s = 0
+        """How far all wall clocks have jumped; see ``days.py``."""
         self.current = None
         """The process whose event loop is running."""
         self.processes = []
@@ -37,6 +39,11 @@ class Kernel:
         self.trace = trace
         self._events = []
         self._serial = count()
+
+    @property
+    def wall_s(self):
+        """The time since the run began, including skipped days."""
+        return self.now_s + self.skipped_s
 
     def random(self, purpose):
         """A stream of random numbers that no other purpose draws from."""
@@ -89,7 +96,7 @@ class ProcessEnvironment(environment.Environment):
         self.entropy = self.random = process.kernel.random(f"entropy of {process.name}")
 
     def wall_us(self):
-        return int((EPOCH_S + self._process.kernel.now_s + self._process.machine.skew_s) * 1e6)
+        return int((EPOCH_S + self._process.kernel.wall_s + self._process.machine.skew_s) * 1e6)
 
     def uptime_us(self):
         return int(self._process.time() * 1e6)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from unittest.mock import patch
 
 from msgspec.structs import replace
 
@@ -19,14 +20,16 @@ from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.dispatch.inbox import Receipts
 from zmqagents.runtime.durable.attempt import attempt
 from zmqagents.runtime.durable.attempt.executor import Executor
-from zmqagents.runtime.durable.core.transitions import CancelRequested, Resumed
+from zmqagents.runtime.durable.core.transitions import CancelRequested, Interrupted, Resumed
 from zmqagents.runtime.durable.events.holders import HolderAudit
 from zmqagents.runtime.durable.hosts.failovers import SessionChecks
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
-from zmqagents.runtime.durable.replay import operations
+from zmqagents.runtime.durable.replay import operations, order
 from zmqagents.runtime.durable.replay.agent_state import AgentState
 from zmqagents.runtime.durable.replay.journal import Journal
 from zmqagents.runtime.durable.replay.scopes import Scope
+from zmqagents.runtime.durable.replay.steps import StepRunner
+from zmqagents.runtime.durable.replay.waits import WaitRunner
 from zmqagents.runtime.durable.store import storage
 from zmqagents.state import recovery
 from zmqagents.state.records import Transaction
@@ -61,6 +64,11 @@ def killed(workflow, aim):
     """A workflow of ``office.py``, and the end of all workers at this write."""
     [kind] = (kind for kind, variants in WORKFLOWS.items() if workflow in variants)
     return [Plan(0, (Story(kind, workflow, variant=workflow),), (Fault("kill_all", 0, for_s=1, aim=aim),))]
+
+
+def saga(*moves):
+    """Return plans with one saga and no fault. They differ in their timing."""
+    return [Plan(seed, (Story("saga", "saga0", moves=moves),)) for seed in range(HUNTED_SEEDS)]
 
 
 def returning(result):
@@ -141,6 +149,39 @@ def one_log_after_another(_original):
     return lambda logs: [write for log in logs for write in log]
 
 
+def count_from_submission(original):
+    def open_wait(self, entry, stored, deadline_of):
+        return original(self, entry, stored, lambda _started_ms: deadline_of(self._journal.job.created_us // 1_000))
+
+    return open_wait
+
+
+def ignore_new_signals(original):
+    return lambda self, _version: original(self, None)
+
+
+def forget_tries(original):
+    def try_until_end(self, scope, entry, function, policy, retrying):
+        return original(self, scope, entry, function, policy, retrying and replace(retrying, tries=0))
+
+    return try_until_end
+
+
+def sort_by_start(original):
+    def by_start(entries, **_):
+        return sorted(entries, key=lambda entry: (entry.started_ms, entry.path))
+
+    return patch.object(order, "sorted", by_start, create=True)(original)
+
+
+def forget_user(original):
+    return lambda self, queued, body: original(self, queued, replace(body, trace=None) if queued.starts else body)
+
+
+def requeue_at_the_end(original):
+    return lambda event, job, now_ms, jitter: original(event, replace(job, due_ms=now_ms), now_ms, jitter)
+
+
 def add_task_hop(original):
     async def awaited(future):
         return await future
@@ -157,18 +198,24 @@ MUTANTS = {
     "journal_is_not_read": Mutant(Journal, "load", resolving_to(None), seeds("saga", "kill")),
     "resume_drops_journal": Mutant(Resumed, "happen", drop_journal, seeds("repair", "kill")),
     "cancel_skips_cleanup": Mutant(CancelRequested, "happen", skip_cleanup, seeds("saga", "kill_all")),
-    "outage_is_a_failure": Mutant(attempt, "outage_in", resolving_to(None), seeds("saga", "store_down", 22)),
+    "outage_is_a_failure": Mutant(attempt, "outage_in", resolving_to(None), seeds("saga", "store_down", 25)),
     "heartbeat_never_expires": Mutant(Liveness, "_update", expire_nothing, seeds("jobs", "power_off", 3)),
     "split_is_not_noticed": Mutant(Liveness, "_publish_split", returning(None), seeds("turns", "isolate_client", 8)),
     "later_jobs_are_not_held_back": Mutant(Executor, "_hold_back", returning(None), seeds("jobs", "freeze", 2)),
     "receipts_are_not_read": Mutant(Receipts, "find", resolving_to(set()), seeds("events", "kill", 11)),
     "outbox_is_not_committed": Mutant(StateManager, "attach", returning(None), seeds("events", "kill")),
     "holders_are_not_asked": Mutant(HolderAudit, "check", returning(None), saved("late_write_of_a_peer")),
-    "each_process_repairs_alone": Mutant(SessionChecks, "ask_peers", resolving_to(True), seeds("saga", "failover", 12)),
+    "each_process_repairs_alone": Mutant(SessionChecks, "ask_peers", resolving_to(True), seeds("saga", "failover", 22)),
     "logs_are_not_interleaved": Mutant(recovery, "in_order", one_log_after_another, saved("lossy_failover")),
     "entry_follows_state": Mutant(AgentState, "commit", commit_entry_afterwards, killed("order", "invoice")),
     "submit_is_not_journaled": Mutant(operations.JobOperations, "_once", draw_id, killed("window", "written")),
     "call_gets_a_random_id": Mutant(Scope, "new_call", draw_name, killed("call", "reserve")),
+    "deadline_counts_from_submission": Mutant(WaitRunner, "_open", count_from_submission, saga("sleep")),
+    "lost_wake_up": Mutant(Journal, "_mailbox_guard", ignore_new_signals, saga("prompt", "prompt", "prompt")),
+    "tries_are_forgotten": Mutant(StepRunner, "_try_until_end", forget_tries, saga("exhausted")),
+    "replay_in_order_of_start": Mutant(order.Order, "__init__", sort_by_start, saga("ranking")),
+    "user_is_lost_in_replay": Mutant(attempt.Attempt, "_delivery_of", forget_user, saga("sleep")),
+    "interrupted_job_loses_place": Mutant(Interrupted, "happen", requeue_at_the_end, saved("interrupted_job")),
 }
 
 CHANGES = {

@@ -17,7 +17,7 @@ from typing import NamedTuple
 from autogen_core import AgentId, MessageContext, rpc
 
 from tests.simulation.cluster.agents import FOREVER_S, Book, BrokenError, FlakyError, Item, Replay
-from tests.simulation.cluster.oracle import PlannedError
+from tests.simulation.cluster.oracle import TRANSIENT, PlannedError
 from tests.simulation.cluster.plan import WORKFLOWS
 from zmqagents import Retry, concurrency, durable_sleep, step, wait_for_job, wait_for_signal
 
@@ -153,6 +153,10 @@ class Hall(Book):
         for number in range(work.count):
             try:
                 await self.reserve(replace(work, flaky=False), f"reserve{number}")
+            except TRANSIENT:
+                if self.world.plan.faults:
+                    self.oracle.compensating.add(work.id)
+                raise
             finally:
                 await service.step(f"audit {number}")
 

@@ -1,6 +1,7 @@
 """The rules of a run. Each is checked as early as it can be broken: most after every transaction.
 
 A rule is waived only where the manual allows the behaviour. A ``Waiver`` quotes that sentence, and a test finds it.
+What the story and the faults did grants a waiver (see ``incidents.py``). The product's records can only narrow it.
 """
 
 from __future__ import annotations
@@ -17,19 +18,24 @@ from autogen_core.exceptions import UndeliverableException
 
 from tests.simulation.cluster.internals import MESSAGE, Kind, key_of, message_of
 from zmqagents import DeliveryError
-from zmqagents.errors import InvalidAnswerError, JobError, StoreError
+from zmqagents.errors import InvalidAnswerError, JobError, SerializationError, StoreError
 from zmqagents.state.chunks import digests_in
-from zmqagents.state.store import OUTCOMES_KEPT_S
 
 TRANSIENT = (DeliveryError, StoreError, UndeliverableException)
 """What a request may raise during a fault."""
+CALL_KEY_S = 600  # for which a callee recognizes a repeated call
 ROLLED_BACK = ("ledger", "shop")
 """The agent types whose jobs have ``per_agent=1``, and put their id into the state."""
 
-DESPITE_LOST_WRITES = ("state differs from outcome", "two effects on ledger", "two effects on shop", "unhandled")
+HANGS = ("spins", "stored work never finishes", "request never ends")
+DESPITE_LOST_WRITES = (
+    *HANGS,
+    *("state differs from outcome", "two effects on ledger", "two effects on shop", "unhandled"),
+    *("wrong user", "outsider decides", "wait ends early", "state is not migrated"),
+)
 """The starts of the rules that hold even if a failover can't be repaired."""
 TURN_REFUSALS = (InvalidAnswerError, JobError)
-"""What a turn then raises if its conversation has lost the request, or the turn, that it builds on."""
+"""What a turn raises if its conversation has lost the request, or the turn, that it builds on."""
 
 
 class PlannedError(Exception):
@@ -52,13 +58,16 @@ class Waiver(Enum):
     UNNOTICED_SPLIT = "jobs.md", "In the seconds before a split is noticed, a job from another process may overtake"
     EVENT_RETRIED = "events.md", "Later events overtake it"
     EVENT_MOVED = "events.md", "If its host then stops or is lost, a later event that hasn't waited may overtake it."
-    SET_AGAIN = "schedules.md", "An occurrence that is due, running or being retried is still delivered"
+    SET_AGAIN = "schedules.md", "Repeating a one-time `remind` can deliver twice"
+    SKIPPED = "schedules.md", "Occurrences that were missed while no host ran become one late delivery. Those that pass"
+    PARTS_LOST = "jobs.md", "live in the worker's memory, and are lost with it."
+    RACE = "delivery-guarantees.md", "Handlers run concurrently, so they may finish in another."
     STALE_READ = (
         "delivery-guarantees.md",
         "may see a state that the other side has replaced up to half a second earlier.",
     )
     STEP_ADDED = "steps.md", "If a deploy has put a new step before the point that the job had reached, the replay ends"
-    REPLACED = "schedules.md", "A new reminder replaces the agent's reminder of the same `name`."
+    REPLACED = "schedules.md", "running or being retried is still delivered after you replace its reminder"
     CANCELLED_LATE = "steps.md", "If it fails, or the last step had already finished, `status().last_error` says so."
     COMPENSATED = "steps.md", "it may have compensated. The job is then a dead letter that names the step."
     LATE_REPEAT = "steps.md", "a step repeats a call after ten minutes"
@@ -75,20 +84,35 @@ class Oracle(logging.Handler):
         self.progress_s = 0.0
         """When something last happened for the first time."""
         self.runs = Counter()
-        self.excuses = {}
-        """By process: why the steps that it has finished may run again."""
+        self.committed_s = {}
+        """By agent and id: when an effect was first stored."""
+        self.longest_fault_s = 0.0
         self.messages = {}
         """By key: the durable messages in the store."""
+        self.purged = {}
+        """By key: the jobs that have been deleted."""
+        self.on_message = []
+        """Called with a message before and after each write; None stands for no record."""
+        self.asleep_until_s = {}
+        """By job id: the end of a sleep that lasts for days."""
+        self.refusals = {}
+        """By job id: the class of the error that its story provokes."""
+        self.doomed = set()
+        """The ids of the items that their stories turn into dead letters."""
+        self.dead_letters = set()
+        """The ids of the items that have been stored as dead letters."""
         self.effects = defaultdict(list)
         """By agent: the ids in its stored state."""
         self.postponed = set()
         """The ids of the jobs that have lost their place in their agent's queue."""
-        self.repeatable = {}
-        """By id: why an item may have several effects."""
+        self.blocked = set()
+        """The ids of the jobs that have waited for a host that can handle them."""
+        self.reminded = Counter()
+        """By id: how often the application has set a one-time reminder."""
         self.resumable = set()
         """The ids of the failed jobs that an operator continues."""
         self.compensating = set()
-        """The ids of the jobs that begin a step after an outage."""
+        """The ids of the jobs whose handlers have begun a step after an outage."""
         self.has_lost_writes = False
         """Whether a failover couldn't be repaired, for a reason that the manual names."""
         self._claims = Counter()
@@ -119,17 +143,18 @@ class Oracle(logging.Handler):
         return self.runs[what]
 
     def has_moved(self, job_id):
-        """Whether the current process was frozen or cut off, and another has taken the job over."""
+        """Whether another process than the current one has taken the job over."""
         process = self._kernel.current
         writers = (self._starters.get(key) for key, one in self.messages.items() if job_id in _names_of(one))
-        return process in self.excuses and any(writer not in (None, process) for writer in writers)
+        return any(writer not in (None, process) for writer in writers)
 
     def claims_of(self, agent, item_id):
         quoted = f'"{item_id}"'.encode()
         return sum(count for (key, body), count in self._claims.items() if key == str(agent) and quoted in body)
 
     def job(self, agent, job_id):
-        return self.messages.get(key_of(str(agent), Kind.JOB, job_id))
+        key = key_of(str(agent), Kind.JOB, job_id)
+        return self.messages.get(key) or self.purged.get(key)
 
     # -- what must hold at the end -----------------------------------------------------------------------------
 
@@ -150,7 +175,7 @@ class Oracle(logging.Handler):
 
     def expect_no_effect(self, agent, item_id):
         ids = self.effects
-        self.at_end(lambda: self.check(item_id not in ids[str(agent)], "cancelled job has an effect", item_id))
+        self.at_end(lambda: self.check(item_id not in ids[str(agent)], "unsuccessful work has an effect", item_id))
 
     def expect_order(self, agent, item_ids, rule, waiver_for):
         """``waiver_for`` takes the ids of two items, and says why the first may be overtaken by the second."""
@@ -166,10 +191,14 @@ class Oracle(logging.Handler):
 
     def open_work(self):
         """By rule: what has yet to happen."""
-        pending = [one for one in self.messages.values() if one.is_pending]
+        pending = [one for one in self.messages.values() if one.is_pending and not self._is_asleep(one)]
         missing = [f"{item_id} in {agent}" for agent, item_id in self._expected if item_id not in self.effects[agent]]
         stored = [f"{one.label} {one.status} at {one.runner[:4].hex()}" for one in pending]
         return {"stored work never finishes": stored, "effect is lost": missing}
+
+    def _is_asleep(self, job):
+        is_suspended = job.status == "waiting" and not job.is_running
+        return is_suspended and self._kernel.wall_s < self.asleep_until_s.get(job.id, 0)
 
     def finish(self):
         for check in self._final_checks:
@@ -204,39 +233,55 @@ class Oracle(logging.Handler):
 
     def _message_written(self, process, key, record):
         before = self.messages.pop(key, None)
-        if record is None:
+        after = None if record is None else message_of(record)
+        for callback in self.on_message:
+            callback(before, after)
+        if after is None:
+            if before is not None and before.kind is Kind.JOB:
+                self.purged[key] = before
             return
-        after = self.messages[key] = message_of(record)
-        is_compensated = after.id in self.compensating and "may have compensated" in (after.error or "")
-        waiver = Waiver.COMPENSATED if is_compensated else None
-        self.check(not after.dead, f"dead letter: {after.kind.value}", f"{after.label}: {after.error}", unless=waiver)
-        for warning in after.warnings:
-            doubt = warning.subject.split()[0]
-            waiver = Waiver.LATE_REPEAT if doubt == "EXPIRED_CALL" and self._kernel.now_s > OUTCOMES_KEPT_S else None
-            self.check(False, f"warning: {doubt}", f"{after.label}: {warning.text}", unless=waiver)
+        self.messages[key] = after
         if after.kind is Kind.EVENT and record.body is not None:
             self._event_bodies[key] = record.body
+        if after.dead:
+            self._check_dead_letter(after)
+        for warning in after.warnings:
+            doubt = warning.subject.split()[0]
+            waiver = Waiver.LATE_REPEAT if doubt == "EXPIRED_CALL" and self.longest_fault_s >= CALL_KEY_S else None
+            self.check(False, f"warning: {doubt}", f"{after.label}: {warning.text}", unless=waiver)
         if after.kind is Kind.EVENT and before is not None and after.runner and after.starts > before.starts:
             self._claims[after.agent, self._event_bodies[key]] += 1
         if after.starts > (0 if before is None else before.starts):
             self._starters[key] = process
         has_failed = after.status == "failed" and not after.dead
-        self.check(not has_failed or "BrokenError" in after.error, "job fails", f"{after.label}: {after.error}")
+        planned = self.refusals[after.id].__name__ if after.id in self.refusals else "BrokenError"
+        self.check(not has_failed or planned in after.error, "job fails", f"{after.label}: {after.error}")
         if after.kind is Kind.JOB and before is not None:
             is_resumed = before.status == "failed" and before.id in self.resumable
             is_final = before.has_outcome and not is_resumed
             example = f"{after.label} was {before.status}, and is {after.status}"
             is_cleaning_up = after.status == before.status == "cancelled"
-            self.check(not is_final or after == before or is_cleaning_up, "outcome changes", example)
+            is_same = _outcome_of(after) == _outcome_of(before) if self._kernel.skipped_s else after == before
+            self.check(not is_final or is_same or is_cleaning_up, "outcome changes", example)
             if after.is_pending and after.due_ms != before.due_ms:
-                self.postponed.add(after.id)
+                (self.blocked if after.is_blocked else self.postponed).add(after.id)
+
+    def _check_dead_letter(self, letter):
+        body = self._event_bodies.get(letter.key, b"")
+        doomed = {one for one in self.doomed if one == letter.id or f'"{one}"'.encode() in body}
+        self.dead_letters |= doomed
+        is_compensated = letter.id in self.compensating and "may have compensated" in (letter.error or "")
+        waiver = Waiver.COMPENSATED if is_compensated else None
+        self.check(doomed, f"dead letter: {letter.kind.value}", f"{letter.label}: {letter.error}", unless=waiver)
 
     def _state_written(self, agent, ids):
         before, self.effects[agent] = self.effects[agent], ids
         self.check(ids[: len(before)] == before, "committed effect is undone", f"{agent}: {before}, then {ids}")
         for item_id in ids[len(before) :]:
             rule = f"two effects on {agent.partition('/')[0]}"
-            self.check(ids.count(item_id) == 1, rule, f"{item_id} in {ids}", unless=self.repeatable.get(item_id))
+            self.committed_s.setdefault((agent, item_id), self._kernel.now_s)
+            waiver = Waiver.SET_AGAIN if ids.count(item_id) <= self.reminded[item_id] else None
+            self.check(ids.count(item_id) == 1, rule, f"{item_id} in {ids}", unless=waiver)
             if (job := self.job(agent, item_id)) is not None:
                 self._check_atomic(job)
             if agent.startswith("billing/"):
@@ -259,14 +304,11 @@ class Oracle(logging.Handler):
     def emit(self, record):
         if self._kernel.trace is not None and "INSECURE" not in record.msg:
             self._kernel.show(f"{record.levelname} {record.getMessage()}")
-        if "has lost the state store" in record.msg:
-            self.excuses[self._kernel.current] = Waiver.WITHDRAWN
-        if "drain_timeout_s" in record.msg:
-            self.excuses[self._kernel.current] = Waiver.DRAIN_ENDED
         self.check("no application yet" not in record.msg, "starting process drops input", record.msg)
         error = record.exc_info[1] if record.exc_info else None
-        is_due_to_lost_writes = self.has_lost_writes and type(error) in TURN_REFUSALS
-        if error is not None and not _is_expected(error) and not is_due_to_lost_writes:
+        if type(error) in TURN_REFUSALS:
+            self.check(False, "turn lacks what it builds on", repr(error))
+        elif error is not None and not _is_expected(error) and type(error) not in self.refusals.values():
             self._unexpected(error)
 
     def _unexpected(self, error):
@@ -281,11 +323,18 @@ def _ids_in(state):
     return [] if digests_in(state) else json.loads(state).get("ids", [])
 
 
+def _outcome_of(job):
+    """Return the fields that must not change when a purge postpones a child whose parent can still run."""
+    return job.status, job.error, job.starts, job.changed_ms
+
+
 def _names_of(job):
     """The job that continues a turn after an answer has the turn's id and an exclamation mark."""
     return job.id, job.id.removesuffix("!"), f"{job.agent}/{job.id}"
 
 
 def _is_expected(error):
+    if isinstance(error, SerializationError):
+        return "agents.Unserializable" in str(error)
     members = getattr(error, "exceptions", None)
     return all(map(_is_expected, members)) if members else isinstance(error, (PlannedError, *TRANSIENT))

@@ -16,7 +16,10 @@ from msgspec.structs import fields, replace
 SAVED = Path(__file__).with_name("plans")
 ACTIVE_S = 8  # stories begin within this time, and faults within two seconds more
 
-STORIES = ("calls", "jobs", "saga", "repair", "events", "reminders", "schedule", "turns", "guide", "textbook")
+STORIES = (
+    *("calls", "jobs", "events", "reminders", "schedule", "letters"),
+    *("saga", "repair", "month", "turns", "guide", "textbook"),
+)
 WORKFLOWS = {
     "guide": ("order", "billing", "call", "audit", "batch", "seat", "payroll"),
     "textbook": (
@@ -33,15 +36,22 @@ WORKFLOWS = {
     ),
 }
 """The variants of the stories that need ``office.py``."""
+VARIANTS = {
+    "calls": ("", "", "idempotent"),
+    "events": ("", "", "script stops", "script is killed"),
+    "schedule": ("", "cron"),
+    "letters": ("", "resumed", "event"),
+}
 SAGA_MOVES = (
-    *("step", "gather", "race", "caught", "flaky"),
-    *("signal", "approval", "timeout", "sleep"),
+    *("step", "gather", "race", "ranking", "ranking", "caught", "flaky", "exhausted", "parts", "parts"),
+    *("signal", "prompt", "prompt", "approval", "contest", "timeout", "sleep", "timers"),
     *("child", "await", "fanout", "fanout", "call", "call", "publish", "announce", "remind"),
 )
-TURN_MOVES = ("submit", "submit", "submit", "send", "ask", "approve", "stop", "cancel", "replace")
+TURN_MOVES = ("submit", "submit", "submit", "send", "ask", "approve", "decline", "stop", "cancel", "replace")
 
 CRASHES = ("kill", "kill_all", "power_off", "freeze", "stop_then_kill")
-"""A third crash makes a dead letter by design, so a plan has at most two, counting that of a publisher."""
+"""A plan has at most two, counting that of a publisher, since docs/jobs.md makes a dead letter of a message that "has
+crashed three processes". ``scenarios/poison.py`` covers the third."""
 PERMANENT = ("store_lost_for_good", "isolate_for_good")
 """The other workers must suffice, so a plan has at most one."""
 PARTITIONS = ("isolate", "isolate_client", "split", "cut_pair", "cut_one_way")
@@ -53,7 +63,10 @@ FAULTS = (
     "reset",
     *("store_down", "store_lost", "store_hangs", "store_slow", "store_full", "failover"),
 )
+STEP_END = "step end"
+"""The aim that strikes between the end of a step's function and the write of its result."""
 AIMS = (
+    STEP_END,
     None,
     None,
     "",
@@ -210,20 +223,15 @@ def _story(draw, kind, number):
     match kind:
         case "jobs" if draw.random() < 0.15:  # a backlog
             return replace(story, count=20, gap_s=draw.choice([0, 0.2]), work_s=min(story.work_s, 0.5))
-        case "saga" | "repair":
+        case "saga" | "repair" | "month":
             moves = tuple(draw.choices(SAGA_MOVES, k=draw.randint(1, 4)))
-            return replace(story, moves=moves, variant=draw.choice(["", "family"]))
+            variants = [""] * 11 + ["receipts"] if kind == "month" else ["", "family"]
+            return replace(story, moves=moves, variant=draw.choice(variants))
         case "guide" | "textbook":
             return replace(story, variant=draw.choice(WORKFLOWS[kind]), flaky=draw.random() < 0.4)
         case "turns":
             return replace(story, moves=tuple(draw.choices(TURN_MOVES, k=draw.randint(2, 5))))
-        case "events":
-            return replace(story, variant=draw.choice(["", "", "script stops", "script is killed"]))
-        case "calls":
-            return replace(story, variant=draw.choice(["", "", "idempotent"]))
-        case "schedule":
-            return replace(story, variant=draw.choice(["", "cron"]))
-    return story
+    return replace(story, variant=draw.choice(VARIANTS[kind])) if kind in VARIANTS else story
 
 
 def _faults(draw, kinds, stories):

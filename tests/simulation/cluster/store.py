@@ -64,6 +64,8 @@ class Database:
         self.replica = None
         self.unconfirmed = {}
         """By process: the transactions of its latest request, until it has the response."""
+        self.clock_error_s = 0.0
+        """A bound for the error of any process's estimate of the store's clock."""
         self._stamp_us = 0
         self._db = sqlite3.connect(":memory:", isolation_level=None)
         sqlite._migrate(self._db)
@@ -89,8 +91,11 @@ class Database:
         rows, headers = self.read([ListRows("", "", ALL), ListRecords(MESSAGE.prefix, "", ALL)])
         return rows, *self.read([GetRecords([one.key for one in headers])])
 
+    def keys(self, prefix):
+        return [record.key for record in self.read([ListRecords(prefix, "", ALL)])[0]]
+
     def now_us(self):
-        return EPOCH_S * 1_000_000 + int(self.kernel.now_s * 1e6)
+        return EPOCH_S * 1_000_000 + int(self.kernel.wall_s * 1e6)
 
     def remaining_s(self, trouble, process):
         """How much longer the process has this trouble."""
@@ -199,6 +204,9 @@ class _Connected:
     async def measure_clock(self):
         sent_us = self.clock.uptime_us()
         self.clock.observe(await self._connection.request(self._database.now_us), sent_us)
+        if self._process.machine.skew_s:  # otherwise the host's clock was right from the start
+            round_trip_s = (self.clock.uptime_us() - sent_us) / 1e6
+            self._database.clock_error_s = max(self._database.clock_error_s, round_trip_s)
 
     async def purge_outcomes(self, limit):
         return 0

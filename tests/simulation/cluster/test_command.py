@@ -9,6 +9,8 @@ import pytest
 from tests.simulation.cluster.plan import Plan
 from tests.simulation.cluster.runner import ROOT
 
+pytestmark = pytest.mark.slow
+
 FOCUS = ("--stories", "jobs", "--inject", "kill")
 MUTANT = ("--mutant", "outcome_follows_state")
 

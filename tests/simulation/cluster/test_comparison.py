@@ -24,6 +24,7 @@ def test_race_that_ends_differently_is_not_reported():
     assert compare(Racing(0.99 * store_ms), Racing(1.01 * store_ms), PLAN).violations == {}
 
 
+@pytest.mark.slow
 def test_task_hop_changes_the_fingerprint_but_is_not_reported(simulator):
     plan = plan_of(0, ("saga",), ("kill",))
     report = compare(simulator, simulator, plan, "task_hop")

@@ -7,13 +7,15 @@ import pytest
 from tests.effort import soak
 from tests.simulation.cluster.mutants import MUTANTS
 from tests.simulation.cluster.oracle import Waiver
-from tests.simulation.cluster.plan import FAULTS, SAVED, STORIES, WORKFLOWS, Plan, plan_of
+from tests.simulation.cluster.plan import FAULTS, SAGA_MOVES, SAVED, STORIES, TURN_MOVES, WORKFLOWS, Plan, plan_of
 from tests.simulation.cluster.runner import ROOT, Simulator
 
-FIXED_SEEDS = range(52)  # the fewest that have every story and fault
+FIXED_SEEDS = (*range(12), 13, 16, 17, 18, 20, 21, 22, 26, 27, 28, 31, 33, 35, 36, 41, 44, 49, 62)
+"""Each adds a story, a move or a fault to those before it."""
 FRESH_SEEDS = 100  # in each test of ``--all``
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", FIXED_SEEDS)
 def test_seed(simulator, seed):
     assert simulator.run(plan_of(seed)).violations == {}, f"see tools/simulate --seed {seed} --trace"
@@ -37,9 +39,11 @@ def test_fixed_seeds_have_every_story_and_fault():
     plans = [plan_of(seed) for seed in FIXED_SEEDS]
     assert {story.kind for plan in plans for story in plan.stories} == set(STORIES)
     assert {story.variant for plan in plans for story in plan.stories} >= set().union(*WORKFLOWS.values())
+    assert {move for plan in plans for story in plan.stories for move in story.moves} == {*SAGA_MOVES, *TURN_MOVES}
     assert {fault.kind for plan in plans for fault in plan.faults} == set(FAULTS)
 
 
+@pytest.mark.slow
 def test_run_is_the_same_in_another_interpreter(simulator):
     """Forks of one interpreter share their addresses, which would hide an order that depends on those."""
     plans = [plan_of(seed) for seed in range(3)]
@@ -49,6 +53,7 @@ def test_run_is_the_same_in_another_interpreter(simulator):
     assert len(set(fingerprints)) == len(plans)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", MUTANTS)
 def test_mutant_is_caught(simulator, name):
     for plan in MUTANTS[name].plans:

@@ -12,6 +12,8 @@ from tests.simulation.cluster.scenarios.poison import BYSTANDERS, POISON, Poison
 from tests.simulation.cluster.scenarios.rate_limit import DURATION_S, PER_MINUTE, Saturation
 from tests.simulation.cluster.world import WARM_S
 
+pytestmark = pytest.mark.slow
+
 PARTIAL_FAILURES = ("kill", "stop", "isolate", "store_down", "store_full", "store_lost", "store_hangs", *PERMANENT)
 RECOVERY_S = 45
 

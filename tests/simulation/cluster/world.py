@@ -9,13 +9,15 @@ from collections import defaultdict
 
 from msgspec.structs import replace
 
+from tests.simulation.cluster.days import Calendar
 from tests.simulation.cluster.failovers import Failovers
 from tests.simulation.cluster.faults import AIM_S, Injector
 from tests.simulation.cluster.fleet import Fleet
+from tests.simulation.cluster.incidents import Incidents
 from tests.simulation.cluster.internals import Kind, limit_scheduler, set_dormancy
 from tests.simulation.cluster.kernel import Kernel
 from tests.simulation.cluster.network import Network
-from tests.simulation.cluster.oracle import Oracle
+from tests.simulation.cluster.oracle import Oracle, Waiver
 from tests.simulation.cluster.plan import Report
 from tests.simulation.cluster.store import Database
 from tests.simulation.cluster.stories import PLAYS
@@ -40,10 +42,11 @@ def simulate(plan, trace=None):
         for rule, example in undisturbed.oracle.violations.items():
             oracle.check(False, rule, f"without faults: {example}")
         for user, twin in zip(world.users, undisturbed.users, strict=True):
-            if user.races == twin.races:
-                for name, seen in user.observations.items():
-                    example = f"{user.story.id}: {seen} instead of {twin.observations.get(name)}"
-                    oracle.check(seen == twin.observations.get(name), f"{name} differs from undisturbed run", example)
+            waiver = None if user.races == twin.races else Waiver.RACE  # each story checks that its outcome is legal
+            for name, seen in user.observations.items():
+                expected = twin.observations.get(name)
+                example = f"{user.story.id}: {seen} instead of {expected}"
+                oracle.check(seen == expected, f"{name} differs from undisturbed run", example, unless=waiver)
     return Report(oracle.violations, oracle.waived, world.kernel.fingerprint.hexdigest(), world.kernel.now_s, facts)
 
 
@@ -55,14 +58,22 @@ class World:
         self.network = Network(self.kernel, settings.network_ms / 1_000)
         self.database = Database(self.kernel, settings.store_ms / 1_000)
         self.oracle = Oracle(self.kernel)
+        self.incidents = Incidents(self.kernel)
         self.fleet = Fleet(self)
+        self.calendar = Calendar(self)
         self.users = []
         self.unfinished = dict.fromkeys(story.id for story in plan.stories)
         """The stories and graceful stops that have yet to end."""
         self.returned = defaultdict(dict)
         """By job and name: what each step or wait has first returned."""
         self.finished = defaultdict(list)
-        """By step: the processes in which its function has returned."""
+        """By step: a ``StepRun`` for each time that its function has returned."""
+        self.on_step_end = []
+        """Called with the process in which a step's function has just returned."""
+        self.reached_s = {}
+        """By job and name: when a handler first reached each move or wait."""
+        self.endless = set()
+        """The ids of the jobs whose handlers run until they are cancelled."""
         self.applied = {}
         """By idempotency key: the effects of ``office.py`` on the outside world."""
         self._calm_s = WARM_S + max((fault.at_s + AIM_S for fault in plan.faults), default=0)
@@ -80,7 +91,14 @@ class World:
         """Whether all faults have ended, except those that never do."""
         return self.kernel.now_s >= self._calm_s
 
+    def is_unhindered(self, story_id):
+        """Whether no fault, limit or other story can delay this story's jobs."""
+        [key] = (one.key for one in self.plan.stories if one.id == story_id)
+        is_alone = sum(one.key == key for one in self.plan.stories) == 1
+        return is_alone and not self.plan.faults and not self.plan.settings.limit
+
     def disturb_for(self, duration_s):
+        self.oracle.longest_fault_s = max(self.oracle.longest_fault_s, duration_s)
         self._calm_s = max(self._calm_s, self.kernel.now_s + duration_s)
 
     def run(self):
@@ -95,10 +113,12 @@ class World:
             kernel.at(WARM_S + fault.at_s, injector.arm, fault)
         self._run_until_done_or_stalled()
         oracle.check(kernel.callbacks < MAX_CALLBACKS, "spins", f"{kernel.callbacks} callbacks in {kernel.now_s:.0f} s")
-        for rule, examples in list(self._open_work().items())[:1]:  # the others usually follow from it
+        for rule, examples in self._open_work().items():
             oracle.check(False, rule, ", ".join(examples))
+            if rule in oracle.violations:  # the others usually follow from it
+                break
         for user in self.users:
-            user.observations["effects"] = self._effects_of(user.story)
+            user.observations["effects"] = self._effects_of(user)
         oracle.finish()
         return self
 
@@ -114,12 +134,12 @@ class World:
                 if "@" not in one:  # the id of an occurrence contains its time
                     facts[f"state of {agent} for {one.partition('.')[0]}"].append(one)
         story_ids = {story.id for story in self.plan.stories}
-        for job in self.oracle.messages.values():
+        for job in (self.oracle.purged | self.oracle.messages).values():
             if job.kind is Kind.JOB and job.id.partition(".")[0] in story_ids:  # other ids are random
                 facts[f"outcome of {job.agent}/{job.id}"] = job.status, job.failures
-        for label, processes in self.finished.items():
+        for label, runs in self.finished.items():
             if label.split()[0].rpartition("/")[2].partition(".")[0] in story_ids:
-                facts[f"step {label}"] = f"{self.oracle.runs[label]} begun, {len(processes)} finished"
+                facts[f"step {label}"] = f"{self.oracle.runs[label]} begun, {len(runs)} finished"
         return {name: str(value) for name, value in facts.items()}
 
     def _run_until_done_or_stalled(self):
@@ -127,16 +147,28 @@ class World:
         while until_s < max(self._calm_s, self.oracle.progress_s) + STALL_S and self.kernel.callbacks < MAX_CALLBACKS:
             until_s += 1
             self.kernel.run(until_s, MAX_CALLBACKS)
-            if self.is_calm and not self.unfinished and not self._open_work():
-                return
+            self.failovers.clear_up(idle_s=until_s - max(self._calm_s, self.oracle.progress_s))
+            if self.is_calm and self.unfinished.keys() <= self.calendar.awaited.keys() and not self._open_work():
+                if not self.unfinished:
+                    return
+                self.calendar.advance()
 
     def _open_work(self):
-        by_rule = {**self.oracle.open_work(), "request never ends": list(self.unfinished)}
+        by_rule = {
+            **self.oracle.open_work(),
+            "request never ends": [name for name in self.unfinished if name not in self.calendar.awaited],
+            "expired record is never purged": self.calendar.overdue(),
+        }
         return {rule: examples for rule, examples in by_rule.items() if examples}
 
-    def _effects_of(self, story):
-        """How far a cancelled job has got, and how often a schedule has occurred, depends on time."""
-        if story.kind == "schedule" or story.variant == "seat" or (story.kind == "saga" and story.cancel_s is not None):
+    def _effects_of(self, user):
+        """Return the effects to compare. Those of schedules and cancelled jobs vary, so their stories check them."""
+        story = user.story
+        if (
+            story.kind == "schedule"
+            or story.variant == "seat"
+            or (story.kind == "saga" and user.races.get("cancelled"))
+        ):
             return []
         effects = ((agent, one) for agent, ids in self.oracle.effects.items() for one in ids)
         return sorted({(agent, one) for agent, one in effects if one.partition(".")[0] == story.id})

@@ -74,6 +74,10 @@ class Run(Protocol):
         """Whether the faults are only those under which no call and no event may fail."""
 
     @property
+    def deceptive_from_s(self) -> float:
+        """When the first fault began that can make a live process look dead."""
+
+    @property
     def kills_only(self) -> bool:
         """Whether the faults are only those under which no live process may be declared dead."""
 

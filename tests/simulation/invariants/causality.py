@@ -10,9 +10,10 @@ from tests.simulation.invariants.base import Invariant
 def is_excused(run, event, at_s):
     """Whether the event may come late: its publisher was gone by then, or a link was lost with it.
 
-    Faults that make a live process look dead excuse every event.
+    By docs/events.md, "the wait ends if the publisher is lost". Once a fault has struck that makes a live process
+    look dead, that may be any publisher.
     """
-    if not run.kills_only or event.publisher.ended_s <= at_s:
+    if run.deceptive_from_s <= at_s or event.publisher.ended_s <= at_s:
         return True
     return any(event.message_id in process.sent_anew for process in run.lives)
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
+from tests.simulation.cluster.agents import ANN
 from tests.simulation.cluster.oracle import Waiver
-from tests.simulation.cluster.stories.user import ANN, MANAGER, PAUSE_S, RETRY
-from zmqagents import AlreadyDecidedError
+from tests.simulation.cluster.stories.user import MANAGER, OUTSIDERS, PAUSE_S, RETRY
+from zmqagents import AlreadyDecidedError, NotApproverError
 from zmqagents.conversations import Conversation
 
 
@@ -90,15 +92,22 @@ class Chat:
         replaced_id, self._words = self._last_exchange
         await self.submit(text, replaces=replaced_id, force=True)
 
-    async def ask(self, text, move="ask", decider=ANN):
+    async def ask(self, text, move="ask", decider=ANN, *, approves=True, outsiders=()):
         user = self._user
         turn = await self._submit(text, move)
         await self.check_responses()
         [request] = (await user.persevere(turn.result)).requests
         answer_id = f"{text}!"
         answer = self.conversation.answer
+        for outsider in outsiders:
+            user.oracle.refusals[turn_id := f"{text}-{outsider.id}"] = NotApproverError
+            with suppress(NotApproverError):  # if the query before it gets no response, the turn itself is refused
+                refused = await user.persevere(answer, {request.id: True}, turn_id=turn_id, user=outsider)
+                await user.persevere(refused.result)
+                user.oracle.check(False, "outsider decides", f"{text}: {outsider.id}")
+        user.oracle.at_end(lambda: self._check_refund(text, approves))
         try:
-            turn = await user.persevere(answer, {request.id: True}, turn_id=answer_id, retry=RETRY, user=decider)
+            turn = await user.persevere(answer, {request.id: approves}, turn_id=answer_id, retry=RETRY, user=decider)
         except AlreadyDecidedError as error:
             user.oracle.check(False, "repeated answer is refused", f"{answer_id}: {error}")
         self._remember(answer_id, text)
@@ -106,6 +115,13 @@ class Chat:
 
     async def approve(self, text):
         await self.ask(text, "approve", MANAGER)
+
+    async def decline(self, text):
+        await self.ask(text, "approve", MANAGER, approves=False, outsiders=OUTSIDERS)
+
+    def _check_refund(self, text, is_approved):
+        oracle = self._user.oracle
+        oracle.check(bool(oracle.runs[f"{text} refund"]) == is_approved, "refund differs from decision", text)
 
     async def stop(self, text, *, keep=True):
         """The turn never ends by itself. With ``cancel_s``, Stop may come before its tool has finished."""

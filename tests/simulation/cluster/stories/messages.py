@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from datetime import datetime
 from functools import partial
+from itertools import pairwise
 
 from autogen_core import AgentId, TopicId
 
 from tests.simulation.cluster.agents import Deposit, Refund
+from tests.simulation.cluster.incidents import Harm
 from tests.simulation.cluster.oracle import TRANSIENT, Waiver
 from tests.simulation.cluster.stories.user import PAUSE_S, RETRY
 from zmqagents import JobCancelledError
@@ -62,7 +65,7 @@ async def jobs(user):
         oracle.expect_effect(user.agent, job.id, await user.persevere(job.result))
     if not story.shared:
         ids = [job.id for job in handles]
-        oracle.expect_order(user.agent, ids, "jobs out of order", partial(_why_job_is_overtaken, oracle))
+        oracle.expect_order(user.agent, ids, "jobs out of order", partial(_why_job_is_overtaken, user))
 
 
 def _submit(item, agent, runtime):
@@ -76,8 +79,18 @@ def _as_newest_class(user, item):
     return Refund(item.id, item.work_s, item.flaky) if is_handled else item
 
 
-def _why_job_is_overtaken(oracle, job_id, _later_id):
-    return Waiver.RETRIED if job_id in oracle.postponed else None
+def _why_job_is_overtaken(user, job_id, later_id):
+    world, requests = user.world, dict(zip((item.id for item in user.items), user.requests, strict=True))
+    _, submitted_s = requests[job_id]
+    overtaken_s = user.oracle.committed_s.get((str(user.agent), later_id), math.inf)
+    has_raised = user.story.flaky and job_id == user.items[0].id
+    has_met_outage = world.incidents.between(Harm.NO_STORE, submitted_s, overtaken_s)
+    # During an upgrade, a job is blocked while the only workers that can handle it are out of reach.
+    may_be_blocked = world.fleet.release > 1 and world.incidents.between(Harm.ABSENT, submitted_s, overtaken_s)
+    is_retried = (has_raised or has_met_outage) and job_id in user.oracle.postponed
+    if is_retried or (may_be_blocked and job_id in user.oracle.blocked):
+        return Waiver.RETRIED
+    return None
 
 
 async def cancel_in_time(user, job, **options):
@@ -120,8 +133,11 @@ async def events(user):
 def _why_event_is_overtaken(user, item_id, later_id):
     if user.story.flaky and item_id == user.items[0].id:
         return Waiver.EVENT_RETRIED
-    claims = partial(user.oracle.claims_of, AgentId("billing", user.story.key))
-    return Waiver.EVENT_MOVED if claims(item_id) > 1 and not claims(later_id) else None
+    agent = AgentId("billing", user.story.key)
+    overtaken_s = user.oracle.committed_s.get((str(agent), later_id), math.inf)
+    has_lost_host = user.world.incidents.between(Harm.ABSENT, user.story.at_s, overtaken_s)
+    has_waited_alone = user.oracle.claims_of(agent, item_id) > 1 and not user.oracle.claims_of(agent, later_id)
+    return Waiver.EVENT_MOVED if has_lost_host and has_waited_alone else None
 
 
 async def _in_script(user, work):
@@ -146,11 +162,8 @@ async def reminders(user):
 
 
 async def _remind(user, item):
-    try:
-        await user.runtime.remind(user.agent, item, in_s=3 * user.story.gap_s, name=item.id)
-    except TRANSIENT:  # it may have been stored, and the user sets it again
-        user.oracle.repeatable[item.id] = Waiver.SET_AGAIN
-        raise
+    user.oracle.reminded[item.id] += 1  # a request that fails may have been stored
+    await user.runtime.remind(user.agent, item, in_s=3 * user.story.gap_s, name=item.id)
 
 
 async def schedule(user):
@@ -165,7 +178,7 @@ async def schedule(user):
     if was_set_again:  # the request that timed out may arrive only now, and must not follow the cancellation
         await asyncio.sleep(2 * PERIOD_S)
     effects = user.oracle.effects
-    count = len(effects[str(agent)])
+    count = max(len(effects[str(agent)]), 1)
     await user.until(lambda: len(effects[str(agent)]) > count)
     user.observations["reminders"] = [one.name for one in await user.persevere(user.runtime.reminders, agent)]
     await user.persevere(user.runtime.cancel_reminder, agent, story.id)
@@ -174,3 +187,6 @@ async def schedule(user):
     user.oracle.check(is_on_schedule, "occurrence is off schedule", str(times))
     waiver = Waiver.REPLACED if was_set_again and story.variant != "cron" else None  # each begins its own period
     user.oracle.check(times == sorted(times), "occurrences out of order", str(times), unless=waiver)
+    may_be_late = story.flaky or world.plan.faults or world.plan.settings.limit
+    is_complete = all(later_s - time_s < 1.5 * PERIOD_S for time_s, later_s in pairwise(times))
+    user.oracle.check(is_complete, "occurrence is skipped", str(times), unless=Waiver.SKIPPED if may_be_late else None)

@@ -91,7 +91,6 @@ async def order(user, work):
 
 async def audit(user, work):
     """An operator follows the advice in each dead letter."""
-    user.oracle.compensating.add(work.id)
     job = await _submit(user, work)
     while True:
         try:
