@@ -202,7 +202,8 @@ class Run(AgentCluster):
             store = ObservedStore(self._path, partial(self._on_write, len(self._workers)))
             worker = Worker(self._new_runtime(store), self._subject.setup)
             self._workers.append(worker)
-            await asyncio.wait([worker.started, worker.main], return_when=asyncio.FIRST_COMPLETED)
+            endings: list[asyncio.Future[Any]] = [worker.started, worker.main]
+            await asyncio.wait(endings, return_when=asyncio.FIRST_COMPLETED)
             if worker.main.done():
                 worker.main.result()  # raises the error of ``setup``
             self._struck.clear()

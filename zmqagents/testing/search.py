@@ -107,8 +107,7 @@ class Search:
     def gaps(self) -> Iterator[str]:
         """Yield a warning for each thing that the search has left unproven, with the way to close or accept the gap."""
         yield from self._gaps
-        expects_effects = self._subject.check is None and "effects" not in self._ignore
-        if expects_effects and not self._baseline.snapshot["effects"]:
+        if "effects" not in self._ignore and not self._baseline.snapshot["effects"]:
             yield (
                 "no fake called effect(), so a repeated or lost external action would go unnoticed. If the scenario has"
                 " none, pass ignore=['effects']"

@@ -96,7 +96,7 @@ def advice_for(difference: Difference) -> str:
             "A replay skips finished steps, and repeats all other code. Give each action, read and random value a step"
             " of its own, also in except and finally blocks, and pass data on only through the steps' results."
         )
-    return f"{rule} If both outcomes are correct, use the option check or ignore."
+    return f"{rule} If both outcomes are correct, pass check= or ignore=."
 
 
 def report(problem: str, timeline: Timeline, advice: str, schedule: Sequence[str]) -> str:
