@@ -5,7 +5,7 @@ from uuid import uuid4
 import pytest
 
 from tests.unit.test_package import modules_loaded_by
-from zmqagents.testing.outcomes import Comparison, Outcome, snapshot
+from zmqagents.testing.outcomes import Comparison, CrashOutcome, snapshot
 
 
 class Receipt:
@@ -14,7 +14,7 @@ class Receipt:
 
 
 def differing_paths(first, second, crashed, ignore=()):
-    expected, control, actual = (snapshot(Outcome(result, {}, {}, [])) for result in (first, second, crashed))
+    expected, control, actual = (snapshot(CrashOutcome(result, {}, {}, [])) for result in (first, second, crashed))
     comparison = Comparison(expected, ignore)
     comparison.learn(control)
     return [one.path for one in comparison.differences(actual)]

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING
 from zmqagents.testing.cluster import AgentCluster, ReplayWarning
 from zmqagents.testing.crashes import SUMMARY_PREFIX, CrashTestWarning, crash_test
 from zmqagents.testing.effects import effect
-from zmqagents.testing.outcomes import Outcome
+from zmqagents.testing.outcomes import CrashOutcome
 
 if TYPE_CHECKING:
     import pytest
@@ -40,8 +40,8 @@ except ModuleNotFoundError:
 
 __all__ = [
     "AgentCluster",
+    "CrashOutcome",
     "CrashTestWarning",
-    "Outcome",
     "ReplayWarning",
     "agent_cluster",
     "agent_runtime",

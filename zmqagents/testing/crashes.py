@@ -11,7 +11,7 @@ from typing_extensions import Unpack
 from zmqagents.config import Settings
 from zmqagents.testing import effects
 from zmqagents.testing.cluster import AgentCluster, ReplayWarning
-from zmqagents.testing.outcomes import Outcome
+from zmqagents.testing.outcomes import CrashOutcome
 
 if TYPE_CHECKING:
     from zmqagents.runtime.runtime import ZmqAgentRuntime
@@ -27,7 +27,7 @@ async def crash_test(
     setup: Callable[[ZmqAgentRuntime], object],
     scenario: Callable[[ZmqAgentRuntime, AgentCluster], Awaitable[object]],
     *,
-    check: Callable[[Outcome], object] | None = None,
+    check: Callable[[CrashOutcome], object] | None = None,
     ignore: Sequence[str] = (),
     faults: int = 1,
     max_runs: int = 200,
@@ -45,7 +45,7 @@ async def crash_test(
         setup: Registers the agents, as for ``zmqagents run``. It is called for each new worker.
         scenario: Takes a client's runtime and the ``AgentCluster``, and returns the result to compare. Each run has a
             new cluster and an empty store.
-        check: Replaces the comparison. It gets each run's ``Outcome``, and fails by raising or returning False.
+        check: Replaces the comparison. It gets each ``CrashOutcome``, and fails by raising or returning False.
         ignore: Paths of values not to compare, such as ``"result[*]['created']"``.
         faults: The greatest number of crashes in one run.
         max_runs: The limit for each number of crashes. Beyond it, a random sample is tried.
@@ -59,7 +59,7 @@ async def crash_test(
         ValueError: The options are invalid.
         RuntimeError: Another crash test is running in this process.
     """
-    from zmqagents.testing.run import Subject  # noqa: PLC0415 - AutoGen only where it is used
+    from zmqagents.testing.run import CrashSubject  # noqa: PLC0415 - AutoGen only where it is used
     from zmqagents.testing.search import Search  # noqa: PLC0415
 
     __tracebackhide__ = True
@@ -68,7 +68,7 @@ async def crash_test(
     if effects.listeners:
         raise RuntimeError("crash tests can't overlap in one process, since effect() reports to the one that runs")
     paths = [ignore] if isinstance(ignore, str) else ignore
-    search = Search(Subject(setup, scenario, check, timeout_s, dict(settings)), paths)
+    search = Search(CrashSubject(setup, scenario, check, timeout_s, dict(settings)), paths)
     await (search.repeat(only) if only else search.explore(faults, max_runs, seed))
     for text in search.job_warnings.values():
         warnings.warn(text, ReplayWarning, stacklevel=2)

@@ -18,7 +18,7 @@ _TIMESTAMP = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d[\d:.]*")
 
 
 @dataclass(frozen=True)
-class Outcome:
+class CrashOutcome:
     """What one run of a crash test has left behind. ``check`` receives it."""
 
     result: Any
@@ -90,7 +90,7 @@ def _differ_in_random_keys(one: dict[str, Any], other: dict[str, Any]) -> bool:
     return one.keys() != other.keys() and sorted(map(masked, one)) == sorted(map(masked, other))
 
 
-def snapshot(outcome: Outcome) -> dict[str, Any]:
+def snapshot(outcome: CrashOutcome) -> dict[str, Any]:
     """Return an outcome as plain data, with the effects sorted, since concurrent steps end in any order."""
     effects = {name: sorted(plain(calls), key=_sort_key) for name, calls in outcome.effects.items()}
     data = {

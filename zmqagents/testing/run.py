@@ -26,34 +26,34 @@ from zmqagents.state import file_of
 from zmqagents.state.sqlite import SqliteStore
 from zmqagents.testing import effects
 from zmqagents.testing.cluster import AgentCluster
-from zmqagents.testing.outcomes import Outcome, plain, snapshot
+from zmqagents.testing.outcomes import CrashOutcome, plain, snapshot
 from zmqagents.testing.store import ObservedStore, read_messages, read_states
 from zmqagents.testing.timeline import Timeline, report, source_lines
 from zmqagents.testing.worker import Worker, current_worker, freezable_loop
 
 
-class Subject(NamedTuple):
+class CrashSubject(NamedTuple):
     """The arguments of ``crash_test`` that all runs share."""
 
     setup: Callable[..., Any]
     scenario: Callable[[ZmqAgentRuntime, AgentCluster], Awaitable[object]]
-    check: Callable[[Outcome], object] | None
+    check: Callable[[CrashOutcome], object] | None
     timeout_s: float
     settings: dict[str, Any]
 
 
-class Run(AgentCluster):
+class CrashRun(AgentCluster):
     """Plays a scenario with the faults of ``schedule``, such as ``("kill@after-effect-2",)``.
 
     Each fault counts its place from the start of the worker that it hits.
     """
 
-    outcome: Outcome
+    outcome: CrashOutcome
     snapshot: dict[str, Any]
     has_conversations: bool
     """These three are set by ``play``."""
 
-    def __init__(self, subject: Subject, schedule: tuple[str, ...]) -> None:
+    def __init__(self, subject: CrashSubject, schedule: tuple[str, ...]) -> None:
         super().__init__()
         self._subject = subject
         self.schedule = schedule
@@ -153,7 +153,7 @@ class Run(AgentCluster):
         states, histories = await read_states(self._client_store)
         failed = [one for one in await read_messages(self._client_store) if one.status == "failed"]
         failures = sorted(f"{one.kind.value} of {one.agent}: {one.error}" for one in failed)
-        self.outcome = Outcome(result, self._effects.copy(), states | histories, failures)
+        self.outcome = CrashOutcome(result, self._effects.copy(), states | histories, failures)
         self.snapshot = snapshot(self.outcome)
         self.has_conversations = bool(histories)
         if self._subject.check is not None:

@@ -15,7 +15,7 @@ import re
 from collections.abc import Iterator, Sequence
 
 from zmqagents.testing.outcomes import Comparison, masked
-from zmqagents.testing.run import Run, Subject
+from zmqagents.testing.run import CrashRun, CrashSubject
 from zmqagents.testing.timeline import advice_for, describe
 
 CONFIRMATIONS = 2  # further undisturbed runs, before a difference is blamed on the crash
@@ -24,10 +24,10 @@ CONFIRMATIONS = 2  # further undisturbed runs, before a difference is blamed on 
 class Search:
     """Looks for the simplest schedule of faults that changes a scenario's outcome, and raises AssertionError for it."""
 
-    _baseline: Run
+    _baseline: CrashRun
     _comparison: Comparison
 
-    def __init__(self, subject: Subject, ignore: Sequence[str]) -> None:
+    def __init__(self, subject: CrashSubject, ignore: Sequence[str]) -> None:
         self._subject = subject
         self._ignore = ignore
         self._crashed_runs = 0
@@ -80,7 +80,7 @@ class Search:
             await self._compare(run)
         return [(*schedule, fault) for fault in run.next_faults]
 
-    async def _compare(self, run: Run) -> None:
+    async def _compare(self, run: CrashRun) -> None:
         __tracebackhide__ = True
         for _ in range(CONFIRMATIONS):
             if not self._comparison.differences(run.snapshot):
@@ -97,9 +97,9 @@ class Search:
         if found := self._comparison.differences(run.snapshot):
             raise run.failure(describe(found), advice_for(found[0]))
 
-    async def _play(self, schedule: tuple[str, ...]) -> Run:
+    async def _play(self, schedule: tuple[str, ...]) -> CrashRun:
         __tracebackhide__ = True
-        run = Run(self._subject, schedule)
+        run = CrashRun(self._subject, schedule)
         await run.play()
         self.job_warnings |= {masked(text): text for text in run.job_warnings}
         return run
