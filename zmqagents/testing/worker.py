@@ -21,7 +21,7 @@ from types import FrameType
 from typing import Any
 from unittest import mock
 
-from zmqagents._tasks import create_task
+from zmqagents._tasks import cancel_and_wait, create_task
 from zmqagents.runtime.durable.introspection import suspended_frames
 from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
 
@@ -78,15 +78,12 @@ class Worker:
             self.main.cancel()
         if (held := self._held) is not None:
             self._held = None
-            self._cancel_tasks()  # first, so that they only unwind, and send no request that the next run would see
+            # The runtime cancels its handlers itself. It needs its other tasks to close, such as the store's writer.
             for schedule in held:
                 schedule()
         await asyncio.wait([self.main])
         self.is_dead = True
-        await asyncio.gather(*self._cancel_tasks(), return_exceptions=True)
-
-    def _cancel_tasks(self) -> list[asyncio.Task[Any]]:
-        return [task for task in self._tasks if task is not self.main and task.cancel()]
+        await cancel_and_wait(*(task for task in self._tasks if not task.done()))
 
     def frames(self) -> list[FrameType]:
         """Return the frames of the worker's tasks and then of all threads, outermost first, for display.
