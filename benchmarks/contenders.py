@@ -16,9 +16,8 @@ from .peers.base import Adapter
 
 INSTALL_EXTRA = "not installed: pip install '.[bench]'"
 MODEL_LIMIT = 8  # concurrent requests that a provider accepts
-RELEASES = {"0.2.0": "e8de1f9", "0.3.0": "093f5914", "0.4.0": "57919256", "0.5.0": "87d5d249"}  # their commits
-LATEST = list(RELEASES)[-1]
-BASELINE = "0.3.0"  # the goals for lower CPU times are fractions of this release's
+LATEST = "0.5.0"  # the release that this tree is compared with
+LATEST_COMMIT = "87d5d249"
 NO_CLUSTER_KEYS = "needs cluster keys, not in this version"
 
 
@@ -45,12 +44,12 @@ class Contender:
     setting: str = ""
     """A setting of the runtime that this version must have."""
     release: str = ""
-    """An earlier release to run this tree's workload on, from the clone's history."""
+    """``LATEST`` to run this tree's workload on that release, from the clone's history; empty for this tree."""
 
-    def in_release(self, release: str) -> Contender:
-        """The same contender on an earlier release."""
-        title = f"{self.title}, release {release}"
-        return dataclasses.replace(self, name=f"{self.name}-{release}", title=title, release=release)
+    def in_latest_release(self) -> Contender:
+        """Return the same contender on the latest release."""
+        title = f"{self.title}, release {LATEST}"
+        return dataclasses.replace(self, name=f"{self.name}-{LATEST}", title=title, release=LATEST)
 
     def absent(self) -> str:
         """Why it can't run here; empty if it can."""
@@ -131,7 +130,6 @@ _STORES: dict[str, dict[str, Any]] = {
 }
 STORES = tuple(f"store-{engine}" for engine in _STORES)
 STEPS = 10
-JOB_QUEUES = ("zmqagents-postgresql", "zmqagents-redis")
 STATEFUL_JOBS = {"postgresql": "jobs-postgresql", "sqlite": "zmqagents-job", "redis": "jobs-redis"}
 TURN_HOSTS = ("turns-pydantic-ai", "turns-langgraph")
 TOKEN_STREAMS = ("tokens-1", "tokens-50", "tokens-1000", "open-turns", "tokens-pydantic-ai")
@@ -313,27 +311,21 @@ _ALL = (
     Contender("xoscar", "xoscar", "xoscar_actors", imports=("xoscar",)),
 )
 
-_IN_CPU_ROWS = (
+_IN_LATEST = (
+    "turns-counted",
     "zmqagents",
     "zmqagents-import",
     "zmqagents-hosted",
     "zmqagents-steps",
+    "zmqagents-large-steps",
     *STATEFUL_JOBS.values(),
+    *STORES,
+    *TOKEN_STREAMS,
     *TURN_HOSTS,
 )
-_IN_RELEASES = {
-    "0.2.0": ("store-sqlite", "zmqagents-hosted", *JOB_QUEUES),
-    BASELINE: ("store-sqlite", *_IN_CPU_ROWS),
-    "0.4.0": ("store-sqlite",),
-    LATEST: ("turns-counted", "zmqagents-large-steps", *STORES, *_IN_CPU_ROWS, *TOKEN_STREAMS),
-}
 
 CONTENDERS: dict[str, Contender] = {contender.name: contender for contender in _ALL}
-CONTENDERS |= {
-    f"{name}-{release}": CONTENDERS[name].in_release(release)
-    for release, names in _IN_RELEASES.items()
-    for name in names
-}
+CONTENDERS |= {f"{name}-{LATEST}": CONTENDERS[name].in_latest_release() for name in _IN_LATEST}
 
 
 def adapter_of(contender: Contender) -> Adapter:

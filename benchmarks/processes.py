@@ -19,7 +19,7 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from .contenders import RELEASES
+from .contenders import LATEST_COMMIT
 from .wire import MAX_LINE_BYTES, BenchError, Json, line, parse
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -131,30 +131,30 @@ class Workers:
 
     def __init__(self) -> None:
         self._workers: list[Worker] = []
-        self._releases: dict[str, tempfile.TemporaryDirectory[str]] = {}
+        self._extracted: tempfile.TemporaryDirectory[str] | None = None
         self.left_badly: list[str] = []
         """Those that had to be killed or failed while exiting."""
 
     def source_of(self, release: str) -> Path:
-        """The folder with an earlier release, extracted on first use; this tree for "". Raises BenchError."""
+        """The folder with the latest release, extracted on first use; this tree for "". Raises BenchError."""
         if not release:
             return ROOT
-        if release not in self._releases:
-            command = ["git", "archive", RELEASES[release], "zmqagents"]
+        if self._extracted is None:
+            command = ["git", "archive", LATEST_COMMIT, "zmqagents"]
             archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
             if archive.returncode:
                 raise BenchError(f"release {release} needs a clone with its history: {archive.stderr.decode()}")
-            folder = self._releases[release] = tempfile.TemporaryDirectory(prefix="zmqagents-bench-")
+            folder = self._extracted = tempfile.TemporaryDirectory(prefix="zmqagents-bench-")
             subprocess.run(["tar", "x", "-C", folder.name], input=archive.stdout, check=True)
-        return Path(self._releases[release].name)
+        return Path(self._extracted.name)
 
     async def close(self) -> None:
-        """End all processes, and delete the extracted releases."""
+        """End all processes, and delete the extracted release."""
         try:
             await self.end(list(self._workers))
         finally:
-            for folder in self._releases.values():
-                folder.cleanup()
+            if self._extracted:
+                self._extracted.cleanup()
 
     async def start(self, name: str, arguments: Sequence[str], release: str = "") -> Worker:
         """Start Python with ``arguments``; its imports may still be running when this returns (``Worker.ready``).

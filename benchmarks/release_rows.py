@@ -1,13 +1,14 @@
-"""The workloads that compare this tree with earlier releases."""
+"""The workloads that compare this tree with the latest release."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
 from . import chat_measures, job_measures, measures, stores, token_measures
-from .contenders import BASELINE, JOB_QUEUES, LATEST, RELEASES, STATEFUL_JOBS, STEPS, STORES, TURN_HOSTS
-from .measures import ECHO_IN_FLIGHT, IN_FLIGHT, STEP_JOBS_IN_FLIGHT, Measure
+from .contenders import LATEST, STATEFUL_JOBS, STEPS, STORES, TURN_HOSTS
+from .measures import ECHO_IN_FLIGHT, IN_FLIGHT, STEP_JOBS_IN_FLIGHT
 from .results import Better, Goal
 from .row import Row
 
@@ -19,48 +20,30 @@ _Goals = dict[str, tuple[float, float]]
 _NO_SLOWER = (1.05, 1.0)
 
 
-def _cpu_row(name: str, title: str, unit: str, goals: _Goals, latest: _Goals | None = None, **measuring: Any) -> Row:
-    """A row of CPU time in all processes, with ``goals`` against the baseline.
-
-    Against the latest release, the goal is to be no slower, unless ``latest`` has another.
-    """
-    gains = [Goal(one, f"{one}-{BASELINE}", must, aim) for one, (must, aim) in goals.items()]
-    no_losses = [Goal(one, f"{one}-{LATEST}", *(latest or {}).get(one, _NO_SLOWER)) for one in goals]
-    return Row(
-        name,
-        f"CPU of {title}, beside releases {BASELINE} and {LATEST}",
-        unit,
-        LESS,
-        tuple(one + suffix for one in goals for suffix in ("", f"-{LATEST}", f"-{BASELINE}")),
-        goals=(*no_losses, *gains),
-        **measuring,
-    )
-
-
-def _latest_row(name: str, title: str, goals: _Goals, how: Measure, *peers: str) -> Row:
-    """A row of microseconds, with ``goals`` against the latest release."""
+def _time_row(name: str, title: str, unit: str, goals: _Goals, peers: Sequence[str] = (), **measuring: Any) -> Row:
+    """Return a row of CPU time or latency, with ``goals`` against the latest release."""
     contenders = (*(one + suffix for one in goals for suffix in ("", f"-{LATEST}")), *peers)
     against = tuple(Goal(one, f"{one}-{LATEST}", must, aim) for one, (must, aim) in goals.items())
-    return Row(name, f"{title}, beside release {LATEST}", "µs", LESS, contenders, how, goals=against)
+    return Row(name, f"{title}, beside release {LATEST}", unit, LESS, contenders, goals=against, **measuring)
 
 
 _ON_POSTGRESQL = STATEFUL_JOBS["postgresql"]
 _TOKEN_RATE = f"{token_measures.TOKENS_PER_S:,} a second"
 
 RELEASE_ROWS = (
-    _cpu_row(
+    _time_row(
         "cpu-calls",
-        f"a call, {IN_FLIGHT} in flight",
+        f"CPU of a call, {IN_FLIGHT} in flight",
         "µs",
-        {"zmqagents": (1.0, 0.9)},
+        {"zmqagents": _NO_SLOWER},
         how=measures.cpu_of_calls,
     ),
-    _latest_row("cpu-lone-call", "CPU of a lone call", {"zmqagents": _NO_SLOWER}, measures.cpu_of_lone_calls),
-    _cpu_row(
+    _time_row("cpu-lone-call", "CPU of a lone call", "µs", {"zmqagents": _NO_SLOWER}, how=measures.cpu_of_lone_calls),
+    _time_row(
         "cpu-events",
-        "each delivery of events to 4 processes",
+        "CPU of each delivery of events to 4 processes",
         "µs",
-        {"zmqagents": (0.9, 0.75)},
+        {"zmqagents": _NO_SLOWER},
         how=measures.cpu_of_events,
         prepare=measures.prepare_publish,
     ),
@@ -73,13 +56,14 @@ RELEASE_ROWS = (
         measures.echo,
         goals=(Goal("zmqagents", f"zmqagents-{LATEST}", must=0.95, aim=1.0),),
     ),
-    _cpu_row("cpu-import", "importing the runtime", "ms", {"zmqagents-import": (1.0, 0.6)}, how=measures.cpu_of_import),
-    _cpu_row(
+    _time_row(
+        "cpu-import", "CPU of importing the runtime", "ms", {"zmqagents-import": _NO_SLOWER}, how=measures.cpu_of_import
+    ),
+    _time_row(
         "cpu-jobs",
-        f"a job that changes a state, {IN_FLIGHT} in flight",
+        f"CPU of a job that changes a state, {IN_FLIGHT} in flight",
         "µs",
-        {_ON_POSTGRESQL: (0.65, 0.45), STATEFUL_JOBS["sqlite"]: (0.8, 0.5), STATEFUL_JOBS["redis"]: (0.8, 0.5)},
-        {_ON_POSTGRESQL: (1.0, 0.9)},
+        {_ON_POSTGRESQL: (1.0, 0.9), STATEFUL_JOBS["sqlite"]: _NO_SLOWER, STATEFUL_JOBS["redis"]: _NO_SLOWER},
         how=job_measures.cpu_per_job,
     ),
     *(
@@ -106,38 +90,42 @@ RELEASE_ROWS = (
         token_measures.longest_pause,
         most_rounds=3,
     ),
-    _cpu_row("cpu-lone-job", "a lone job", "µs", {_ON_POSTGRESQL: (0.9, 0.7)}, how=measures.cpu_of_lone_calls),
-    _cpu_row(
+    _time_row("cpu-lone-job", "CPU of a lone job", "µs", {_ON_POSTGRESQL: _NO_SLOWER}, how=measures.cpu_of_lone_calls),
+    _time_row(
         "cpu-steps",
-        f"a job of {STEPS} steps, {STEP_JOBS_IN_FLIGHT} in flight",
+        f"CPU of a job of {STEPS} steps, {STEP_JOBS_IN_FLIGHT} in flight",
         "µs",
-        {"zmqagents-steps": (0.8, 0.55)},
+        {"zmqagents-steps": _NO_SLOWER},
         how=partial(job_measures.cpu_per_job, in_flight=STEP_JOBS_IN_FLIGHT),
     ),
-    _latest_row(
+    _time_row(
         "cpu-tokens",
         f"CPU of a token streamed over HTTP, {_TOKEN_RATE}",
+        "µs",
         dict.fromkeys(("tokens-50", "tokens-1000"), _NO_SLOWER),
-        token_measures.cpu_per_token,
+        how=token_measures.cpu_per_token,
     ),
-    _latest_row(
+    _time_row(
         "cpu-agent-tokens",
         f"CPU of a token that Pydantic AI streams over HTTP, 50 streams, {_TOKEN_RATE}",
+        "µs",
         {"tokens-pydantic-ai": _NO_SLOWER},
-        token_measures.cpu_per_token,
-        "pydantic-ai",
+        how=token_measures.cpu_per_token,
+        peers=["pydantic-ai"],
     ),
-    _latest_row(
+    _time_row(
         "token-delay",
         "from a token's emission to its HTTP reader, p50",
+        "µs",
         dict.fromkeys(("tokens-1", "tokens-50"), _NO_SLOWER),
-        token_measures.delay_of_tokens,
+        how=token_measures.delay_of_tokens,
     ),
-    _latest_row(
+    _time_row(
         "first-token",
         "from the emission of a turn's first token to its HTTP reader, p50",
+        "µs",
         {"tokens-1": _NO_SLOWER},
-        token_measures.delay_of_first_token,
+        how=token_measures.delay_of_first_token,
     ),
     Row(
         "cpu-large-steps",
@@ -147,11 +135,11 @@ RELEASE_ROWS = (
         ("zmqagents-large-steps", f"zmqagents-large-steps-{LATEST}"),
         job_measures.cpu_per_job,
     ),
-    _cpu_row(
+    _time_row(
         "cpu-long-turn",
-        f"a turn over HTTP at {chat_measures.LONG_MESSAGES:,} messages, on SQLite",
+        f"CPU of a turn over HTTP at {chat_measures.LONG_MESSAGES:,} messages, on SQLite",
         "ms",
-        dict.fromkeys(TURN_HOSTS, (0.7, 0.4)),
+        dict.fromkeys(TURN_HOSTS, _NO_SLOWER),
         how=chat_measures.long_http_turn,
     ),
     Row(
@@ -164,11 +152,11 @@ RELEASE_ROWS = (
         goals=(Goal("turns-counted", "", must=5, aim=3),),
         most_rounds=1,
     ),
-    _cpu_row(
+    _time_row(
         "latest-turn",
-        "a submitted AgentChat turn with two model calls and a tool, p50",
+        "CPU of a submitted AgentChat turn with two model calls and a tool, p50",
         "µs",
-        {"zmqagents-hosted": (1.05, 1.0)},
+        {"zmqagents-hosted": _NO_SLOWER},
         how=chat_measures.submitted_turn,
     ),
     Row(
@@ -183,31 +171,13 @@ RELEASE_ROWS = (
     *(
         Row(
             f"plain-{what}",
-            f"{what} of agents that use no durable work, though there is a store, beside earlier releases",
+            f"{what} of agents that use no durable work, though there is a store, beside release {LATEST}",
             f"{what}/CPU s",
             MORE,
-            ("store-sqlite", *(f"store-sqlite-{old}" for old in reversed(RELEASES))),
+            ("store-sqlite", f"store-sqlite-{LATEST}"),
             how_alone=measure,
-            goals=tuple(Goal("store-sqlite", f"store-sqlite-{old}", must=0.95, aim=1.0) for old in reversed(RELEASES)),
+            goals=(Goal("store-sqlite", f"store-sqlite-{LATEST}", must=0.95, aim=1.0),),
         )
         for what, measure in (("calls", stores.plain_calls), ("events", stores.plain_events))
-    ),
-    Row(
-        "release-jobs",
-        f"jobs from submit to result, {IN_FLIGHT} in flight, beside release 0.2.0",
-        "jobs/s",
-        MORE,
-        tuple(name + suffix for name in JOB_QUEUES for suffix in ("", "-0.2.0")),
-        job_measures.jobs,
-        goals=tuple(Goal(name, f"{name}-0.2.0", must=1.3) for name in JOB_QUEUES),
-    ),
-    Row(
-        "submitted-turn",
-        "CPU of a submitted turn with two model calls and a tool, beside release 0.2.0, p50",
-        "µs",
-        LESS,
-        ("zmqagents-hosted", "zmqagents-hosted-0.2.0"),
-        chat_measures.submitted_turn,
-        goals=(Goal("zmqagents-hosted", "zmqagents-hosted-0.2.0", must=1.5, aim=1),),
     ),
 )

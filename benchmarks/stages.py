@@ -67,7 +67,7 @@ class Stage:
 
     async def _launch(self, role: str, index: int) -> Worker:
         name = f"{self.contender.name} {role}" + (f" {index}" if index else "")
-        # This tree starts the database, so that all releases get the same one.
+        # This tree starts the database, so that the release gets the same one.
         release = "" if role == "host" and "engine" in self.contender.options else self.contender.release
         worker = await self._workers.start(name, ["-m", WORKER, self.contender.name, role, str(index)], release)
         self._all.append(worker)

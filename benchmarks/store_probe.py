@@ -1,6 +1,6 @@
 """One measurement of a state store: ``python store_probe.py KIND URL AMOUNT [SERVER_PID]`` prints JSON.
 
-It imports nothing of the bench, and only what the earlier releases have, so that it runs on those, too.
+It imports nothing of the bench, and only what the latest release has, so that it runs on that, too.
 """
 
 from __future__ import annotations

@@ -34,7 +34,7 @@ def tune_as_worker(release: str) -> None:
     """Configure the garbage collector as ``zmqagents run`` does in that release, or in this tree."""
     if release == "0.5.0":
         import_module("zmqagents._platform.collector").postpone_full_collections()
-    elif not release:
+    else:
         gc.set_threshold(import_module("zmqagents.runner.worker").YOUNG_OBJECTS)
 
 
