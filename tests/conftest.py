@@ -37,6 +37,7 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 
 
 def pytest_addoption(parser):
+    parser.addoption("--short", action="store_true", help="leave out the tests marked slow, unless a path is given")
     parser.addoption("--all", action="store_true", help="also run the tests that are marked soak")
     parser.addoption("--newest", action="store_true", help="ignore tools/constraints.txt in what tests install")
 
@@ -54,17 +55,32 @@ def pytest_configure(config):
 
 
 def pytest_collection_modifyitems(config, items):
-    """Deselect soaks unless ``--all`` or ``-m`` asks for them, and start the longest files first."""
+    """Deselect the soaks and slow tests that were not asked for, and start the longest files first."""
+
+    def deselect(marker):
+        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker(marker)])
+        items[:] = [item for item in items if not item.get_closest_marker(marker)]
+
     if not config.getoption("--all") and "soak" not in config.option.markexpr:
-        config.hook.pytest_deselected(items=[item for item in items if item.get_closest_marker("soak")])
-        items[:] = [item for item in items if not item.get_closest_marker("soak")]
+        deselect("soak")
+    if config.getoption("--short") and config.args_source is not pytest.Config.ArgsSource.ARGS:
+        deselect("slow")
     items.sort(key=lambda item: not item.nodeid.startswith(FIRST))
 
 
-def pytest_collection_finish() -> None:
-    """Exempt the tests themselves from garbage collection, which stopped the event loop for half a second each time."""
-    gc.collect()
-    gc.freeze()
+@pytest.hookimpl(wrapper=True)
+def pytest_collection():
+    """Keep the garbage collector away from the imported modules and the tests themselves, which all stay alive.
+
+    Traversing them slows pytest's collection, and would later stop the event loop for half a second each time.
+    """
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.fixture(scope="session")

@@ -28,7 +28,7 @@ DEFINITION = ["setup.cfg", "pyproject.toml", "tools/constraints.txt", "zmqagents
 SETTINGS = {"PYTHON", "PYTHONPATH", "CI", "ZMQAGENTS_REQUIRE_ALL"}
 
 BESIDE = f"-n {min((os.cpu_count() or 1) + 2, 4)} --dist loadfile --no-loadscope-reorder"
-CHECKS = ["ruff check", "ruff format --check", "mypy ", "lint-imports "]
+CHECKS = ["ruff check", "ruff format --check", "lint-imports "]
 
 
 def run(command: list[str], cwd: Path, **environ: str) -> subprocess.CompletedProcess[str]:
@@ -102,7 +102,7 @@ def test_full_run_takes_every_step_and_sums_up(tree: Path, tmp_path: Path, optio
     ran = run([str(tree / "tools/test"), option], tmp_path)
 
     assert ran.returncode == 0, ran.stderr
-    steps = [*CHECKS, "python tools/docs", f"python -m pytest {BESIDE}{for_pytest}"]
+    steps = [*CHECKS, f"python -m pytest {BESIDE}{for_pytest}", "mypy ", "python tools/docs"]
     assert called(ran.stdout) == steps
     assert ran.stdout.count("passed") == 2 * len(steps)
 
@@ -110,32 +110,63 @@ def test_full_run_takes_every_step_and_sums_up(tree: Path, tmp_path: Path, optio
 def test_default_run_takes_the_checks_and_selects_paths_that_exist(tree: Path) -> None:
     ran = run(["tools/test"], tree)
 
-    *checks, tests = called(ran.stdout)
-    assert (ran.returncode, checks) == (0, CHECKS)
-    paths = tests.removeprefix(f"python -m pytest {BESIDE} -o testpaths=").split()
+    *checks, tests, types = called(ran.stdout)
+    assert (ran.returncode, checks, types) == (0, CHECKS, "mypy ")
+    paths = tests.removeprefix(f"python -m pytest {BESIDE} --short -o testpaths=").split()
     assert {f"tests/{name}" for name in ("unit", "property", "contract", "conformance", "simulation")} < set(paths)
     assert [path for path in paths if not (ROOT / path).exists()] == []  # pytest would ignore those
 
 
 @pytest.mark.parametrize(
-    ("arguments", "folders"),
+    ("arguments", "selected"),
     [
         (["--ignore", "tests/network"], ["unit"]),
-        (["tests/network"], ["network"]),
-        (["-xk", "link"], ["network", "unit"]),
-        (["--full"], ["network", "unit"]),
+        (["tests/network"], ["network", "network_slowly"]),
+        (["-xk", "link"], ["network", "network_slowly", "unit", "unit_slowly"]),
+        (["--full"], ["network", "network_slowly", "unit", "unit_slowly"]),
     ],
 )
-def test_arguments_decide_which_folders_are_collected(tree: Path, arguments: list[str], folders: list[str]) -> None:
+def test_arguments_decide_which_tests_are_selected(tree: Path, arguments: list[str], selected: list[str]) -> None:
     for folder in ("network", "unit"):
         (tree / "tests" / folder).mkdir(parents=True)
-        (tree / "tests" / folder / f"test_{folder}.py").write_text("def test_link(): ...")
-    (tree / "pytest.ini").write_text("[pytest]\ntestpaths = tests\naddopts = -p xdist.plugin")
-    write_program(tree / ".venv/bin/python", f'PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 exec "{sys.executable}" "$@"')
+        (tree / "tests" / folder / f"test_{folder}.py").write_text(
+            f"import pytest\ndef test_link_{folder}(): ...\n@pytest.mark.slow\ndef test_link_{folder}_slowly(): ..."
+        )
+    plugins = "-p xdist.plugin -p pytest_timeout -p tests.conftest"
+    (tree / "pytest.ini").write_text(f"[pytest]\ntestpaths = tests\nmarkers = slow\ntimeout = 0\naddopts = {plugins}")
+    environment = f'PYTEST_DISABLE_PLUGIN_AUTOLOAD=1 PYTHONPATH="{ROOT}"'
+    write_program(tree / ".venv/bin/python", f'{environment} exec "{sys.executable}" "$@"')
 
     ran = run(["tools/test", "--only-tests", "--collect-only", "-q", *arguments], tree)
 
-    assert re.findall(r"^tests/(\w+)/.*::test_link$", ran.stdout, re.MULTILINE) == folders, ran.stdout + ran.stderr
+    assert re.findall(r"::test_link_(\w+)", ran.stdout) == selected, ran.stdout + ran.stderr
+
+
+def test_mypy_runs_beside_pytest(tree: Path) -> None:
+    os.mkfifo(tree / "pipe")  # each end waits for the other
+    write_program(tree / ".venv/bin/mypy", "echo called by mypy > pipe")
+    write_program(tree / ".venv/bin/python", "[[ $2 != pytest ]] || cat pipe")
+
+    assert called(run(["tools/test"], tree).stdout) == [*CHECKS, "by mypy"]
+
+
+def test_signal_ends_both_mypy_and_pytest(tree: Path) -> None:
+    os.mkfifo(tree / "pipe")
+    write_program(tree / ".venv/bin/mypy", f"exec '{sys.executable}' -c '{ENDS_ON_CTRL_C}' > pipe")
+    interrupt = "import os, time; print('called', input(), flush=True); os.kill(os.getppid(), 15); time.sleep(60)"
+    write_program(tree / ".venv/bin/python", f'[[ $2 != pytest ]] || exec "{sys.executable}" -c "{interrupt}" < pipe')
+
+    ran = run(["tools/test"], tree)
+
+    assert ran.returncode == 143
+    assert not psutil.pid_exists(int(called(ran.stdout)[-1]))
+
+
+def test_summary_has_the_cpu_time_since_the_set_up(tree: Path) -> None:
+    before, after = "0m1.000s 0m0.000s\n0m9.500s 0m0.500s", "0m2.000s 0m0.000s\n5m9.500s 1m3.500s"
+    (tree / "startup").write_text(f"times() {{ echo '{before}'; times() {{ echo '{after}'; }}; }}")
+
+    assert run(["tools/test"], tree, BASH_ENV=str(tree / "startup")).stdout.endswith(" and 364 s of CPU time\n")
 
 
 def test_test_script_runs_the_other_steps_and_fails_when_one_fails(tree: Path) -> None:
@@ -144,7 +175,7 @@ def test_test_script_runs_the_other_steps_and_fails_when_one_fails(tree: Path) -
     ran = run(["tools/test", "--full"], tree)
 
     assert ran.returncode == 1
-    assert called(ran.stdout)[-1] == f"python -m pytest {BESIDE}"
+    assert called(ran.stdout)[-2:] == [f"python -m pytest {BESIDE}", "python tools/docs"]
     assert re.search(r"mypy +\d+ s  FAILED \(exit 3\)", ran.stdout)
 
 

@@ -29,18 +29,19 @@ clean_environment() {
   export PIP_USER=0 PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_INPUT=1
 }
 
-JOB_PID=""
+JOBS=""        # ids of the running jobs, each after a space
+JOB_PID=""     # id of the job that was started last
 INTERRUPTED="" # exit status for the signal received, empty until then
 
-# A first signal asks the running job and its children to end as Ctrl-C does, a second one kills them.
+# A first signal asks the running jobs and their children to end as Ctrl-C does, a second one kills them.
 _on_signal() {
-  local signal=INT
+  local signal=INT job
   [[ -z $INTERRUPTED ]] || signal=KILL
   INTERRUPTED=$1
-  [[ -z $JOB_PID ]] || kill -s "$signal" -- "-$JOB_PID" 2>/dev/null || true
+  for job in $JOBS; do kill -s "$signal" -- "-$job" 2>/dev/null || true; done
 }
 
-# From here on SIGINT and SIGTERM end the running job, whether they were sent to the whole group or only to this script.
+# From here on SIGINT and SIGTERM end running jobs, whether they were sent to the whole group or only to this script.
 handle_signals() {
   trap '_on_signal 130' INT
   trap '_on_signal 143' TERM
@@ -56,30 +57,55 @@ _end_group() {
   kill -s KILL -- "-$1" 2>/dev/null || true
 }
 
-# run_job COMMAND...: runs it in its own process group, without input, and returns its status. If a signal arrived
-# meanwhile, exits once the command has ended. (Bash runs a trap only after the foreground command has ended, hence the
-# background; there Python would find SIGINT ignored, hence job control. Bash notices a signal that arrives just as it
-# starts to wait only when the next one arrives: bash 5.2, once in 3,000 tries.)
-run_job() {
-  local status=0
-  [[ -z $INTERRUPTED ]] || exit "$INTERRUPTED"
+# _wait_for ID: returns the status of that child. A trapped signal ends a plain `wait` early. (Bash notices a signal that
+# arrives just as it starts to wait only when the next one arrives: bash 5.2, once in 3,000 tries.)
+_wait_for() {
+  local status
+  while :; do
+    status=0
+    wait "$1" || status=$?
+    kill -0 "$1" 2>/dev/null || return "$status"
+  done
+}
+
+# If a signal has arrived, exits once every job has ended.
+_exit_if_interrupted() {
+  local job
+  [[ -n $INTERRUPTED ]] || return 0
+  for job in $JOBS; do
+    _wait_for "$job" 2>/dev/null || true
+    _end_group "$job"
+  done
+  exit "$INTERRUPTED"
+}
+
+# start_job COMMAND...: starts it in its own process group, without input, and sets JOB_PID. (Bash runs a trap only after
+# the foreground command has ended, hence the background; there Python would find SIGINT ignored, hence job control.)
+start_job() {
+  _exit_if_interrupted
   set -m
   "$@" </dev/null &
   JOB_PID=$!
+  JOBS+=" $JOB_PID"
   set +m
   # A signal between the line that started the job and the one that noted its id found no job to end.
   [[ -z $INTERRUPTED ]] || kill -s INT -- "-$JOB_PID" 2>/dev/null || true
-  while :; do
-    status=0
-    wait "$JOB_PID" || status=$?
-    kill -0 "$JOB_PID" 2>/dev/null || break
-  done
-  if [[ -n $INTERRUPTED ]]; then
-    _end_group "$JOB_PID"
-    exit "$INTERRUPTED"
-  fi
-  JOB_PID=""
+}
+
+# finish_job ID: waits for the job and returns its status, or exits if a signal arrived meanwhile.
+finish_job() {
+  local status=0 job others=""
+  _wait_for "$1" || status=$?
+  _exit_if_interrupted
+  for job in $JOBS; do [[ $job == "$1" ]] || others+=" $job"; done
+  JOBS=$others
   return "$status"
+}
+
+# run_job COMMAND...: starts a job and waits for it.
+run_job() {
+  start_job "$@"
+  finish_job "$JOB_PID"
 }
 
 # run_quietly COMMAND...: run_job whose output is shown on stderr, and only if it fails.
