@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import gc
 import os
 import signal
@@ -11,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
+import typer.testing
 from hypothesis import HealthCheck, settings
 
 from tests import cache, effort
@@ -34,6 +36,12 @@ os.environ["XDG_STATE_HOME"] = _states.name
 # `nohup` and job runners start programs with SIGINT ignored, and those that the tests start would inherit that.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
     signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# Collect garbage as seldom as a worker under `zmqagents run`, which saves CPU time.
+gc.set_threshold(5_000)
+
+# CliRunner would build the whole command tree for each invocation, which takes longer than most commands.
+typer.testing._get_command = functools.cache(typer.testing._get_command)
 
 
 def pytest_addoption(parser):

@@ -5,6 +5,7 @@ A test module calls ``compare_killed`` once with its ``patterns``, so that the w
 
 import asyncio
 
+from tests import effort
 from tests.differential.harness import assert_same, converse, run_unhosted
 from tests.differential.probe import Probe
 from tests.integration.clusters import eventually, new_cluster, within
@@ -14,14 +15,15 @@ from zmqagents.conversations import Conversation
 
 
 async def compare_killed(patterns, folder):
-    """Each pattern with ``is_killed`` is killed after its middle call, and after its last."""
+    """Each pattern with ``is_killed`` is killed after its middle call, and with ``--all`` also after its last."""
     sample = [pattern for pattern in patterns if pattern.is_killed]
     assert sample, "no pattern has is_killed=True"
     async with programs() as launch:
         forker = await launch("differential_hosts", module=sample[0].build.__module__)
         for pattern in sample:
             expected = await run_unhosted(pattern)
-            for count in {(len(expected.calls) + 1) // 2, len(expected.calls)}:
+            middle, last = (len(expected.calls) + 1) // 2, len(expected.calls)
+            for count in {middle, last} if effort.thorough else {middle}:
                 (own := folder / f"{pattern}-{count}").mkdir()
                 run = await _run_killed(forker, pattern, count, own)
                 assert_same(pattern, expected, run, Log(own / "log").lines())

@@ -7,7 +7,6 @@ import tracemalloc
 import pytest
 from autogen_core import AgentId
 
-from tests.integration.clusters import eventually
 from tests.unit.runtime.durable.workers import Work
 from zmqagents.runtime.durable import parts
 from zmqagents.runtime.durable.parts import PartBuffer, PartBuffers, PartsRequest
@@ -48,8 +47,8 @@ async def test_parts_go_with_their_job_and_not_before(host, caller, monkeypatch)
     retained = await caller.submit(Work("a", parts=1), WORKER)
     await (await caller.submit(Work("b", parts=1), WORKER, retention_s=0.05)).result()
 
-    await asyncio.sleep(0.1)  # in virtual time; each count takes a full collection
-    await eventually(lambda: count_buffers() == before + 1)
+    await asyncio.sleep(2)  # in virtual time; polling would take a full collection for each count
+    assert count_buffers() == before + 1
     assert [part.message async for part in retained.parts()] == ["part 1"]
 
 

@@ -20,6 +20,7 @@ from zmqagents.runtime.durable.store.storage import message_of
 CLERK = AgentId("clerk", "1")
 SESSION = AgentId("session", "1")
 HOUR_S = 3_600
+POSTPONED_S = 120
 YEARLY = "0 2 1 1 *"
 
 calls = []
@@ -68,7 +69,7 @@ class Session(Clerk):
 
     async def postpone(self, agent):
         await asyncio.sleep(10)
-        await self.runtime.remind(agent, Note("later"), in_s=HOUR_S, name="it")
+        await self.runtime.remind(agent, Note("later"), in_s=POSTPONED_S, name="it")
 
 
 def texts():
@@ -139,7 +140,7 @@ async def test_own_handler_moves_a_due_reminder_unless_it_repeats(wired, data, s
     await host.send_message(str(SESSION), SESSION)
     await asyncio.sleep(5)
     assert texts() == expected
-    await asyncio.sleep(HOUR_S)
+    await asyncio.sleep(POSTPONED_S)
     assert texts() == [*expected, "later"]
 
 
