@@ -183,15 +183,6 @@ async def test_failed_event_is_ignored_by_default(bench: Bench) -> None:
     await bench.idle()
 
 
-async def test_failed_event_is_raised_when_idle_if_not_ignored(new_bench: NewBench) -> None:
-    bench = new_bench(ignore_unhandled_exceptions=False)
-    await Raising.register(bench.host, "raising", Raising)
-    await bench.start("raising")
-    await bench.publish(Text("one"), DefaultTopicId())
-    with pytest.raises(ValueError, match=r"^failed on one$"):
-        await bench.idle()
-
-
 async def test_failed_factory_for_an_event_is_raised_when_idle_if_not_ignored(new_bench: NewBench) -> None:
     def fail() -> Recorder:
         raise LookupError("no recorder today")

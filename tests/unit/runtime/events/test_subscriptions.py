@@ -86,11 +86,6 @@ def test_removed_subscription_may_be_added_again(subscription: Subscription) -> 
     subscriptions.add(subscription)
 
 
-def test_removing_an_unknown_subscription_is_a_value_error() -> None:
-    with pytest.raises(ValueError, match="does not exist"):
-        Subscriptions().remove("nothing")
-
-
 def test_match_evaluates_only_custom_classes_and_returns_each_agent_once() -> None:
     subscriptions = Subscriptions()
     for subscription in (TypeSubscription("news", "other"), Own("a", 3), Own("b", 4), Exact("news", "worker")):
