@@ -119,6 +119,7 @@ def random_batch(generator, records, rows):
     return batch
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stores", ENGINES[1:], indirect=True)
 async def test_random_batches_have_the_results_that_they_have_on_the_twin(stores):
     async def run(store, batch):

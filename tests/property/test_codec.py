@@ -43,6 +43,7 @@ def test_strategies_cover_every_kind() -> None:
     assert {*some.control_kinds, *some.data_kinds} == {*f.KINDS}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", f.KINDS, ids=lambda kind: str(kind.__name__))
 @given(data=st.data())
 @quick

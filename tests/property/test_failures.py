@@ -10,6 +10,7 @@ import pickle
 import traceback
 from typing import Any
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -36,6 +37,7 @@ OWN_NAMES = sorted({name for cls in REGISTRY._classes.values() for name in dir(c
 ATTRIBUTES = st.dictionaries(TEXTS | st.sampled_from(OWN_NAMES), VALUES, max_size=4)
 
 
+@pytest.mark.slow
 @given(name=st.sampled_from(NAMES), args=ARGS, attributes=ATTRIBUTES, notes=VALUES)
 @example("UnicodeDecodeError", ["utf-8", {"base64": "eA=="}, -16, -15, "forged"], {}, None)
 @example("UnicodeEncodeError", ["utf-8", "x", -16, -15, "forged"], {}, None)

@@ -167,6 +167,7 @@ ANYTHING = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=examples(300))
 @given(text=st.text(max_size=30), values=st.lists(PLAIN, max_size=5))
 def test_plain_message_is_written_with_the_same_bytes(text: str, values: list[Any]) -> None:

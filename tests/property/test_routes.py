@@ -110,6 +110,7 @@ def run(seed: int, *, resets: bool = False, limits: NodeLimits = QUIET) -> Circl
     return circles
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limits", [QUIET, SMALL_WINDOW], ids=["normal", "small window"])
 @pytest.mark.parametrize("first", [0, 50])
 def test_events_never_deadlock_and_arrive_once_in_order(first: int, limits: NodeLimits) -> None:
@@ -152,6 +153,7 @@ def test_order_holds_when_a_link_is_lost_before_anything_arrived() -> None:
     circles.check_order("two")
 
 
+@pytest.mark.slow
 def test_nothing_leaks_when_links_are_lost() -> None:
     for seed in range(50):
         run(seed, resets=True).check_all_are_finished(f"seed {seed}")

@@ -9,6 +9,7 @@ from tests.simulation.faults import faults_named
 from tests.simulation.world import Scenario, World
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("faults", ["gentle", "moves", "lives", "all"])
 @pytest.mark.parametrize("seeds", [range(1), pytest.param(range(1, 30), marks=pytest.mark.soak)], ids=str)
 def test_cascades_keep_their_order_and_are_awaited(faults, seeds):

@@ -177,6 +177,7 @@ def test_small_cluster_takes_its_census_without_reports(hosts, monkeypatch):
     assert not any(host.node.record.censuses for host in hosts)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(1, 20))])
 @pytest.mark.parametrize("profile", ["gentle", "moves", "all"])
 def test_invariants_hold_when_every_census_uses_reports(profile, seed, monkeypatch):

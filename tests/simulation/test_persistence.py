@@ -28,6 +28,7 @@ def runs(profile: str) -> list[Report]:
     return [run_seed(Scenario(seed=seed, nodes=4, seconds=5.0, faults=PROFILES[profile])) for seed in range(RUNS)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", ["kept", "kept-moves", "kept-lives", "kept-all"])
 def test_no_confirmed_change_is_lost_or_applied_twice(profile: str) -> None:
     failures = [explain(report) for report in runs(profile) if report.violation is not None]

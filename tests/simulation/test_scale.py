@@ -28,6 +28,7 @@ def world() -> Iterator[World]:
         yield World(seed=3)
 
 
+@pytest.mark.slow
 def test_everybody_knows_everybody_soon_after_a_burst_of_starts(hundred: ScaleReport) -> None:
     assert hundred.start_s < 3.0
 
@@ -104,6 +105,7 @@ def test_two_large_clusters_merge_after_one_discovery_between_them(world: World)
     assert world.run_until(world.converged, "meeting") < 20.0
 
 
+@pytest.mark.slow
 def test_cluster_that_shrinks_below_the_overlay_threshold_returns_to_a_full_mesh(world: World) -> None:
     world.run(start_all(world, [f"node{number}" for number in range(100)]) - world.now_s)
     world.run_until(lambda: len(world.cells) == 100 and world.converged(), "the start")
@@ -114,6 +116,7 @@ def test_cluster_that_shrinks_below_the_overlay_threshold_returns_to_a_full_mesh
     assert {cell.listens_to for cell in world.cells.values()} == {39}
 
 
+@pytest.mark.slow
 def test_hundred_nodes_that_start_together_dial_few_and_close_what_they_do_not_use(world):
     cells = [Cell(world, f"node{number}") for number in range(100)]
     for cell in cells:

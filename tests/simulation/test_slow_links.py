@@ -64,12 +64,14 @@ class TestMessageCrossesInTwiceItsTimeAndBreaksNoConnection:
         network.run_until(are_answered(call), within_s=2 * need_s(size_bytes))
         assert (len(call.outcome.payload), network.timeouts) == (size_bytes, 0)
 
+    @pytest.mark.slow
     def test_event_from_the_slow_end(self, route, size_bytes):
         network, laptop, [worker] = laptop_and_workers(route)
         network.run_until(upload(laptop, worker, size_bytes), within_s=2 * need_s(size_bytes))
         assert network.timeouts == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("route", ["nat", "forwarder"])
 @pytest.mark.parametrize("count", [2, 6])
 def test_responses_of_several_peers_share_the_link(route, count):

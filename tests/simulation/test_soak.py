@@ -70,11 +70,13 @@ def check_hash_seed(profile: str) -> None:
     assert fingerprints.splitlines()[: len(told)] == told
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", [0, *soak(*range(CHUNK, 150, CHUNK))])
 def test_invariants_hold_under_all_faults(first: int) -> None:
     check_runs("all", first)
 
 
+@pytest.mark.slow
 def test_every_fault_and_every_call_outcome_occurs() -> None:
     caused: Counter[str] = Counter()
     outcomes: Counter[str] = Counter()
@@ -102,6 +104,7 @@ def test_same_seed_gives_the_same_run() -> None:
     assert one.fingerprint != other.fingerprint
 
 
+@pytest.mark.slow
 def test_same_seed_gives_the_same_run_whatever_the_hash_seed() -> None:
     check_hash_seed("all")
 

@@ -21,6 +21,7 @@ RUNS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("profile", RUNS)
 def test_invariants_hold_in_the_first_runs_of_each_profile(profile):
     check_runs(profile, 0, count=3)

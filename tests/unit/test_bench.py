@@ -116,6 +116,7 @@ def test_number_is_shown_with_its_significant_digits(value: float, shown: str) -
     assert number(value) == shown
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffix", chart.FORMATS)
 def test_chart_is_drawn_from_rows_with_and_without_values(suffix: str, tmp_path: Path) -> None:
     pytest.importorskip("matplotlib")

@@ -14,6 +14,7 @@ COMMAND = "from zmqagents.cli.main import app; app([{!r}, '--discovery', 'none']
 PRODUCER = "from zmqagents import ZmqAgentRuntime; ZmqAgentRuntime().metric_producer()"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("module", "code", "extra"),
     [

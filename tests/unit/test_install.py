@@ -28,6 +28,7 @@ def publish(index: Path, version: str) -> None:
     (folder / "index.html").write_text(f'<a href="{name}">{name}</a>')
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("setting", "version"),
     [

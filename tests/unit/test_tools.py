@@ -117,6 +117,7 @@ def test_default_run_takes_the_checks_and_selects_paths_that_exist(tree: Path) -
     assert [path for path in paths if not (ROOT / path).exists()] == []  # pytest would ignore those
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "selected"),
     [
@@ -185,6 +186,7 @@ def test_test_script_passes_arguments_to_pytest(tree: Path) -> None:
     assert called(ran.stdout) == [f"python -m pytest {BESIDE} -k link or call -n 0"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", DEFINITION)
 def test_environment_is_built_again_when_its_definition_changed(tree: Path, change: str) -> None:
     (tree / change).write_text((tree / change).read_text() + "\n# changed\n")
@@ -330,6 +332,7 @@ def test_demo_starts_the_conductor_in_its_own_environment(tree: Path) -> None:
     assert called(ran.stdout) == ["python -m tools.demo_program.main"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("program", "extra"), [("bench", "bench"), ("simulate", "test"), ("make_vectors", "test")])
 def test_program_reexecutes_in_the_project_environment_when_imports_are_missing(
     tree: Path, program: str, extra: str
@@ -536,6 +539,7 @@ def simulate(*arguments: str, cwd: Path = ROOT, **environ: str) -> subprocess.Co
     return run([sys.executable, str(ROOT / "tools/simulate"), *arguments], cwd, **environ)
 
 
+@pytest.mark.slow
 def test_simulate_explains_itself_with_examples_when_called_from_anywhere(tmp_path: Path) -> None:
     shown = simulate("--help", cwd=tmp_path)
 
@@ -544,6 +548,7 @@ def test_simulate_explains_itself_with_examples_when_called_from_anywhere(tmp_pa
     assert "gossip-loss" in shown.stdout
 
 
+@pytest.mark.slow
 def test_simulate_runs_seeds_on_all_cores_and_sums_up() -> None:
     ran = simulate("--seeds", "0-3", *SHORT, "--faults", "gentle")
 
@@ -554,6 +559,7 @@ def test_simulate_runs_seeds_on_all_cores_and_sums_up() -> None:
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 def test_simulate_traces_one_run_and_gives_its_fingerprint() -> None:
     one, again = (simulate("--seed", "7", *SHORT, "--trace") for _ in range(2))
 
@@ -563,6 +569,7 @@ def test_simulate_traces_one_run_and_gives_its_fingerprint() -> None:
     assert one.stdout == again.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "says"),
     [
@@ -579,6 +586,7 @@ def test_simulate_refuses_invalid_arguments(arguments: list[str], says: str) -> 
     assert says in ran.stderr
 
 
+@pytest.mark.slow
 def test_simulate_fails_and_says_how_to_replay_when_an_invariant_does_not_hold(tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(
         "from tests.simulation.invariants.calls import HandlersEnd\n"
@@ -594,6 +602,7 @@ def test_simulate_fails_and_says_how_to_replay_when_an_invariant_does_not_hold(t
     assert "runs          5, 5 of them with a violation" in ran.stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("number", "status"), [(signal.SIGINT, 130), (signal.SIGKILL, -signal.SIGKILL)])
 def test_simulate_ends_on_ctrl_c_or_when_killed_with_all_its_processes(number: signal.Signals, status: int) -> None:
     command = [sys.executable, str(ROOT / "tools/simulate"), "--seeds", "0-9999", *SHORT, "--fingerprints"]

@@ -76,6 +76,7 @@ def test_quick_start_lists_every_extra_for_users() -> None:
     assert listed == set(setup["options.extras_require"]) - {"bench", "dev", "docs", "test"}
 
 
+@pytest.mark.slow
 def test_examples_of_tests_pass_in_two_runs_at_once(programs: Programs, tmp_path: Path) -> None:
     environment = {**os.environ, "PYTHONPATH": str(ROOT), "BROKER_URL": "http://"}  # invalid, and ignored
     environment["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"  # they take longer than the test

@@ -49,6 +49,7 @@ async def test_frozen_process_is_declared_dead_and_is_callable_after_it_resumes(
         assert {pid for pid, _ in added["answers"].values()} == {target.pid}
 
 
+@pytest.mark.slow
 async def test_send_timeout_names_the_stalled_subscriber_and_others_are_served(
     cluster: Cluster, launch: Launch
 ) -> None:

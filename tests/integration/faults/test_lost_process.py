@@ -69,6 +69,7 @@ async def test_call_to_the_type_of_a_killed_process_is_answered_by_another_host(
     assert answer == Number(second.pid)
 
 
+@pytest.mark.slow
 async def test_process_with_a_blocked_event_loop_is_not_declared_dead(cluster: Cluster, launch: Launch) -> None:
     caller = await cluster.host(discovery="mdns", zmtp_heartbeat_s=0.2)
     await member(launch, caller, "target", "busy")

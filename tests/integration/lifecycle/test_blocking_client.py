@@ -224,6 +224,7 @@ async def test_hook_that_uses_its_own_client_gets_an_error_instead_of_a_deadlock
     assert await to_thread(client.call, 1, CLERK) == 7
 
 
+@pytest.mark.slow
 async def test_forked_processes_connect_separately_and_deliver_their_events_at_exit(python, host):
     script = await python("-Wignore::DeprecationWarning", "-m", "tests.integration.programs.blocking_script")
     _, log = await within(script.communicate())

@@ -101,6 +101,7 @@ def finished_with(retentions_ms, seed):
     return sorted(jobs, key=lambda one: (-one.changed_ms, one.key))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "retentions_ms",
     [
@@ -116,6 +117,7 @@ async def test_finished_runs_are_listed_by_time_whatever_their_retention(retenti
     assert await ids(CountingStore(records_of(jobs)), state="succeeded", limit=limit) == [one.id for one in jobs]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(5))
 async def test_each_run_is_listed_once_when_a_long_queue_has_more_retentions_than_lanes(seed):
     draw = random.Random(seed)
@@ -207,6 +209,7 @@ async def test_first_page_of_a_large_store_has_what_is_latest_waiting_or_of_one_
     assert await first(state="failed", agent="shop/ann") == ["old"]
 
 
+@pytest.mark.slow
 async def test_rare_match_is_reached_through_empty_pages(large_store):
     *empty, last = await pages(large_store, ListRequest("runs", "failed"))
     assert {page.count for page in empty} == {0}

@@ -57,6 +57,7 @@ print(resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="of glibc")
 @pytest.mark.parametrize("size_bytes", [12 << 20, 30 << 20])
 def test_large_buffers_of_the_application_reuse_their_memory(size_bytes):

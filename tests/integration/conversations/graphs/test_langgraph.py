@@ -463,6 +463,7 @@ async def test_hosting_leaves_the_graph_as_it_is(hosted, note):
     assert graph.checkpointer is None
 
 
+@pytest.mark.slow
 def test_types_of_the_state_survive_the_strict_serializer():
     program = "from tests.integration.conversations.graphs.strict import main; main()"
     environment = {**os.environ, "LANGGRAPH_STRICT_MSGPACK": "true"}

@@ -158,6 +158,7 @@ async def test_submission_that_fails_among_others_gets_its_own_exception(caller)
     assert [type(one).__name__ for one in outcomes] == ["Job", JobConflictError.__name__, "Job"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", [None, "queued"])
 async def test_page_of_jobs_reads_as_many_headers_of_many_jobs_as_of_few(wired, caller, host, url, costs, state):
     few, many = AgentId("worker", "few"), AgentId("worker", "many")

@@ -122,11 +122,13 @@ def assert_flat(small, large):
     assert large["rows"] <= 1.2 * small["rows"], (small, large)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("wait", "pause_s"), [("sleep", 0.4), ("signal", 0.4), ("sleep", 2)])
 async def test_round_costs_the_same_in_a_longer_job(host, costs, wait, pause_s):
     assert_flat(*[await cost_of_each(host, costs, Rounds(count, wait, pause_s)) for count in (10, 100)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("style", "has_ids"),
     [("in turn", False), ("in turn", True), ("loop", True), ("gather", False), ("as_completed", True)],

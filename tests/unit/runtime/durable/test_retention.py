@@ -41,6 +41,7 @@ async def purge_all(store):
     return store.responses - before
 
 
+@pytest.mark.slow
 async def test_round_trips_are_shared_by_the_jobs_of_a_page(store):
     await store.transact([finished_job(number, 1) for number in range(2_000)])
     assert await purge_all(store) <= 16

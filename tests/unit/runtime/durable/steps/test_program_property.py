@@ -308,6 +308,7 @@ searching = settings(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @searching
 @given(programs.careful_programs, conditions)
@@ -330,6 +331,7 @@ def test_job_that_follows_the_guide_ends_as_if_undisturbed_and_has_no_warning(pr
     assert_undisturbed(ending, program, conditions)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @searching
 @given(programs.careless_programs, conditions)

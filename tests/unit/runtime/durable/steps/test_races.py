@@ -80,6 +80,7 @@ async def drive(caller, number, rng):
     return True
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [*range(3), *soak(*range(3, 40))])
 async def test_each_job_ends_once_with_consistent_steps_and_its_signals_in_order(
     wired, start_host, kill, data, monkeypatch, seed

@@ -7,6 +7,7 @@ import contextvars
 from itertools import combinations
 from uuid import uuid4
 
+import pytest
 from autogen_core import AgentId
 from hypothesis import HealthCheck, Phase, example, given, note, settings
 from hypothesis import strategies as st
@@ -92,6 +93,7 @@ def assert_consistent(world):
     assert not world.repeated, "a step has run again after the handler had seen its outcome"
 
 
+@pytest.mark.slow
 @settings(
     max_examples=effort.examples(400),
     derandomize=not effort.thorough,
