@@ -1,1 +1,1 @@
-"""Work that survives its processes: messages in the store, and the scheduler that runs them."""
+"""Durable execution: jobs, reminders and events that are kept in a store, and so survive their processes."""

@@ -1,1 +1,1 @@
-"""How one run of a job or reminder begins and ends."""
+"""Starts, interrupts and ends an attempt: one run of the handler of a job or reminder."""

@@ -1,4 +1,7 @@
-"""What the end of a handler means for its attempt. Several causes may hold at once, and their order decides."""
+"""Classifies an attempt's result from the way its handler ended.
+
+Several causes may hold at once; ``end_of`` ranks them.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +13,7 @@ from zmqagents.runtime.durable.core.message import DurableMessage
 
 
 class Interruption(Enum):
-    """Why an attempt is ended from outside."""
+    """The reason why the runtime cuts an attempt short."""
 
     CANCEL = auto()
     STOP = auto()
@@ -20,33 +23,36 @@ class Interruption(Enum):
 
 
 class HandlerEnd(Struct, frozen=True, gc=False):
-    """The facts."""
+    """The facts about how a handler ended, from which ``end_of`` classifies its attempt."""
 
     has_returned: bool
     was_cancelled: bool = False
-    """Whether it has raised CancelledError."""
+    """Whether the handler raised CancelledError."""
     interruption: Interruption | None = None
-    """The first one."""
+    """The first interruption that was requested during the attempt, if any."""
     is_cut_off: bool = False
-    """Whether its process has stopped all handlers."""
+    """Whether the stopping process has cancelled all its handlers."""
     is_leaving: bool = False
-    """Whether its exception only says that its agent or its process is leaving."""
+    """Whether the handler's exception only means that its agent is migrating or its process is stopping."""
 
 
 class AttemptEnd(Enum):
-    """The verdict, which selects an event of ``transitions.py``."""
+    """The result of an attempt, which selects the event in ``transitions.py`` to apply to the stored message."""
 
     RETURNED = auto()
     CLEANED_UP = auto()
     CANCELLED = auto()
-    """Before its steps were loaded, or after its handler had ended, so its clean-up is yet to come."""
+    """The job was cancelled before its journal was loaded or after its handler ended, so no clean-up has run."""
     TIMED_OUT = auto()
     INTERRUPTED = auto()
     FAILED = auto()
 
 
 def end_of(message: DurableMessage, end: HandlerEnd) -> AttemptEnd:
-    """For an attempt that has started, and is neither suspended nor handed over."""
+    """Classify an attempt by how its handler ended.
+
+    The attempt must have started, and be neither suspended nor handed over.
+    """
     if end.has_returned:
         return AttemptEnd.CLEANED_UP if message.is_cleaning_up else AttemptEnd.RETURNED
     # A clean-up ends by passing its cancellation on. One that was cancelled for another reason has to run again.

@@ -1,4 +1,4 @@
-"""The entries of a job's journal, and the rules for its failures.
+"""The entries of a job's journal, and the rules for which failed steps run again.
 
 A failure stands, so that a replay takes the same branch, until an attempt fails and *releases* it. Its step then runs
 again. A failure that the job has acted on is released only if it has itself ended the attempt.
@@ -22,24 +22,27 @@ MAX_STEPS = 50_000  # steps, waits and children of one job; and again as many op
 EntryKind: TypeAlias = Literal["step", "signal", "sleep", "job", "result", "cancel", "note"]
 Ending: TypeAlias = Literal["", "done", "timeout", "abandoned", "failed", "retrying"]
 Path: TypeAlias = tuple[tuple[str, int], ...]
-"""From the outermost step inwards: a name, and how often it was used before. A child job has its key as its name."""
+"""The identity of a journal entry: one (name, count) pair for each nesting level, outermost step first.
+
+The count is the number of earlier uses of the name at that level. A child job's name is its key.
+"""
 Round: TypeAlias = tuple[EntryKind, str, int]
 """The kind, name and count of the entry with which a task, or an iteration of a loop, has begun."""
 
 
 class CallRound(Struct, frozen=True, array_like=True, gc=False):
-    """The state of one call of a step that has not succeeded yet."""
+    """The retry state of one agent call, made by a step that has not succeeded yet."""
 
     number: int = 0
-    """It is part of the call's id."""
+    """A counter that is mixed into the call's message id, and raised when a retry needs a fresh response."""
     sent_ms: int = 0
-    """When it was first sent with that id, if it may have been applied."""
+    """When the call was first sent with its current id, if the callee may have applied it; otherwise 0."""
 
 
 class Entry(Struct, omit_defaults=True, gc=False):
-    """A step, a wait, a child job, a look at another job's result, the job's cancellation, or a note.
+    """One item of a job's journal: a step, a wait, a child job, another job's result, a cancellation or a note.
 
-    A note is an adapter's, or stands for an operation; see ``replay/operations.py``.
+    A note holds a framework adapter's data, a ``patched`` decision, or an operation (see ``replay/operations.py``).
     """
 
     kind: EntryKind
@@ -47,59 +50,71 @@ class Entry(Struct, omit_defaults=True, gc=False):
     started_ms: int
     ended_ms: int = 0
     outcome: Ending = ""
-    """Empty while it is unfinished. It is abandoned if the handler has cancelled it."""
+    """How the step or wait ended: empty while unfinished, and "abandoned" if the handler cancelled it."""
     deadline_ms: int = NEVER_MS
-    """That of a wait; for a step that is retrying, the time of its next try."""
+    """The deadline of a wait, or the time of a retrying step's next try."""
     signal: int | None = None
     """The position in the mailbox of the signal that a wait has consumed."""
     epoch: int = 0
-    """The job's ``planned_ms`` at the time."""
+    """The job's ``planned_ms`` when the entry was written. A different value shows a ``retry()`` since then."""
     index: int = 0
-    """Its position in the journal."""
+    """The entry's position in the journal."""
     seen: tuple[int, ...] = ()
-    """For each level of the path: the index of the latest outcome that its code had seen there when it began."""
+    """For each level of the path, the index of the last outcome delivered there before this entry began, or -1."""
     tries: int = 0
-    """The failed tries of a step that has a retry policy."""
+    """The number of failed tries so far, for a step with a retry policy."""
     released: int = 0
-    """If its outcome no longer stands, so that it runs again: the length of the journal when that was decided."""
+    """The journal's length when this outcome was undone so that the step runs again; 0 if the outcome stands."""
     is_final: bool = False
-    """Whether its function has returned a result that can't be stored. Only an operator releases that failure."""
+    """Whether the step failed because its result can't be stored. Only an operator can make it run again."""
     has_result: bool = False
-    """Whether it was abandoned after its function had returned. Its body is the result, for when it is released."""
+    """Whether the handler cancelled the step after its function had returned.
+
+    The entry's body then holds the result, which a retry uses instead of calling the function again.
+    """
     replaces: int | None = None
-    """The index of its first outcome that was released."""
+    """For a step that has run again, the journal index of its first outcome that was undone."""
     round: Round | None = None
-    """Set if a step of its task had failed before."""
+    """The loop iteration that the entry belongs to, tracked once a step has failed; see ``replay/rounds.py``."""
     origin: Round | None = None
-    """The first entry of its task, if that is another entry, and the task is not the handler's own."""
+    """The first entry made by the same asyncio task, by which a replay recognizes the task.
+
+    None for that first entry itself, and in the task that runs the handler or the enclosing step.
+    """
     compensation: str = ""
-    """For a failure: names an inner step that has acted on it."""
+    """For a failed step, the label of an inner step that reacted to the failure, such as a refund."""
     calls: dict[str, CallRound] | None = None
     has_stale_calls: bool = False
-    """Whether its next try would get stored responses that may no longer hold; see ``replay/scopes.py``."""
+    """Whether the step's next try would get stored, possibly outdated responses; see ``replay/scopes.py``."""
     changed: str = ""
-    """Lists the keys of the agent's state that it has changed without committing them."""
+    """The comma-separated keys of the agent's state that the step changed without committing them."""
     site: tuple[str, int] | None = None
-    """The file and the line that have asked for it; only with ``always_replay``."""
+    """The file and line of the application that requested the entry, recorded only with ``always_replay``."""
     token: str = ""
-    """The id that an operation has given to its job or signal."""
+    """The id generated for a submitted job or a signal to which the handler gave none."""
     is_patched: bool = False
     """The result of ``patched``, in the note that stores it."""
     is_in_except: bool = False
     """Whether an operation was made while an exception was handled, as in ``except`` or ``finally``."""
     is_set_aside: bool = False
-    """Whether a later attempt has had another operation in its place. Once it is moved, it has no ``arguments``."""
+    """Whether a later attempt sent another message in this operation's place.
+
+    Only an equal message can still claim the entry. It is then copied to its new path, and loses its ``arguments``.
+    """
     is_accepted: bool = False
+    """For a child job, whether its submission has succeeded."""
     has_failed: bool = False
-    """These two say of a child whether its submission has succeeded, and how it has ended."""
+    """For a child job, whether the handler has seen it end without success."""
     arguments: bytes = b""
+    """The digest of a step's arguments or an operation's message; see ``replay/digests.py``."""
     closure: bytes = b""
+    """A digest that also covers values captured from outside the job, to tell concurrent steps apart."""
     digest: bytes = b""
-    """These three are explained in ``replay/digests.py``. The last is that of release 0.4.0."""
+    """The digest of a concurrent step's arguments in the format of release 0.4.0."""
     is_shared: bool = False
-    """Whether another task had used its name."""
+    """Whether another task had already used the same name, so that a replay matches the entry by its digest."""
     is_ordered: bool = True
-    """The remaining fields are explained in ``replay/order.py``."""
+    """Whether the outcome is delivered in journal order. ``replay/order.py`` explains the fields below."""
     is_sequential: bool = False
     batch: int | None = None
     elapsed_ms: int = 0
@@ -108,38 +123,38 @@ class Entry(Struct, omit_defaults=True, gc=False):
 
     @property
     def is_wait(self) -> bool:
-        """Whether it is a wait for a signal, or a sleep."""
+        """Whether the entry is a wait for a signal, or a sleep."""
         return self.kind in ("signal", "sleep")
 
     @property
     def has_output(self) -> bool:
-        """Whether its body has a result or an exception."""
+        """Whether the entry's stored body holds a result or an exception."""
         is_result = self.outcome == "done" and self.kind in ("step", "result")
         return is_result or self.has_result or self.outcome == "failed"
 
     @property
     def is_operation(self) -> bool:
-        """Whether it is a submission or a signal without an id."""
+        """Whether the entry records a job submission or a signal for which the runtime generated the id."""
         return bool(self.token)
 
     @property
     def fingerprint(self) -> bytes:
-        """See ``Digested``."""
+        """The most specific digest of the step's arguments that is stored; empty if there is none."""
         return self.closure or self.arguments or self.digest
 
     @property
     def has_ended(self) -> bool:
-        """Whether it has an outcome that a replay must reproduce."""
+        """Whether the entry has an outcome that a replay must reproduce."""
         return self.outcome not in ("", "retrying") and not self.released
 
     @property
     def is_failure(self) -> bool:
-        """Whether it has ended without a result, in a way that a retry of the job may undo."""
+        """Whether the step or wait failed or was cancelled by the handler, and no retry has undone that yet."""
         return self.outcome in ("failed", "abandoned") and not self.released
 
     @property
     def is_rerun(self) -> bool:
-        """Whether its step runs again, or has done so, after an outcome that was released."""
+        """Whether an outcome of this step was undone, so that the step will run again or already has."""
         return self.released > 0 or self.replaces is not None
 
     @property
@@ -148,7 +163,7 @@ class Entry(Struct, omit_defaults=True, gc=False):
         return "/".join([f"{name}#{count + 1}" if count else name for name, count in self.path])
 
     def follows(self, failure: Entry) -> bool:
-        """Whether it is a finished step or a child job that began after its code had seen the failure."""
+        """Return whether this is a successful step or a child job that began after the code had seen ``failure``."""
         level = len(failure.path) - 1
         is_effect = self.kind == "job" or (self.kind == "step" and self.outcome == "done")
         is_beside = self.path[:level] == failure.path[:level] and self.path[: level + 1] != failure.path
@@ -160,21 +175,21 @@ Names: TypeAlias = dict[tuple[EntryKind, str], dict[int, Entry]]
 
 
 class EntryIndex:
-    """The entries that are in force. A later one replaces an earlier one with the same kind and path."""
+    """An in-memory index of a journal's entries, which keeps the latest entry for each kind and path."""
 
     def __init__(self) -> None:
         self._names: dict[Path, Names] = {}
         self.count = 0
         self.operations = 0
-        """They have a limit of their own, and are not part of ``count``."""
+        """The number of submissions and signals with generated ids, which are limited separately from ``count``."""
         self.tokens: set[str] = set()
-        """The ids that operations have given out."""
+        """The ids generated so far for submitted jobs and signals."""
         self.size_bytes = 0
         self.consumed: set[int] = set()
         """The positions in the mailbox of the signals that waits have taken."""
 
     def add(self, entry: Entry, size_bytes: int) -> None:
-        """``size_bytes`` is that of its body."""
+        """Index an entry whose body has ``size_bytes``, replacing any entry with the same kind and path."""
         name, count = entry.path[-1]
         entries = self._names.setdefault(entry.path[:-1], {}).setdefault((entry.kind, name), {})
         replaced = entries.get(count)
@@ -191,7 +206,7 @@ class EntryIndex:
             self.consumed.add(entry.signal)
 
     def names_in(self, scope: Path) -> Names:
-        """The entries directly inside the step with this path."""
+        """Return the entries directly inside the step with this path, grouped by kind and name, then by count."""
         return self._names.get(scope, {})
 
     def directly_in(self, scope: Path) -> Iterator[Entry]:
@@ -199,7 +214,7 @@ class EntryIndex:
         return (entry for counts in self.names_in(scope).values() for entry in counts.values())
 
     def within(self, scope: Path) -> Iterator[Entry]:
-        """The entries inside the step with this path, at any depth."""
+        """Yield the entries inside the step with this path, at any depth. The empty path yields all entries."""
         if scope and scope not in self._names:  # as for most steps, which have no inner ones
             return
         for path in self._names:
@@ -207,12 +222,12 @@ class EntryIndex:
                 yield from self.directly_in(path)
 
     def find(self, kind: EntryKind, path: Path) -> Entry | None:
-        """The latest entry of this kind and path."""
+        """Return the latest entry with this kind and path, or None."""
         name, count = path[-1]
         return self.names_in(path[:-1]).get((kind, name), {}).get(count)
 
     def final_timeouts(self) -> list[Entry]:
-        """The waits for signals that have timed out, and that no step or wait has followed."""
+        """Return the signal waits that timed out and were followed by no other step or wait."""
         entries = [entry for entry in self.within(()) if entry.kind != "note"]
         # Entries of release 0.3.0 don't say what they have seen.
         seen = max((entry.seen[0] if entry.seen else entry.index - 1 for entry in entries), default=-1)
@@ -220,7 +235,7 @@ class EntryIndex:
 
 
 def label_of(entry: Entry) -> str:
-    """Names an entry in logs and errors."""
+    """Return a description of the entry for logs and errors, such as ``step 'charge'``."""
     if entry.kind in ("job", "result"):
         agent, _, job_id = split_key(entry.path[-1][0])
         return f"job {job_id!r} of {agent}"
@@ -240,7 +255,10 @@ def with_entries(
     has_cleaned_up: bool,
     has_approvals: bool,
 ) -> DurableMessage:
-    """The job with what its header says of its journal. Any event of an attempt may share a write with new entries."""
+    """Return a copy of the job whose header accounts for newly appended journal entries and warnings.
+
+    This is separate from the job's transitions, since any of them may share a write with new entries.
+    """
     # ``retry()`` cuts the journal at ``first_outcome``. After a clean-up, no step's effect can be relied on.
     first_outcome = 0 if has_cleaned_up else job.first_outcome
     has_steps = job.has_steps
@@ -265,12 +283,15 @@ def with_entries(
 
 
 def is_progress(entry: Entry) -> bool:
-    """Whether a new entry is that of a step, a child or a wait that has ended well."""
+    """Return whether a new entry shows that the job is advancing: it succeeded, or is a wait that timed out."""
     return entry.outcome in ("done", "timeout") and entry.kind != "cancel"
 
 
 def outlasts_requeueing(entry: Entry) -> bool:
-    """``retry()`` starts waits and the tries of steps anew, and ends a cancellation."""
+    """Return whether ``retry()`` keeps this entry when it truncates the journal.
+
+    It keeps ended steps and results, children and notes, and drops waits, pending tries and a cancellation.
+    """
     if entry.kind in ("step", "result"):
         return entry.outcome in ("done", "failed", "abandoned")
     return entry.kind in ("job", "note")
@@ -282,30 +303,31 @@ def outlasts_requeueing(entry: Entry) -> bool:
 def released_by(
     releasing: Releasing, raised: Sequence[Entry], entries: Sequence[Entry], outages: Sequence[Entry] = ()
 ) -> list[Entry]:
-    """Those of a handler's or a step's ``entries`` that run again.
+    """Return the entries whose steps must run again after the handler, or an enclosing step, has failed.
 
-    It has ended with the failures of ``raised``. Those of ``outages`` are due to the store or a peer.
+    ``entries`` are all entries inside the code that failed. ``raised`` are the failures that its exception contains,
+    and ``outages`` the failures caused by an unavailable store or peer.
     """
     # A task group cancels the siblings of a step that fails. Nothing would cancel them once it succeeds.
     first = min((entry.index for entry in raised if entry.outcome == "failed"), default=NEVER_MS)
     siblings = [one for one in entries if one.outcome == "abandoned" and one.seen and one.seen[-1] < first < one.index]
     unused = unused_failures(entries)
     if releasing is not Releasing.UNUSED:
-        # One outage ends many concurrent calls. Each that stood would end another attempt, as another lost process.
+        # One outage fails many concurrent calls. Release them together, or each would cost another attempt.
         concurrent = {one.index for one in outages if one.seen and one.seen[-1] < first < one.index}
         unused = [one for one in unused if one.index in concurrent]
     return [one for one in (*raised, *siblings, *unused) if not one.is_final]
 
 
 def unused_failures(entries: Iterable[Entry]) -> list[Entry]:
-    """The failures that nothing ``follows``. The job has not acted on them, so their steps may run again."""
+    """Return the failures that no successful step or child job has followed, whose steps may safely run again."""
     failures: list[Entry] = []
     latest: dict[tuple[Path, int], Entry] = {}
     for entry in entries:
         if entry.is_failure:
             failures.append(entry)
         elif entry.kind == "job" or (entry.kind == "step" and entry.outcome == "done"):
-            # Per enclosing step, the one that has seen most follows whatever any other follows.
+            # In each enclosing step, keep the entry that began last: it follows every failure that any other does.
             for level, seen in enumerate(entry.seen[: len(entry.path)]):
                 place = entry.path[:level], level
                 if place not in latest or latest[place].seen[level] < seen:
@@ -315,18 +337,21 @@ def unused_failures(entries: Iterable[Entry]) -> list[Entry]:
 
 
 def released_by_resuming(job: DurableMessage, entries: Sequence[Entry], names: Collection[str]) -> list[int]:
-    """The indexes of what ``resume(rerun=names)`` releases, besides what the job's last attempt has.
+    """Return the indexes of the failed entries that ``resume(rerun=names)`` makes run again.
 
-    Raises JobError if a name is no failure's, or if steps have acted on a failure that would be undone unasked.
+    These add to what the job's last attempt has released. Raises JobError if a name matches no failure, or if later
+    steps have acted on a failure that would be undone without being named.
     """
     failures = [one for one in entries if one.outcome in ("failed", "abandoned")]
     finished = {one.path for one in entries if one.kind == "step" and one.outcome == "done" and not one.released}
+    # A replay skips a successful step, so the failures inside it can never run again.
     failures = [one for one in failures if not _is_inside(one, finished)]
     named = [one for one in failures if rerun_name_of(one) in names]
     if unknown := set(names) - set(map(rerun_name_of, named)):
         known = _listed([repr(rerun_name_of(one)) for one in failures]) or "none"
         raise JobError(f"{job.label} has no failed step {min(unknown)!r} to run again; it has {known}")
     paths = {one.path for one in named}
+    # A named inner step is reached only if the failed steps around it run again too.
     enclosing = {path[:level] for path in paths for level in range(1, len(path))}
     named += [one for one in failures if one.path in enclosing or (one.released and _is_inside(one, paths))]
     final = [one for one in unused_failures(entries) if one.is_final]
@@ -340,6 +365,7 @@ def released_by_resuming(job: DurableMessage, entries: Sequence[Entry], names: C
             or _is_inside(failure, replayed)
         ):
             continue
+        # The job may have compensated, as with a refund. Running the step again needs the operator's consent.
         if later := [one for one in entries if one.index < failure.released and one.follows(failure)]:
             raise JobError(
                 f"{job.label} can't be resumed: {label_of(failure)} would run again, but"
@@ -350,7 +376,7 @@ def released_by_resuming(job: DurableMessage, entries: Sequence[Entry], names: C
 
 
 def rerun_name_of(failure: Entry) -> str:
-    """How ``resume(rerun=...)`` names it: a look at another job's result has that job's id."""
+    """Return the name that selects this failure in ``resume(rerun=...)``: the step's name, or the awaited job's id."""
     return split_key(failure.path[-1][0])[2] if failure.kind == "result" else failure.name
 
 

@@ -1,4 +1,4 @@
-"""Which stored entry belongs to a step, a submission or a signal.
+"""Matches the steps, submissions and signals of a replay to their stored journal entries.
 
 A step is identified by its name, and the count of equal names within the enclosing step. Arguments can't serve, since
 prompts contain timestamps; nor can the position among other names, since deploys reorder code. But the count of a name
@@ -19,57 +19,57 @@ from msgspec import Struct, field
 
 
 class Digested(Protocol):
-    """A stored step."""
+    """A stored step that has a digest of its arguments."""
 
     @property
     def fingerprint(self) -> bytes:
-        """The digest that identifies it among concurrent steps; empty if that is unknown."""
+        """The digest that tells the step from concurrent steps with the same name; empty if unknown."""
 
 
 class MatchKind(Enum):
-    """What is stored for a step."""
+    """Whether the journal has an entry for a step that the handler has requested."""
 
     STORED = auto()
     NEW = auto()
     AMBIGUOUS = auto()
-    """Entries are left, but none has its arguments. Either those have changed, or it is another step."""
+    """Unclaimed entries have the step's name but other arguments: either those changed, or the step is new."""
 
 
 class Match(Struct, frozen=True, gc=False):
-    """The answer for one step."""
+    """The result of looking a step up among the stored entries with its name."""
 
     kind: MatchKind
     count: int
-    """The count to claim; if it is ambiguous, the one that the order of the steps suggests."""
+    """The occurrence of the name that the step should claim. For an ambiguous match, the next in call order."""
 
 
 class NameUse(Struct):
-    """The counts of one name that an attempt has claimed."""
+    """Tracks which occurrences of one step name an attempt has claimed. Their numbers, from 0, are *counts*."""
 
     next_count: int = 0
-    """The least count that has not been claimed."""
+    """The lowest occurrence number that no step has claimed."""
     claimed: set[int] = field(default_factory=set)
-    """The greater ones that have."""
+    """The occurrence numbers above ``next_count`` that were claimed out of order."""
     by_digest: dict[bytes, list[int]] | None = None
-    """A cache: the counts of its stored entries, in descending order."""
+    """A cache of the stored entries' occurrence numbers for each argument digest, in descending order."""
 
     def is_claimed(self, count: int) -> bool:
-        """Whether a step of this attempt has it."""
+        """Return whether a step of this attempt has taken this occurrence of the name."""
         return count < self.next_count or count in self.claimed
 
     def claim(self, count: int) -> None:
-        """A step takes this count."""
+        """Mark this occurrence of the name as taken, and advance ``next_count`` to the first free one."""
         self.claimed.add(count)
         while self.next_count in self.claimed:
             self.claimed.remove(self.next_count)
             self.next_count += 1
 
     def unused_count(self, stored: Mapping[int, Digested]) -> int:
-        """One that no entry and no step has, nor any greater one."""
+        """Return an occurrence number above all that are stored or claimed."""
         return max([self.next_count - 1, *stored, *self.claimed]) + 1
 
     def find(self, stored: Mapping[int, Digested], digest: bytes) -> int | None:
-        """The first unclaimed entry that has this digest. ``stored`` has the entries of the name, by count."""
+        """Return the lowest unclaimed key of ``stored`` whose entry has this digest, or None."""
         if self.by_digest is None:
             self.by_digest = {}
             for count in sorted(stored, reverse=True):
@@ -81,7 +81,10 @@ class NameUse(Struct):
 
 
 def match_arguments(use: NameUse, stored: Mapping[int, Digested], digest: bytes) -> Match:
-    """For a step of a turn, all of which store their digests when they begin."""
+    """Match a step to a stored entry by the digest of its arguments alone.
+
+    This serves conversation turns, whose steps all store their digests when they begin.
+    """
     if (count := use.find(stored, digest)) is not None:
         return Match(MatchKind.STORED, count)
     has_unclaimed = use.next_count in stored or not all(map(use.is_claimed, stored))
@@ -89,13 +92,15 @@ def match_arguments(use: NameUse, stored: Mapping[int, Digested], digest: bytes)
 
 
 def match_step(use: NameUse, stored: Mapping[int, Digested], digests: Collection[bytes], *, is_shared: bool) -> Match:
-    """For a job's step: the next entry, unless concurrent tasks share its name and another entry has its arguments.
+    """Match a job's step to a stored entry with the same name, normally the next unclaimed one.
 
-    ``digests`` has those of the step in each form that an entry may have.
+    If concurrent tasks share the name (``is_shared``), an entry with equal arguments takes precedence. ``digests``
+    holds the step's digest in each format that an entry may have.
     """
     following = stored.get(use.next_count)
     if following is not None and (not following.fingerprint or following.fingerprint in digests):
         return Match(MatchKind.STORED, use.next_count)
+    # Concurrent tasks may reach a name in another order than they did in the earlier attempt.
     counts = [count for digest in digests if is_shared and (count := use.find(stored, digest)) is not None]
     if counts:
         return Match(MatchKind.STORED, min(counts))

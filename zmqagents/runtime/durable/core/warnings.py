@@ -1,4 +1,4 @@
-"""What a replay can't vouch for. A warning names the step or the key, and what to change."""
+"""The warnings that a job gets when its replay may be wrong. Each names a step or state key, and the remedy."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _VARYING = "read the time, the agent's state and whatever else can vary in a ste
 
 
 class Doubt(Enum):
-    """The kinds of warnings, each with its text."""
+    """The kinds of replay warning. Each value is the warning's message template."""
 
     OTHER_ARGUMENTS = (
         "{} was replayed with other arguments than it had, and has got its stored outcome all the same: "
@@ -96,21 +96,24 @@ class Doubt(Enum):
     LOST_TOOL_CHANGE = "{}"
 
     def about(self, name: str, place: str) -> JobWarning:
-        """``name`` is that of a step or a key, and ``place`` a line of the application, if that is known."""
+        """Build this warning for the step or state key ``name``. ``place`` is the source line, or empty if unknown."""
         name = abridged(name, 2 * MAX_NAME_CHARS if self is Doubt.LOST_TOOL_CHANGE else MAX_NAME_CHARS)
         if self is Doubt.LOST_TOOL_CHANGE:  # its place is in the framework, and the same for different losses
             place = ""
-        # The items of a loop, whose names differ, would crowd out all else.
+        # Deduplicate by source line, or the differently named items of one loop would crowd out all other warnings.
         subject = f"{self.name} {place or name}"
         return JobWarning(subject, self.value.format(name) + (f" ({place})" if place else ""))
 
 
 FATAL = (Doubt.SHIFTED_ITEMS, Doubt.NO_SOURCE)
-"""These make the job a dead letter, also after ``resume()``, since it would skip or repeat an item."""
+"""The warnings that make a job a dead letter, even after ``resume()``, since it would skip or repeat a loop item."""
 
 
 def with_warning(warnings: tuple[JobWarning, ...], new: JobWarning) -> tuple[JobWarning, ...]:
-    """The same tuple if the job has one with that subject already."""
+    """Return ``warnings`` with ``new`` appended, or the same tuple if it is full or already has that subject.
+
+    The last place goes to a marker which says that the log has further warnings.
+    """
     subjects = [one.subject for one in warnings]
     if new.subject in subjects or _MORE.subject in subjects:
         return warnings

@@ -1,1 +1,1 @@
-"""What a step or a wait returns, in the first attempt and in a replay."""
+"""Decides what a job's steps and waits return, in the first attempt and in a replay of the journal."""

@@ -23,7 +23,10 @@ T = TypeVar("T")
 
 
 class ReplayAudit:
-    """For one attempt. A conversation's turn skips steps and changes its agent by design, and has its own checks."""
+    """Checks one attempt for signs of a wrong replay, such as skipped steps or lost changes, and warns of them.
+
+    A conversation's turn skips steps and changes its agent by design, and has its own checks.
+    """
 
     def __init__(self, attempt: AttemptView, journal: Journal, control: Control) -> None:
         self._attempt = attempt
@@ -31,23 +34,23 @@ class ReplayAudit:
         self._control = control
         self.warn = attempt.warn
         self.changing_step: Entry | None = None
-        """One that has changed the agent's state in this attempt, without committing it."""
+        """The latest step of this attempt that changed the agent's state without committing it, if any."""
 
     @property
     def is_behind(self) -> bool:
-        """Whether an earlier attempt has got further."""
+        """Whether this attempt has yet to replay some outcome or open wait of an earlier attempt."""
         return self._control.order.is_replaying or self._control.has_unreached_wait()
 
     # -- the agent's state -----------------------------------------------------------------------------------------
 
     def check_caught_up(self) -> None:
-        """The handler has got a stored outcome, or reached a wait. If that was the last, its replay is over."""
+        """Warn if the replay has just caught up with the journal, and changed the agent's state again on the way."""
         state = self._attempt.state
         if state is not None and state.replay_watch is not None and not self.is_behind and (keys := state.end_replay()):
             self.warn(Doubt.REPEATED_CHANGE, keys)
 
     async def watch_step(self, step: Entry, call: Coroutine[Any, Any, T]) -> T:
-        """Await an outermost step's function, and note in its entry what it changes."""
+        """Await a top-level step's function, and record in its entry which keys of the agent's state it changes."""
         state, order = self._attempt.state, self._control.order
         if state is None or self._attempt.is_turn:
             return await call
@@ -59,19 +62,22 @@ class ReplayAudit:
                 step.changed, self.changing_step = keys, step
 
     def check_not_lost(self, replayed: Entry) -> None:
-        """The step has changed the agent's state when it ran."""
+        """Warn if the state change that a replayed step originally made has since been rolled back or lost."""
         state = self._attempt.state
         if state is not None and (state.is_exclusive or self._journal.job.was_lost_since(replayed.ended_ms)):
             self.warn_of_loss(replayed)
 
     def warn_of_loss(self, step: Entry) -> None:
-        """The step's change was not committed."""
+        """Warn that the step's change to the agent's state was never committed."""
         self.warn(Doubt.LOST_CHANGE, f"{label_of(step)} has changed {step.changed}", _site_in(step))
 
     # -- steps -----------------------------------------------------------------------------------------------------
 
     def check_skipped(self, scope: Path, order: Order, identities: Identities) -> None:
-        """The handler, or the step with this path, has returned."""
+        """Warn of stored steps and operations that were skipped by the handler or step that has just returned.
+
+        ``scope`` is the path of that step, or empty for the handler.
+        """
         if (displaced := next(iter(identities.displaced.values()), None)) is not None:
             self.warn(Doubt.SHIFTED_ITEMS, label_of(displaced), _site_in(displaced))
         if self._attempt.is_turn or not (scope or self._journal.loaded_count):
@@ -86,6 +92,7 @@ class ReplayAudit:
             self.warn(Doubt.PASSED_OVER, label_of(repeated[0]), _site_in(repeated[0]))
         reported: set[Doubt] = set()  # the first of each kind, or a loop's steps would crowd out all other warnings
         for entry in skipped:
+            # If the entry came after a failure that a retry has since undone, it may have compensated for that.
             followed = {index for index in undone if entry.seen and index <= entry.seen[-1]}
             doubt = Doubt.SKIPPED_COMPENSATION if followed else Doubt.SKIPPED
             # An operator may skip a compensation on purpose, but may not expect another message in place of one.
@@ -96,20 +103,26 @@ class ReplayAudit:
                 self.warn(doubt, label_of(entry), _site_in(entry))
 
     def check_retries(self) -> None:
-        """The job has used up its retries, and its last exception was no step's."""
+        """Warn of failed steps that no retry ran again, because the handler had caught their exceptions.
+
+        Call this when the job has used up its retries, and its last exception came from no step.
+        """
         standing = (one for one in self._journal.entries.within(()) if one.outcome == "failed" and not one.released)
         names = [repr(rerun_name_of(one)) for one in standing if len(one.path) == 1]
         if names and not self._attempt.is_turn:
             self.warn(Doubt.FUTILE_RETRIES, f"step {', '.join(names[:10])}")
 
     def check_child_not_rejected(self, scope: Scope, step: Entry, error: BaseException | None) -> None:
-        """A step's last try has ended. If a retry succeeds with the same child, that child was not at fault."""
+        """Warn if a retried step has failed again after reusing a successful child job, whose result it may reject.
+
+        Call this after the step's last try: if a retry succeeds with the same child, the child was not at fault.
+        """
         is_retry = step.tries > 0 or step.is_rerun
         if scope.has_reused_child and is_retry and error is not None and unavailable_in(error) is None:
             self.warn(Doubt.SAME_CHILD, label_of(step))
 
     def record_call(self, scope: Scope, step: Entry, call: CallInStep, message_class: type) -> None:
-        """Store a step's first call of each class, so that its repeat after a crash shows if the message varies.
+        """Store a step's first call of each message class, to detect a changed message when the step is repeated.
 
         The call doesn't wait for the write, since the step's later events would then overtake it.
         """
@@ -120,7 +133,7 @@ class ReplayAudit:
         self._store_calls(step, {call.name: replace(call.round, sent_ms=call.round.sent_ms or self._journal.now_ms())})
 
     def record_stale_calls(self, step: Entry) -> None:
-        """Store that a running step needs a warning if it is cut off and runs again."""
+        """Mark a running step whose calls would get outdated stored responses, so that repeating it gives a warning."""
         if not step.has_stale_calls:
             step.has_stale_calls = True
             self._store_calls(step, {})
@@ -138,16 +151,17 @@ class ReplayAudit:
             journal.write_soon(at_once=True)
 
     def check_calls_repeated(self, scope: Scope, step: Entry) -> None:
-        """A step has succeeded after a try in which it made calls. One of those may have been applied."""
+        """Warn if a step has succeeded without repeating an earlier try's call, which may have been applied."""
         repeated = {call.name for call in scope.calls or ()}
         if any(sent.sent_ms and name not in repeated for name, sent in (step.calls or {}).items()):
             self.warn(Doubt.OTHER_CALL, label_of(step))
 
     def check_not_expired(self, scope: Scope, step: Entry, call: CallInStep) -> None:
-        """A step is about to make a call, which its callee may have applied before."""
+        """Warn if a step repeats a call so late that the callee may no longer recognize it as a duplicate."""
         journal = self._journal
         sent_ms = call.round.sent_ms
-        # An entry has only some calls of a step that was cut off. But such a step follows no outcome of this attempt.
+        # The journal has only some calls of a step that was cut off. Any step that follows no new outcome may be such a
+        # step, so assume the earliest time at which it could have made the call.
         if not sent_ms and max(step.seen) < journal.loaded_count and (since_ms := journal.job.cut_off_since_ms):
             outer = scope.outer
             while outer is not None:

@@ -46,78 +46,78 @@ _CANCELLATION: Path = (("cancel", 0),)
 
 
 class DormancyView(Protocol):
-    """What suspends a job and keeps its handler in memory; see ``Dormancy``."""
+    """The interface for suspending a job while its handler stays in memory, implemented by ``Dormancy``."""
 
     def is_possible(self) -> bool:
-        """Whether that is worth it, and hinders nobody."""
+        """Return whether keeping the handler in memory is safe, saves a costly replay and delays no other work."""
 
     def begin(self) -> None:
-        """Suspend the job. ``Control.resume`` follows, or the handler's cancellation."""
+        """Suspend the job but keep its handler, which is later cancelled or continued by ``Control.resume``."""
 
     async def end(self) -> DurableMessage | None:
-        """The dormant handler has ended, and was rolled back. Returns the job as it was last seen."""
+        """Finish the eviction of a dormant handler after its rollback, and return the job's last known record."""
 
 
 class AttemptView(Protocol):
-    """The attempt, as its steps see it."""
+    """The interface through which steps and waits use their attempt, implemented by ``AttemptHandler``."""
 
     state: AgentState | None
-    """None unless the agent is persisted."""
+    """The tracker of changes to the agent's state; None unless the agent is persisted."""
     is_turn: bool
     replays_always: bool
     view: ClusterView
     dormancy: DormancyView | None
-    """None in an attempt that doesn't follow a suspension."""
+    """The means to keep the handler in memory while it waits; None unless the attempt follows a suspension."""
     phase: HandlerPhase
 
     def advance(self, event: HandlerEvent) -> None:
         """Move the handler to the phase that follows ``event``."""
 
     def evict_if_dormant(self) -> None:
-        """A dormant handler may do nothing, so it is cancelled now, as it would have been by the suspension."""
+        """Cancel the handler if it is dormant, since the code of a suspended job must not act."""
 
     def is_interrupted(self) -> bool:
-        """Whether it has been asked to end at once."""
+        """Return whether the attempt has been asked to end at once."""
 
     def suspend(self) -> bool:
         """Cancel the handler, so that the job waits in the store. Returns False if that would lose a change."""
 
     def should_hand_over(self) -> bool:
-        """Whether this process is stopping, and another host can continue the job."""
+        """Return whether this process is stopping, and another host can continue the job."""
 
     def reason_to_halt(self) -> str | None:
-        """Why the job must become a dead letter: a fatal warning, or with ``strict_replay`` any new one."""
+        """Return why a replay warning must make the job a dead letter, or None if the job may continue."""
 
     def can_roll_back_alone(self) -> bool:
-        """Whether the job's changes can be undone without those that other callers know to have happened."""
+        """Return whether the job's state changes can be undone without undoing those of other handlers."""
 
     def hand_over(self) -> None:
         """Cancel the handler, so that another attempt continues the job, unless it has a ``reason_to_halt``."""
 
     def abandon(self) -> None:
-        """Cancel the handler, since its record is no longer this attempt's."""
+        """Cancel the handler because this attempt can no longer write the job's record."""
 
     def cancel_handler(self) -> None:
-        """Cancel the handler's task and token. It may go on to clean up."""
+        """Cancel the handler's task and cancellation token. The handler may keep running to clean up."""
 
     def report_idle(self) -> None:
-        """The job's header now says that it only waits."""
+        """Tell the job's scheduler that the stored record now lists what the running job waits for."""
 
     def warn(self, doubt: Doubt, name: str, site: Site | None = None) -> None:
-        """Give the job a warning. By default, its ``site`` is the line of the application that has led here."""
+        """Add a replay warning about ``name`` to the job. ``site`` defaults to the application's calling line."""
 
     def site(self) -> Site | None:
-        """That line. For a step that is a task of its own, it is where the handler waits."""
+        """Return the application's calling line or, if this task has none, the line where the handler is waiting."""
 
     def timers(self) -> list[Timer]:
-        """Those that the handler has set outside steps."""
+        """Return the pending asyncio timers that the handler has set outside steps."""
 
     def span(self, step: str) -> AbstractContextManager[object]:
-        """Surrounds a step that runs."""
+        """Return a context manager that traces one run of the named step."""
 
 
 class Control:
-    """The state of one attempt's handler, as far as its steps and waits show it."""
+    """Tracks a handler's steps and waits, and decides when to suspend, hand over or cancel the handler."""
 
     def __init__(self, attempt: AttemptView, journal: Journal, handler_task: asyncio.Task[Any] | None) -> None:
         self._attempt = attempt
@@ -125,14 +125,14 @@ class Control:
         self._handler_task = handler_task
         self.order = Order(journal, (), handler_task, self.on_lost)
         self.identities = Identities(journal, (), handler_task, attempt.warn)
-        """These two are for the code outside all steps."""
+        """The matcher of steps to journal entries for the code outside all steps, which ``order`` also serves."""
         self.waits = OpenWaits(journal, self.order, attempt.view, self._on_change, self.on_lost)
         self.running_steps = self.submitting = 0
         self.asking: dict[object, asyncio.Task[Any] | None] = {}
-        """The tasks that are in a step or a wait outside all steps."""
+        """The top-level steps and waits in progress, each mapped to the task that awaits it."""
         self.suspended_on: list[Wait] = []
         self._active = 0
-        """Steps and requests to the store that must finish before the job counts as idle."""
+        """The number of steps and store requests that must finish before the job counts as idle."""
         self._children: list[Wait] = []
         """The jobs that the handler awaits without suspending."""
         self._timer: asyncio.TimerHandle | None = None
@@ -149,7 +149,7 @@ class Control:
 
     @cached_property
     def has_begun_cleanup(self) -> asyncio.Event:
-        """Set once a step runs after the cancellation."""
+        """An event that is set once a cancelled job begins its first clean-up step, submission or signal."""
         return asyncio.Event()
 
     @cached_property
@@ -173,24 +173,27 @@ class Control:
 
     @property
     def is_recording(self) -> bool:
-        """Whether what happens now is the handler's doing, rather than the end of its attempt."""
+        """Whether the handler's actions still go into the journal: it has neither ended nor been interrupted."""
         return self._attempt.phase not in CLOSED and not self._attempt.is_interrupted()
 
     def check_running(self) -> None:
-        """A handler that suppresses its cancellation, or a task that it has left behind, gets no further."""
+        """Raise CancelledError if the attempt has ended, was interrupted or can no longer write its journal.
+
+        This stops a handler that suppresses its cancellation, and any task that it has left behind.
+        """
         if self._journal.is_lost:
             self.on_lost()
         if not self.is_recording:
             raise asyncio.CancelledError
 
     def on_lost(self) -> None:
-        """A write has failed for good."""
+        """Abandon the attempt after a read or write of the journal has failed for good."""
         self._journal.is_lost = True
         if self.phase not in CLOSED:
             self._attempt.abandon()
 
     def check_may_begin(self, task: asyncio.Task[Any] | None) -> None:
-        """Raises CancelledError unless this task may begin a step or a wait outside all steps."""
+        """Raise CancelledError unless this task may begin a top-level step or wait."""
         if self.phase not in CANCEL_DELIVERED:
             may_begin = self.phase not in WINDING_DOWN
         else:  # a task that nobody has cancelled would carry on with the job's work
@@ -199,36 +202,42 @@ class Control:
             raise asyncio.CancelledError
 
     async def admit(self, *, is_between_steps: bool = False) -> None:
-        """Something new is about to run. This never returns if the handler is about to be cancelled instead."""
+        """Let new work begin, or block until cancelled if the job is about to be cancelled, halted or handed over."""
+        # The job's cancellation is queued behind earlier outcomes. No new effect may slip in before it arrives.
         if self.phase in CANCEL_PENDING:
             await self._park()
         must_halt = self._journal.warnings and self.phase not in CANCELLED and self._attempt.reason_to_halt()
         if self.phase not in WINDING_DOWN and (must_halt or (is_between_steps and self._attempt.should_hand_over())):
+            # Other tasks may be in the middle of steps. ``_on_idle`` ends the attempt once those have finished.
             self._is_handing_over = True
             await self._park()
 
     async def force_replay(self) -> None:
-        """For ``always_replay``: an outermost step has ended. Start over, unless that would cut anything off."""
+        """Restart the job after a top-level step, for ``always_replay``, unless that would cut off other work."""
         is_busy = self.running_steps or self.submitting or self.phase in WINDING_DOWN
         if self.phase not in CANCELLED and not is_busy and self._attempt.can_roll_back_alone():
             self._attempt.hand_over()
             await self._park()
 
     def begin_effect(self) -> None:
-        """A step runs, or a child is submitted."""
+        """Record that a step, submission or signal is starting: reopen the mailbox, and note any clean-up."""
         self._journal.reopen_mailbox()
         if self.phase in CANCEL_DELIVERED:
             self._journal.has_cleaned_up = True
             self.has_begun_cleanup.set()
 
     async def check_not_cut_off(self, ended: Entry) -> None:
-        """The handler never sees the end of what was running when its job was cancelled."""
+        """Raise CancelledError if this step or wait was still in progress when the job was cancelled.
+
+        The handler must not see such an outcome, in the first attempt or in a replay.
+        """
         cancellation = self._cancellation
         if cancellation is not None and ended.seen and ended.seen[0] < cancellation.index < ended.index:
             await self.admit()
             raise asyncio.CancelledError
 
     async def _park(self) -> NoReturn:
+        """Block the calling task until it is cancelled, without counting it as active."""
         never: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._parked.add(never)
         self._has_parked.set()
@@ -242,7 +251,7 @@ class Control:
     # -- cancellation ------------------------------------------------------------------------------------------
 
     def cancel(self, *, is_replay: bool) -> None:
-        """The job is cancelled. In a replay, the handler first gets as far as the journal takes it."""
+        """Start delivering the job's cancellation to the handler, after the outcomes that precede it in the journal."""
         self._attempt.advance(HandlerEvent.CANCEL)
         is_replay = is_replay or self.is_behind()
         self._journal.is_cancelled = True
@@ -250,7 +259,9 @@ class Control:
         self._cancelling = create_task(self._deliver_cancellation(is_replay=is_replay))
 
     async def _deliver_cancellation(self, *, is_replay: bool) -> None:
+        """Store or replay the job's cancellation in journal order, then cancel the handler and its steps."""
         if is_replay:
+            # The handler must first re-enter the ``try`` blocks whose clean-up is due.
             await self._until_first_unfinished()
         if self._cancellation is None:
             now_ms = self._journal.now_ms()
@@ -264,7 +275,8 @@ class Control:
         self._bystanders = set(self.identities.tasks()) - {self._handler_task, *unfinished.values()}
         self._attempt.advance(HandlerEvent.DELIVER_CANCEL)
         self._attempt.cancel_handler()
-        # The handler passes that on to the tasks that it awaits. A second cancellation would hit their clean-up.
+        # The handler passes its cancellation on to the tasks that it awaits. Give it time, and cancel only the rest: a
+        # second cancellation would interrupt a task's clean-up.
         for _ in range(SETTLE_TICKS):
             await asyncio.sleep(0)
         for ask, task in unfinished.items():
@@ -272,7 +284,10 @@ class Control:
                 task.cancel()
 
     async def _until_first_unfinished(self) -> None:
-        """Or until the handler has had all stored outcomes for a while: it was cancelled in code outside steps."""
+        """Wait until the replay of a cancelled job reaches its first step or wait without a stored outcome.
+
+        A job that was cancelled between steps may reach none, so also return ``PAUSE_S`` after the replay catches up.
+        """
         is_behind = True
         while is_behind and not self._has_parked.is_set():
             is_behind = self.is_behind()
@@ -280,11 +295,11 @@ class Control:
                 await asyncio.wait_for(self._has_parked.wait(), PAUSE_S)
 
     def is_behind(self) -> bool:
-        """Whether an earlier attempt has got further before the job was cancelled."""
+        """Return whether the replay has yet to reach the point at which the job was cancelled or last stopped."""
         return self.order.is_before(self._cancellation) or self.has_unreached_wait()
 
     def has_unreached_wait(self) -> bool:
-        """Whether an earlier attempt has begun a wait that this one has not."""
+        """Return whether an earlier attempt left a wait open that this attempt has not reached."""
         return self._unreached_wait() is not None
 
     def _unreached_wait(self) -> Entry | None:
@@ -293,18 +308,21 @@ class Control:
         return next((one for one in waits if not self.identities.is_claimed(one)), None)
 
     def _unreached_step(self) -> Entry | None:
-        """A finished step that this attempt has not asked for; unlike one whose result its cancellation withholds."""
+        """Return a successful step of an earlier attempt that this attempt has not requested, or None.
+
+        A step that was requested, but whose result the job's cancellation withholds, counts as reached.
+        """
         return next((step for step in self.order.undelivered_steps() if not self.identities.is_claimed(step)), None)
 
     def missed_entry(self) -> Entry | None:
-        """A finished step or a begun wait of an earlier attempt, which this one has not reached."""
+        """Return a successful step or open wait of an earlier attempt that this attempt has not reached, or None."""
         return self._unreached_step() or self._unreached_wait()
 
     # -- idleness ----------------------------------------------------------------------------------------------
 
     @contextmanager
     def activity(self, count: int = 1) -> Iterator[None]:
-        """The job is not suspended during this block. With -1, an enclosing block doesn't count meanwhile."""
+        """Keep the job from suspending during the block. A ``count`` of -1 instead cancels out one enclosing block."""
         self.add_active(count)
         try:
             yield
@@ -312,13 +330,13 @@ class Control:
             self.add_active(-count)
 
     def add_active(self, count: int) -> None:
-        """As ``activity``, for one end of the block."""
+        """Add ``count`` to the number of activities that keep the job from suspending."""
         self._active += count
         self._on_change()
 
     @contextmanager
     def awaiting_child(self, key: str) -> Iterator[None]:
-        """Surrounds a wait for another job that doesn't suspend this one."""
+        """Record that the handler awaits the job ``key`` during the block, without being suspended."""
         wait = Wait("job", key, self._journal.now_ms())
         self._children.append(wait)
         self._on_change()
@@ -329,19 +347,23 @@ class Control:
             self._on_change()
 
     def position(self) -> int | None:
-        """Changes whenever the handler's own code runs; None while that may be at any time."""
+        """Return a progress marker that changes whenever the handler gets an outcome, and so runs its own code.
+
+        Returns None while the handler is in no step or wait, since its code may then run at any time.
+        """
         return self.order.seen if self.asking else None
 
     def awaited_children(self) -> list[str]:
-        """The keys of the jobs that the handler awaits, if it does nothing else."""
+        """Return the keys of the jobs that the handler awaits, or an empty list if it also has other work."""
         return [] if self._active else [wait.name for wait in self._children]
 
     def _on_change(self) -> None:
-        """Any change restarts the timer for idleness."""
+        """Restart the idle timer after a step, wait or store request has begun or ended."""
         self._attempt.evict_if_dormant()
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
+        # ``_record_idleness`` has listed the job's waits in its header, and that list is now out of date.
         if self._journal.waits and self.is_recording:
             self._journal.waits = ()
             self._journal.write_soon()
@@ -352,10 +374,12 @@ class Control:
             self._timer = asyncio.get_running_loop().call_later(SUSPEND_AFTER_S, self._on_idle)
 
     def _on_idle(self) -> None:
+        """Finish the drain, hand the job over or suspend it, once nothing has been active for ``SUSPEND_AFTER_S``."""
         if not self.is_recording:
             return
         if self.phase in WINDING_DOWN:
-            if not self.running_steps:  # which may be awaiting children
+            # A step that awaits a child job counts as idle, but the drain must still let it finish.
+            if not self.running_steps:
                 self._is_drained.set()
         elif self._is_handing_over:
             self._attempt.hand_over()
@@ -366,17 +390,19 @@ class Control:
                 self._timer = asyncio.get_running_loop().call_later(pause_s, self._record_idleness)
 
     def _try_suspending(self) -> bool:
-        """A timer of asyncio stops while the job is suspended, so a brief timeout is awaited instead."""
+        """Suspend the job, keeping its handler in memory if possible. Returns False if the job must keep running."""
         tasks = [self._handler_task, *self.asking.values()]
         timers = [Timer(wait.timeout_s, is_timeout=True) for task in tasks if (wait := TimedWait.of(task)) is not None]
         timers += self._attempt.timers()
         dormancy = self._attempt.dormancy
+        # A timer or a running step would wake a dormant handler while the store says that its job is suspended.
         if dormancy is not None and not timers and not self.running_steps and dormancy.is_possible():
             if self.waits.try_pausing():
                 dormancy.begin()
-            else:  # one of them may be about to end
+            else:  # the waits are being checked, and one may be about to end: try again later
                 self._on_change()
             return True
+        # An asyncio timeout can't expire while the job is suspended, so wait a short one out instead.
         if any(one.is_timeout and one.remaining_s <= MAX_PAUSE_S for one in timers) or not self._attempt.suspend():
             return False
         if timers and self.suspended_on:
@@ -387,11 +413,12 @@ class Control:
         return True
 
     def resume(self) -> None:
-        """The job's next attempt has started, with this handler."""
+        """Restart the waits and the idle timer when a dormant handler continues in the job's next attempt."""
         self.waits.resume()
         self._on_change()
 
     def _record_idleness(self) -> None:
+        """List the waits of a job that can't suspend in its stored header, and try to suspend it again."""
         if not self._journal.waits:
             self._journal.waits = (*self._children, *self.waits.open)[:MAX_LISTED_WAITS]
             self._journal.write_soon(self._attempt.report_idle)
@@ -401,7 +428,7 @@ class Control:
     # -- the end of the attempt --------------------------------------------------------------------------------
 
     async def drain(self) -> None:
-        """The handler has ended early. Let the steps in its other tasks finish, or a retry would run them again."""
+        """Wait for the steps in other tasks after the handler has ended early, so that no retry repeats them."""
         self._attempt.advance(HandlerEvent.DRAIN)
         self.waits.close()
         if self.phase not in CANCEL_DELIVERED:  # nothing new will begin, so the order no longer matters
@@ -411,14 +438,14 @@ class Control:
             await self._is_drained.wait()
 
     def abort_drain(self) -> None:
-        """The attempt was interrupted: cancel the steps that ``drain`` waits for."""
+        """Cancel the steps that ``drain`` is waiting for, because the attempt was interrupted."""
         if self.phase in WINDING_DOWN and not self._is_drained.is_set():
             self._is_drained.set()
             for task in filter(None, self.asking.values()):
                 task.cancel()
 
     def close(self) -> None:
-        """The handler has ended. Waits in tasks that it has left behind are cancelled."""
+        """Cancel the waits and blocked tasks that the ended handler has left behind, and break reference cycles."""
         self.waits.close()
         self.waits.detach()
         self.order.close()
@@ -431,5 +458,5 @@ class Control:
 
 
 def _is_cancelling(task: asyncio.Task[Any] | None, *, default: bool) -> bool:
-    """Whether the task has been cancelled. Python 3.10 can't tell."""
+    """Return whether the task has been asked to cancel, or ``default`` on Python 3.10, which can't tell."""
     return bool(getattr(task, "cancelling", lambda: default)())

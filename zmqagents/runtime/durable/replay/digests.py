@@ -46,29 +46,32 @@ _run_contexts: list[type] = []
 
 
 def add_run_contexts(*classes: type) -> None:
-    """Make the dataclasses opaque that a framework passes to a tool. They have ids and counts of the present run."""
+    """Exclude a framework's run-context classes from argument digests, since their ids change with each run."""
     _run_contexts.extend(classes)
 
 
 def digest_of(data: bytes) -> bytes:
-    """Eight bytes suffice among the steps of one name."""
+    """Return an 8-byte hash of the data, which suffices to tell apart the steps of one name."""
     return hashlib.blake2b(data, digest_size=8).digest()
 
 
 def digest_of_value(value: Any) -> bytes:
-    """That of the plain data in a value."""
+    """Return a digest of the plain data in a value, ignoring opaque objects such as clients."""
     return _Digester(None, covers_closures=False).digest(value)
 
 
 def digest_of_message(message: Any, encode: Callable[[Any], Payload]) -> bytes:
-    """That of all of a message. Its payload serves only for opaque values, since it has sets in any order."""
+    """Return a digest of a whole message.
+
+    The encoded payload is hashed only if the message holds opaque objects, since a payload lists sets in any order.
+    """
     digester = _Digester(None, covers_closures=False)
     digest = digester.digest((type(message).__name__, message))
     return digest_of(encode(message)[2]) if digester.opaque else digest
 
 
 def is_self_contained(call: Callable[[], Any]) -> bool:
-    """Whether it is a plain function with scalar arguments, which can reach no object of its caller."""
+    """Return whether the call is a plain function with scalar arguments, and so can't reach its caller's objects."""
     if not isinstance(call, partial):
         return False
     function = call.func
@@ -80,7 +83,7 @@ def is_self_contained(call: Callable[[], Any]) -> bool:
 
 
 class Arguments:
-    """Those of one step. ``owner`` is the task that runs the enclosing step, or the handler."""
+    """Computes the digests of one step's arguments. ``owner`` is the task of the enclosing step or the handler."""
 
     __slots__ = ("_call", "_owner", "opaque")
 
@@ -88,10 +91,10 @@ class Arguments:
         self._call = call if isinstance(call, partial) else partial(call)
         self._owner = owner
         self.opaque: list[Any] = []
-        """What ``describe`` has left out, for a concurrent step."""
+        """The values that ``describe`` could not digest, such as clients. Only a concurrent step collects them."""
 
     def describe(self, entry: Entry, *, is_concurrent: bool) -> None:
-        """Set the entry's digests."""
+        """Store the digest of the arguments in ``entry`` and, for a concurrent step, the digests that identify it."""
         call = self._call
         has_arguments = bool(call.args or call.keywords)
         if not entry.arguments:  # else the step has begun, and may have changed them
@@ -112,12 +115,12 @@ class Arguments:
         return digester.digest(members) if members else _NOTHING
 
     def digest_of_0_4_0(self) -> bytes:
-        """To compare with an entry of that release."""
+        """Return the digest of the arguments as release 0.4.0 computed it, for matching that release's entries."""
         return digest_of_0_4_0(self._call)
 
 
 def are_identical(ones: list[Any], others: list[Any]) -> bool:
-    """Whether two steps have the same opaque values."""
+    """Return whether two lists hold the same objects, comparing scalars by value and all else by identity."""
     return len(ones) == len(others) and all(
         one is other or (type(one) in _PLAIN and type(other) is type(one) and one == other)
         for one, other in zip(ones, others, strict=True)
@@ -125,7 +128,10 @@ def are_identical(ones: list[Any], others: list[Any]) -> bool:
 
 
 def _digest_of_encoded(data: bytes) -> bytes:
-    """1.0 counts as 1, since a result's field ``price: float = 1`` is replayed as a float."""
+    """Return the digest of MessagePack data, treating whole floats as integers.
+
+    1.0 must equal 1, since a result's field ``price: float = 1`` is replayed as a float.
+    """
     return digest_of(_encode(_with_integers(msgspec.msgpack.decode(data))) if _FLOAT_TAG in data else data)
 
 
@@ -138,7 +144,10 @@ def _with_integers(value: Any) -> Any:
 
 
 def _plain_digest(call: partial[Any], digest: Callable[[bytes], bytes] = _digest_of_encoded) -> bytes:
-    """The usual case, in a fifth of the time. Empty for any other."""
+    """Return the digest of a call with only positional scalar arguments, or empty bytes for any other call.
+
+    This is the usual case, and takes a fifth of the time of the general one.
+    """
     if call.args and not call.keywords and _PLAIN.issuperset(map(type, call.args)):
         try:
             return digest(_encode(call.args))
@@ -148,7 +157,7 @@ def _plain_digest(call: partial[Any], digest: Callable[[bytes], bytes] = _digest
 
 
 def _identity_of(function: Any) -> list[Any]:
-    """Methods and nested functions are created anew for each use."""
+    """Return the objects that identify a callable, since bound methods and closures are recreated for each use."""
     if isinstance(function, FunctionType):
         return [function.__code__, *(function.__defaults__ or ()), *(value for _, value in closure_of(function))]
     if inspect.isroutine(function) and hasattr(function, "__self__"):
@@ -157,7 +166,10 @@ def _identity_of(function: Any) -> list[Any]:
 
 
 class _Digester:
-    """With ``covers_closures``, it also digests the closures and the objects of functions from outside the job."""
+    """Hashes the plain data in arbitrary values, and collects what it can't hash in ``opaque``.
+
+    With ``covers_closures``, it includes the closures of functions from outside the job, and the objects of methods.
+    """
 
     def __init__(self, owner: asyncio.Task[Any] | None, *, covers_closures: bool) -> None:
         self._owner = owner
@@ -174,17 +186,18 @@ class _Digester:
             return self._walk(value, set())
 
     def unless_context(self, value: Any) -> Any:
-        """None for an instance of the classes in ``add_run_contexts``."""
+        """Return the value, or None if its class was excluded from digests by ``add_run_contexts``."""
         if _run_contexts and isinstance(value, tuple(_run_contexts)):
             self.opaque.append(value)
             return None
         return value
 
     def _walk(self, value: Any, enclosing: set[int]) -> bytes:
-        """Many times slower, but it takes any value."""
+        """Digest a value recursively, as the slow fallback for what msgspec can't encode."""
         if isinstance(value, _TEXTUAL):
             text = hex(value) if type(value) is int else repr(value)  # ``repr`` refuses very long integers
             return digest_of(text.encode(errors="surrogatepass"))
+        # The value contains itself.
         if id(value) in enclosing:
             return _NOTHING
         enclosing.add(id(value))
@@ -199,10 +212,11 @@ class _Digester:
             enclosing.remove(id(value))
 
     def members_of(self, value: Any) -> Any:
-        """What stands for a value that msgspec doesn't encode. None for an opaque one."""
+        """Return plain data that represents a value which msgspec can't encode, or None if the value is opaque."""
         if isinstance(value, _TEXTUAL):
             return str(value)
-        if isinstance(value, BaseModel):  # without cached properties, which the result of a replayed step lacks
+        # Leave out cached properties, which the same model lacks when it comes from a replayed step.
+        if isinstance(value, BaseModel):
             return [*(vars(value).get(name) for name in type(value).model_fields), value.model_extra]
         if isinstance(value, (Mapping, deque)):
             return dict(value) if isinstance(value, Mapping) else list(value)
@@ -225,6 +239,7 @@ class _Digester:
         self.opaque.append(function.__code__)
         if not function.__closure__ and not function.__defaults__:
             return []
+        # Only the job's own variables count as arguments. Others, such as a cache, may differ in every attempt.
         if (own := job_variables(function, self._owner)) is not None:
             captured = list(function.__defaults__ or ())
             for name, value in closure_of(function):
@@ -237,7 +252,10 @@ class _Digester:
 
 
 def _items_of(value: Any) -> list[Any] | None:
-    """Those of a container that msgspec encodes, with its length, so that the list is not empty."""
+    """Return the members of a container, struct or dataclass, or None for any other value.
+
+    A leading number keeps the list from being empty.
+    """
     if isinstance(value, (dict, list, tuple, set, frozenset, bytearray)):
         return [len(value), *(value.items() if isinstance(value, dict) else value)]
     if isinstance(value, msgspec.Struct):
@@ -254,7 +272,7 @@ _MAX_VALUES_0_4_0 = 256
 
 
 def digest_of_0_4_0(call: partial[Any]) -> bytes:
-    """A hash of the first values among a call's arguments, or else in its function's closure."""
+    """Return release 0.4.0's digest of a call: a hash of the first 256 values in its arguments, or else its closure."""
     if plain := _plain_digest(call, digest_of):
         return plain
     digest = hashlib.blake2b(digest_size=8)
@@ -263,6 +281,7 @@ def digest_of_0_4_0(call: partial[Any]) -> bytes:
         if not pending:
             break
         value = pending.pop(0)
+        # Stored entries hold this digest, so any change to the bytes hashed here would break their replay.
         if isinstance(value, bytes):
             digest.update(value + b"\0")
         elif isinstance(value, (*_SCALARS, *_IDS)):
@@ -281,6 +300,7 @@ def _members_in_0_4_0(value: Any) -> Iterator[Any]:
     elif isinstance(value, (list, tuple)):
         yield from value
     elif isinstance(value, (set, frozenset)):
+        # The order of a set differs between processes.
         yield from sorted(repr(item) for item in value if isinstance(item, _SCALARS))
     elif isinstance(value, Mapping):
         yield from value.items()

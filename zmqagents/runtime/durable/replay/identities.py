@@ -1,4 +1,4 @@
-"""Gives each step of an attempt its path: it gathers the facts about tasks and arguments for ``core/matching.py``."""
+"""Assigns each step its journal path, by applying ``core/matching.py`` to the step's name, task and arguments."""
 
 from __future__ import annotations
 
@@ -23,26 +23,29 @@ _NO_STEPS = ("note", "job", "cancel")
 
 
 class _Name(NameUse):
-    """Also which tasks have used it."""
+    """One attempt's use of one step name: which occurrences are claimed, and by which tasks."""
 
     task: asyncio.Task[Any] | None = None
-    """That of its latest use."""
+    """The task that used the name most recently."""
     is_shared: bool = False
     is_of_0_4_0: bool = False
-    """Whether that release has stored it, which matched even the items of a loop by their arguments."""
+    """Whether release 0.4.0 stored entries with this name. It matched even loop items by their arguments."""
     has_waited: bool = False
     unreserved: list[Entry] = field(default_factory=list)
-    """Its steps that have begun since ``reserve_running``."""
+    """The concurrent steps with this name that have begun since the last ``reserve_running``."""
     replayed: dict[bytes, tuple[asyncio.Task[Any] | None, list[Any]]] = field(default_factory=dict)
-    """By digest: the task and the opaque values of a concurrent step that has got a stored outcome."""
+    """The task and the undigestable arguments of each concurrent step that matched a stored entry, by digest."""
     set_aside: dict[bytes, list[Entry]] = field(default_factory=dict)
-    """By digest: the operations that only an equal message can claim."""
+    """The stored submissions and signals that only an equal message can still claim, by message digest."""
     unfinished: dict[bytes, Entry] = field(default_factory=dict)
-    """By their arguments: the stored steps that have to run again, and that this attempt has yet to ask for."""
+    """The stored steps that must run again and that this attempt has not requested yet, by argument digest."""
 
 
 class Identities:
-    """Gives paths to the steps, waits and operations directly inside one step, or outside all steps."""
+    """Matches the steps, waits and operations of one scope to journal entries, by assigning their paths.
+
+    A scope is the code directly inside one step, or outside all steps. Its ``owner`` is the task that runs that code.
+    """
 
     def __init__(
         self, journal: Journal, scope: Path, owner: asyncio.Task[Any] | None, warn: Callable[[Doubt, str], None]
@@ -53,16 +56,19 @@ class Identities:
         self._names: dict[tuple[EntryKind, str], _Name] = {}
         self._owner = owner
         self._tasks: MutableMapping[asyncio.Task[Any], Round | None] = {}
-        """Those besides the owner, each with its first entry, by which a replay recognizes it. Most jobs have none."""
+        """The tasks other than the scope's owner, each with the first entry by which a replay recognizes it."""
         self._origins: dict[Round, Round] = {}
-        """For each entry that one of them has claimed: the first entry of that task."""
+        """A map from each entry that a task in ``_tasks`` has claimed to that task's first entry."""
         self._rounds: Rounds | None = None
-        """Created by the first failure, or by the first step that has run again."""
+        """The tracker of loop iterations; None until a step fails or runs again."""
         self.displaced: dict[Path, Entry] = {}
-        """The unfinished steps whose arguments have got another step's result, until their own place is reached."""
+        """The unfinished steps whose arguments were given another step's result, as when a loop's items shift.
+
+        A step is removed when the handler reaches its path.
+        """
 
     def tasks(self) -> list[asyncio.Task[Any]]:
-        """Those besides the owner that have begun a step, a wait or an operation here."""
+        """Return the tasks, other than the scope's owner, that have begun a step, wait or operation in the scope."""
         return list(self._tasks)
 
     def clear(self) -> None:
@@ -72,29 +78,30 @@ class Identities:
         self._warn = lambda _doubt, _name: None
 
     def is_claimed(self, entry: Entry) -> bool:
-        """Whether this attempt has asked for the entry."""
+        """Return whether this attempt has requested the step, wait or operation that the entry records."""
         name, count = entry.path[-1]
         use = self._names.get((entry.kind, name))
         return use is not None and use.is_claimed(count) and not entry.is_set_aside
 
     def was_passed_over(self, entry: Entry) -> bool:
-        """Whether another step has run in its place, since it belonged to a later item of a loop."""
+        """Return whether the entry was left for a later loop item, so that another step ran in its place."""
         return self._rounds is not None and entry.index in self._rounds.passed_over
 
     def note_failure(self, entry: Entry) -> None:
-        """The current task is about to get the exception of a step."""
+        """Record where the current task gets this step's exception, to recognize later iterations of its loop."""
         self._track_rounds().note_failure(entry)
 
     def note_rerun(self, entry: Entry) -> None:
-        """An operation that has got its path replaces a child that has failed."""
+        """Record that this submission replaces a failed child job, so that its loop item is being retried."""
         self._track_rounds().note_rerun(entry)
 
     async def claim(self, entry: Entry, name: str, arguments: Arguments | None, *, is_sequential: bool) -> Entry | None:
         """Set the path of a new entry, and return the stored one with that path.
 
-        A use that raises counts too, or the next item of a loop would take its place.
+        Returns None if nothing is stored there. A step that raises keeps its path, or a loop's next item would take it.
         """
         use, stored = self._use_of(entry.kind, name)
+        # Waits and the steps of adapters have no digest, and are matched by name and count alone.
         if arguments is None:
             count = use.next_count if use.is_shared else self._next_count(use, stored, entry, name)
             return self._take(use, stored, entry, name, count)
@@ -103,6 +110,7 @@ class Identities:
         arguments.describe(entry, is_concurrent=is_concurrent)
         if is_concurrent:
             use.unreserved.append(entry)
+        # One task uses a name in a fixed order. Concurrent tasks may arrive in any order, so their digests decide.
         if not use.is_shared and not use.is_of_0_4_0:
             found = self._take(use, stored, entry, name, self._next_count(use, stored, entry, name))
             has_changed = found is not None and found.arguments not in (b"", entry.arguments)
@@ -133,22 +141,24 @@ class Identities:
                 self.displaced[own.path] = own
 
     async def claim_operation(self, entry: Entry, name: str) -> Entry | None:
-        """As ``claim``, for a submission or a signal whose ``arguments`` are set.
+        """Set the path of a submission or signal, and return the stored entry that it repeats, or None.
 
-        The job may have built on an operation that a step or a wait follows, so that keeps its count whatever the
-        message. Any other is set aside for an equal message: a handler without steps may rightly send others each time.
-        So is one that has followed a failure, once the job gets past that.
+        ``entry.arguments`` must hold the message's digest. The job may have built on a stored operation that a step or
+        wait follows, so that operation keeps its count whatever the new message is. Any other is set aside for an equal
+        message, since a handler without steps may rightly send different ones in each attempt. So is an operation that
+        followed a failure, once the job gets past that failure.
         """
         use, stored = self._use_of(entry.kind, name)
         use.is_shared |= self._is_of_another_task(stored.get(use.next_count))
         match = match_step(use, stored, [entry.arguments], is_shared=use.is_shared)
-        # Another count than the next means that the next is a later item's, so this one is its own, or new.
+        # If ``count`` is not the next count, that one belongs to a later loop item, and a failed item is catching up.
         is_by_count = not use.is_shared or match.kind is MatchKind.AMBIGUOUS
         count = self._next_count(use, stored, entry, name) if is_by_count else use.next_count
         is_stored = match.kind is MatchKind.STORED if count == use.next_count else count in stored
         if match.kind is MatchKind.AMBIGUOUS and count == use.next_count:
             self._set_aside_others(use, stored, entry)  # which moves the next count, perhaps on to a later item's
             count = self._next_count(use, stored, entry, name)
+        # An earlier attempt sent this message at another position. Reuse its id, or it would be sent twice.
         if not is_stored and (equal := use.set_aside.get(entry.arguments)):
             self._take(use, stored, entry, name, count if count not in stored else use.unused_count(stored))
             return self._move(equal.pop(0), entry)
@@ -158,7 +168,7 @@ class Identities:
         return self._take(use, stored, entry, name, match.count)
 
     def _move(self, operation: Entry, place: Entry) -> Entry:
-        """Give one that was set aside its place in this attempt's order, which later replays count."""
+        """Copy a set-aside operation to the path of ``place``, where later replays expect it, and return the copy."""
         moved = replace(operation, path=place.path, round=place.round, is_set_aside=False)
         self._journal.append(moved, self._journal.body_of(operation) if operation.has_output else b"")
         operation.arguments = b""
@@ -166,11 +176,13 @@ class Identities:
         return moved
 
     def _set_aside_others(self, use: _Name, stored: Mapping[int, Entry], entry: Entry) -> None:
+        """Take the stored operations that the job has not built on out of the order, after a mismatch with ``entry``."""
         followed_until = self._last_unclaimed_step_or_wait()
         rounds = self._rounds
         for count, one in sorted(stored.items()):
             if use.is_claimed(count) or (rounds is not None and rounds.is_of_later_item(one)):
                 continue
+            # An alert sent from an ``except`` block must not stand in for the message that follows a success.
             has_handled_failure = one.is_in_except and not entry.is_in_except
             has_followed_failure = rounds is not None and rounds.precedes_rerun(one)
             if one.index > followed_until or has_handled_failure or has_followed_failure:
@@ -180,11 +192,15 @@ class Identities:
                 use.set_aside.setdefault(one.arguments, []).append(one)
 
     def _last_unclaimed_step_or_wait(self) -> int:
-        """Its index, or -1. One that is claimed comes earlier in the code, even if a retry has stored it later."""
+        """Return the index of the last stored step or wait that this attempt has not requested, or -1.
+
+        A requested entry comes earlier in the code, even if a retry has stored it later.
+        """
         entries = (one for one in self._journal.entries.directly_in(self._scope) if one.kind not in _NO_STEPS)
         return max((one.index for one in entries if not self.is_claimed(one)), default=-1)
 
     def _use_of(self, kind: EntryKind, name: str) -> tuple[_Name, Mapping[int, Entry]]:
+        """Return this attempt's record of a name, and the stored entries with that name by count."""
         stored = self._journal.entries.names_in(self._scope).get((kind, name), {})
         use = self._names.get((kind, name))
         if use is None:
@@ -193,6 +209,7 @@ class Identities:
             for count, one in stored.items():
                 use.is_shared |= one.is_shared
                 use.is_of_0_4_0 |= bool(one.digest) and not one.arguments
+                # An operation that an earlier attempt has set aside must not be matched by its position again.
                 if one.is_set_aside:
                     use.claim(count)
                     use.set_aside.setdefault(one.arguments, []).append(one)
@@ -201,13 +218,15 @@ class Identities:
         return use, stored
 
     def _next_count(self, use: _Name, stored: Mapping[int, Entry], entry: Entry, name: str) -> int:
-        """The least that is unclaimed, unless a failed item of a loop is catching up."""
+        """Return the name's lowest unclaimed occurrence number, skipping any that belong to later loop items."""
         return use.next_count if self._rounds is None else self._rounds.count_for(entry, name, stored)
 
     def _take(self, use: _Name, stored: Mapping[int, Entry], entry: Entry, name: str, count: int) -> Entry | None:
+        """Claim this occurrence of the name for ``entry``, and return the entry that is stored there, or None."""
         use.claim(count)
         entry.path = (*self._scope, (name, count))
         entry.is_shared = use.is_shared
+        # Tasks have no identity across attempts, so tag each entry with the first entry of its task.
         if self._tasks and (task := asyncio.current_task()) is not None and task in self._tasks:
             key = entry.kind, name, count
             entry.origin = self._tasks[task]
@@ -218,7 +237,7 @@ class Identities:
         return found
 
     def _is_of_another_task(self, stored: Entry | None) -> bool:
-        """Whether the task that has made the entry is here again, and is not the current one. It may be behind."""
+        """Return whether the stored entry belongs to another task of this replay, which may not have reached it yet."""
         if stored is None or stored.origin not in self._origins:
             return False
         task = asyncio.current_task()
@@ -229,7 +248,7 @@ class Identities:
         return self._rounds
 
     def reserve_running(self, ending: Entry) -> None:
-        """Store the arguments of the other running steps with its name, so that a replay knows their counts."""
+        """Store placeholders for the other running steps named like ``ending``, so that a replay can tell them apart."""
         use = self._names.get((ending.kind, ending.path[-1][0]))
         while use is not None and use.unreserved:
             other = use.unreserved.pop()
@@ -237,12 +256,16 @@ class Identities:
                 self._journal.append(replace(other))
 
     def _note_task(self, use: _Name) -> None:
-        """Tasks that have used a name one after the other may be concurrent all the same, if their timing differs."""
+        """Record that the current task uses a name, and mark the name as shared if another task has used it.
+
+        Even tasks that use it one after the other count, since their timing may differ in a replay.
+        """
         task = asyncio.current_task()
         if task is not self._owner and task is not None:
             self._tasks = self._tasks or WeakKeyDictionary()
             self._tasks.setdefault(task, None)
             if not use.is_shared:
+                # Before Python 3.12, ``wait_for`` runs each step in a new task, which is no real concurrency.
                 task = acting_task(self._owner)
         use.is_shared |= use.task not in (None, task)
         use.task = task
@@ -258,13 +281,14 @@ class Identities:
             # A failed item is catching up, and the entry with other arguments is a later item's.
             return Match(MatchKind.AMBIGUOUS if count in stored else MatchKind.NEW, count)
         if match.kind is MatchKind.AMBIGUOUS and use.is_shared and not use.has_waited:
+            # A slower task may have exactly the stored arguments. Let it claim its entry before going by order.
             await asyncio.sleep(CLAIM_S)
             use.has_waited = True
             match = self._match_now(use, stored, digests)
         return match
 
     def _match_now(self, use: _Name, stored: Mapping[int, Entry], digests: list[bytes]) -> Match:
-        """An entry with other arguments may be this step's only if no other task has made it."""
+        """Match a step without waiting. An entry with other arguments qualifies only if no other task made it."""
         match = match_step(use, stored, digests, is_shared=use.is_shared or use.is_of_0_4_0)
         if match.kind is not MatchKind.AMBIGUOUS or not self._is_of_another_task(stored[match.count]):
             return match
@@ -272,7 +296,10 @@ class Identities:
         return Match(MatchKind.AMBIGUOUS, min(left)) if left else Match(MatchKind.NEW, use.unused_count(stored))
 
     def _check_distinct(self, use: _Name, entry: Entry, arguments: Arguments, found: Entry | None) -> None:
-        """Steps whose digests are equal are interchangeable, unless they differ in what no digest covers."""
+        """Warn if concurrent steps have equal digests but differ in values that no digest covers.
+
+        A replay could swap the outcomes of such steps.
+        """
         task = asyncio.current_task()
         twin = use.replayed.get(entry.fingerprint)
         if twin is not None and twin[0] is not task and not are_identical(twin[1], arguments.opaque):

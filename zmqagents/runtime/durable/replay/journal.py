@@ -1,4 +1,4 @@
-"""One attempt's access to its job's journal.
+"""Reads and writes a job's journal during one attempt.
 
 Each write also rewrites the job's header, on condition of the version that this attempt wrote last. So an attempt that
 was cancelled or taken over can't add anything. Entries that are appended during a write share the next one.
@@ -54,7 +54,7 @@ _Callbacks: TypeAlias = list[Callable[[], object]]
 
 
 class _Changes(Struct):
-    """One write of the job's record, and what it contains of the changes to the journal."""
+    """One prepared write of the job's record, and the pending journal changes that it includes."""
 
     writes: list[Write]
     job: DurableMessage
@@ -67,7 +67,9 @@ class _Changes(Struct):
 
 
 class Journal:
-    """Waits out an outage of the store, which is cheaper than running a step again, unless ``is_abandoned``.
+    """One attempt's in-memory copy of its job's journal, which buffers changes and writes them in batches.
+
+    Requests are retried through a store outage, which is cheaper than running a step again, until ``is_abandoned``.
 
     Args:
         tokens: The handler adds the tokens of its events, and each write pins the new ones.
@@ -90,21 +92,22 @@ class Journal:
         self._commit_events = commit_events
         self._prefix = journal_of(job.key)
         self.job = job
-        """As the store holds it."""
+        """The job's record as this attempt last read or wrote it."""
+        # The next write copies the following five attributes to the job's header.
         self.waits: tuple[Wait, ...] = ()
         self.is_cancelled = job.is_cleaning_up
         self.has_cleaned_up = False
         self._is_closing = job.is_closing
         self.warnings = job.warnings
-        """These five are for the header, with the next write."""
+        """The job's replay warnings, including any that are not written yet."""
         self.loaded_count = job.entries
         """The length of the journal when this attempt began."""
         self.is_lost = False
         """Whether a write has failed for good, so that the attempt must end."""
         self.rejection: StoreError | None = None
-        """The latest permanent error, which another attempt would meet too."""
+        """The store's latest permanent error, which another attempt would get too."""
         self.failed_commit: StateError | None = None
-        """Why a step could not be committed with the agent's state."""
+        """The error that kept a ``commit=True`` step from being stored with the agent's state, if any."""
         self.writes_begun = 0
         self.entries = EntryIndex()
         self._has_published = False
@@ -114,7 +117,7 @@ class Journal:
         self.mailbox: Mailbox | None = None
         self.mailbox_read_ms = 0
         self.guarded: set[Path] = set()
-        """The waits with approvers that this attempt has reached."""
+        """The paths of the waits with ``approvers`` that this attempt has reached."""
         self._requests: dict[str, Write] = {}
         self._writer: asyncio.Future[Any] | None = None
         self._after_next_write: _Callbacks = []
@@ -131,12 +134,16 @@ class Journal:
             await skipped.pause(self.job.key, self.now_ms() + duration_ms, self.now_ms)
 
     async def load(self) -> None:
-        """Read what earlier attempts have stored. Raises StoreError if the attempt is abandoned."""
+        """Read the entries and signals that are stored for the job.
+
+        Raises StoreError if the journal is damaged, or the attempt is abandoned during an outage.
+        """
         self.mailbox_read_ms = self.now_ms()
         try:
             entries, self.mailbox = await self.retrying(lambda: read_journal(self._records.store, self.job))
             for entry, body in entries:
-                if entry.has_output:  # the handler would take an error in its replay for the failure of its step
+                # Detect a damaged body now. In the replay, the handler would mistake it for its step's failure.
+                if entry.has_output:
                     decode_output(body)
                 self.entries.add(entry, len(body))
                 self._bodies[entry.index] = body
@@ -146,11 +153,11 @@ class Journal:
             self.release(one for one in unused_failures(self.entries.within(())) if one.epoch != self.job.planned_ms)
 
     def body_of(self, entry: Entry) -> bytes:
-        """The body of an entry that can be replayed."""
+        """Return the encoded result, exception or note of an entry that this attempt can replay."""
         return self._bodies[entry.index]
 
     async def read_mailbox(self) -> Mailbox:
-        """Read the signals again. Raises StoreError if the attempt is abandoned."""
+        """Reload the job's signals from the store. Raises StoreError if the attempt is abandoned."""
         now_ms = self.now_ms()
         [record] = await self.retrying(lambda: self._records.store.get_records([self._prefix + MAILBOX]))
         self.mailbox = mailbox_of(self.job, record)
@@ -158,25 +165,25 @@ class Journal:
         return self.mailbox
 
     async def read_jobs(self, keys: list[str]) -> list[DurableMessage | None]:
-        """Other jobs in this store. Raises StoreError if the attempt is abandoned."""
+        """Read other jobs by key, with None for each missing one. Raises StoreError if the attempt is abandoned."""
         return await self.retrying(lambda: read_jobs(self._records.store, keys))
 
     def next_signal(self, wait: Wait) -> tuple[int, Signal] | None:
-        """The first unconsumed signal that ends this wait, and its position."""
+        """Return the mailbox position and the first unconsumed signal that ends this wait, or None."""
         for position, signal in enumerate(self.mailbox.signals if self.mailbox is not None else ()):
             if ends_wait(signal, wait) and position not in self.entries.consumed:
                 return position, signal
         return None
 
     async def read_request(self, key: str) -> OpenRequest | None:
-        """The inbox's record of a wait. Raises StoreError if the attempt is abandoned."""
+        """Read an approval request from the inbox, or return None. Raises StoreError if the attempt is abandoned."""
         [request] = await self.retrying(lambda: read_requests(self._records.store, [key]))
         return request
 
     # -- changing ----------------------------------------------------------------------------------------------
 
     def append(self, entry: Entry, body: bytes = b"") -> None:
-        """Add an entry to the next write."""
+        """Append an entry to the journal in memory, and assign its index. The next write stores it."""
         entry.index = self.job.entries + len(self._unwritten)
         entry.epoch = self.job.planned_ms
         self.entries.add(entry, len(body))
@@ -185,16 +192,16 @@ class Journal:
             self._bodies[entry.index] = body
 
     def change_request(self, write: Write) -> None:
-        """Add a change of the inbox to the next write. It must have no condition."""
+        """Queue an unconditional write or deletion of an approval request for the journal's next write."""
         self._requests[write.key] = write
 
     def amend(self, entry: Entry) -> None:
-        """Rewrite an entry that was changed, in its place, with the next write."""
+        """Mark a modified entry, so that the next write stores it again at the same index."""
         _, body = self._amended.get(entry.index, (entry, None))
         self._amended[entry.index] = entry, body
 
     def overwrite(self, earlier: Entry, entry: Entry, body: bytes) -> None:
-        """Put an entry in the place of one with the same path, with the next write."""
+        """Replace ``earlier`` with an entry of the same path, at the same index. The next write stores it."""
         entry.index = earlier.index
         entry.epoch = earlier.epoch
         self.entries.add(entry, 0)
@@ -212,9 +219,10 @@ class Journal:
     # -- writing -----------------------------------------------------------------------------------------------
 
     def write_soon(self, then: Callable[[], object] | None = None, *, at_once: bool = False) -> None:
-        """Start a write of all changes so far, which no cancellation interrupts. ``then`` follows; see ``is_lost``.
+        """Schedule a write of all pending changes, which cancelling the caller doesn't interrupt.
 
-        Unless it starts ``at_once``, it also has the changes that other tasks make in this iteration of the event loop.
+        ``then`` is called afterwards, even if the write failed; check ``is_lost``. Without ``at_once``, the write also
+        includes the changes that other tasks make in this iteration of the event loop.
         """
         self._after_next_write.append(then or bool)
         if self._writer is None and at_once:
@@ -225,7 +233,7 @@ class Journal:
             self._writer.set_result(None)
 
     async def flush(self) -> None:
-        """As ``write_soon``, and wait for it."""
+        """Write all pending changes and wait for the write. A failure sets ``is_lost`` instead of raising."""
         written = asyncio.Event()
         self.write_soon(written.set)
         await written.wait()
@@ -236,12 +244,15 @@ class Journal:
         self._writer = asyncio.get_running_loop().create_future()
 
     def unhold(self) -> None:
-        """Write what has been asked for meanwhile."""
+        """Allow writes again after ``hold``, and start any that were requested meanwhile."""
         try_set_result(self._writer, None)
         self._end_write([])
 
     def write_with_state(self, step: Entry, commit: Callable[[list[Write]], asyncio.Future[None]]) -> None:
-        """End ``hold`` with a write in the transaction of the agent's state, which ``step`` has changed."""
+        """Write the pending changes in one transaction with the agent's state, which ``step`` has changed.
+
+        This ends a ``hold``.
+        """
         callbacks, self._after_next_write = self._after_next_write, []
         self.writes_begun += 1
         changes = self._changes(self._next_header())
@@ -254,7 +265,8 @@ class Journal:
     ) -> None:
         error = None if commit.cancelled() else commit.exception()
         if commit.cancelled() or error is not None:
-            step.outcome = ""  # the attempt's last write has the other entries, but not the state
+            # The attempt's last write stores the pending entries without the state, so this step must not be done.
+            step.outcome = ""
             self.failed_commit = error if isinstance(error, StateError) else None
             self.is_lost = True
         else:
@@ -262,13 +274,17 @@ class Journal:
         self._end_write(callbacks)
 
     def _write_next(self, _previous: object = None) -> None:
-        """Only a write that must wait for something else, or has failed once, gets a task."""
+        """Start writing the pending changes.
+
+        To keep the common case cheap, a task is created only if the write must wait for events or has failed once.
+        """
         callbacks = self._after_next_write
         self._after_next_write = []
         self.writes_begun += 1
         changes = self._next_changes()
         if changes is None:
             self._end_write(callbacks)
+        # Published events go first: once their step is stored, no replay publishes them again.
         elif changes.needs_events:
             self._writer = create_task(self._write_patiently(changes, callbacks))
         else:
@@ -286,6 +302,7 @@ class Journal:
             self._writer = create_task(self._write_patiently(changes, callbacks))
 
     async def _write_patiently(self, changes: _Changes, callbacks: _Callbacks) -> None:
+        """Write the changes, retrying through an outage, and set ``is_lost`` unless they were applied."""
         is_applied = False
         try:
             with suppress(StoreError):
@@ -302,10 +319,12 @@ class Journal:
             self._write_next()
 
     def _next_changes(self) -> _Changes | None:
+        """Prepare the next write. Returns None if nothing has changed, or this attempt can no longer write."""
         job = self.job
         has_new_header = self.waits != job.waits or self._is_closing != job.is_closing or self.warnings != job.warnings
         if self.is_lost or not (self._unwritten or self._amended or self._requests or has_new_header):
             return None
+        # Most writes only add entries, and can skip the cost of applying a transition to the header.
         is_only_entries = not (has_new_header or job.has_setbacks or self.is_cancelled) and allows(job, JournalWritten)
         return self._changes(job if is_only_entries else self._next_header())
 
@@ -320,12 +339,13 @@ class Journal:
         return self.job.has_setbacks and any(is_progress(entry) for entry, _ in self._unwritten)
 
     def writes_for(self, after: DurableMessage, *more: Write) -> tuple[list[Write], DurableMessage | None]:
-        """What replaces the job's record and applies the changes to the journal, and the job as it then is."""
+        """Return the writes that store ``after`` with the pending journal changes, and the resulting job record."""
         writes = dict(self._requests)
         for write in more:
             writes.setdefault(write.key, write)
         for token in self._tokens if self._tokens and after.is_pending else ():
             writes[PIN.prefix + token] = owned_write(PIN.prefix + token, after, self.now_ms(), None)
+        # The journal's first write also creates the mailbox record, unless the caller already writes that.
         if self._unwritten and not after.entries:
             mailbox = owned_write(self._prefix + MAILBOX, after, self.now_ms(), None)
             writes.setdefault(mailbox.key, mailbox)
@@ -346,7 +366,10 @@ class Journal:
         return changed.values()
 
     async def write(self, after: DurableMessage, *more: Write) -> Swap:
-        """Replace the job's record, together with the changes. Raises StoreError if the attempt is abandoned."""
+        """Replace the job's record with ``after``, in one transaction with the pending changes and ``more``.
+
+        Raises StoreError if the attempt is abandoned.
+        """
         return await self._commit(self._changes(after, *more))
 
     def _changes(self, after: DurableMessage, *more: Write) -> _Changes:
@@ -381,9 +404,9 @@ class Journal:
     async def suspend(
         self, waits: Sequence[Wait], has_finished_job: Callable[[], Awaitable[bool]] | None = None
     ) -> DurableMessage | None:
-        """End the attempt with the job waiting, or due if a wait has just ended. Returns what the store holds.
+        """Store the job as suspended on these waits, or as due if one has just ended. Returns the stored record.
 
-        ``has_finished_job`` is a cheaper form of the method with that name.
+        ``has_finished_job`` optionally replaces the method of that name with a cheaper check.
         """
         applied, latest = False, None
         while not applied:
@@ -391,7 +414,10 @@ class Journal:
             after = self._after(self.job, Suspended(waits, self._has_progressed()))
             if any(self.next_signal(wait) for wait in waits if wait.kind == "signal"):
                 after = self._after(after, Woken())
+            # A signal stored since the read saw a running job, and didn't wake it. The guard then fails this write, and
+            # the loop reads the mailbox again.
             applied, latest = await self.write(after, self._mailbox_guard(mailbox.version))
+            # The job's own record has changed: it was cancelled, deleted or taken over.
             if latest is None or latest.version != self.job.version:
                 return latest
         # A child that finished just now has found its parent still running, and has not woken it.
@@ -400,12 +426,16 @@ class Journal:
         return latest
 
     async def has_finished_job(self, waits: Sequence[Wait]) -> bool:
-        """Read all the jobs that these wait for. Raises StoreError if the attempt is abandoned."""
+        """Return whether any job that these waits await has finished. Raises StoreError if the attempt is abandoned."""
         awaited = await self.read_jobs([wait.name for wait in waits if wait.kind == "job"])
         return any(job is not None and job.has_outcome for job in awaited)
 
     async def close_mailbox(self, timeouts: Sequence[Entry]) -> bool:
-        """Keep signals out until the job's commit. If these waits have missed one, undo them and return False."""
+        """Block new signals until the job commits, and return whether the given timeouts still stand.
+
+        A wait whose signal has arrived since its timeout is reopened. The result is then False, and the job must run
+        again to take the signal.
+        """
         if not self.job.is_closing:  # if this fails, the record is no longer this attempt's, as its commit will find
             closing = self._after(self.job, JournalWritten(self.job.waits, is_closing=True))
             await self.write(closing, self._mailbox_guard(None))
@@ -419,13 +449,16 @@ class Journal:
         return not missed
 
     def reopen_mailbox(self) -> None:
-        """The job ran again to take late signals, and is not about to end after all."""
+        """Accept signals again after ``close_mailbox``, because the job is not about to finish after all."""
         if self._is_closing:
             self._is_closing = False
             self.write_soon()
 
     def _mailbox_guard(self, version: int | None) -> Write:
-        """Makes a signal fail that is on its way. With ``version``, it fails itself if one has come since."""
+        """Return a write that raises the mailbox's version, so that a concurrent write of a signal fails.
+
+        With ``version``, this write itself fails if a signal was stored since that version was read.
+        """
         return owned_write(self._prefix + MAILBOX, self.job, self.now_ms(), version)
 
     async def settle(self) -> None:
@@ -434,14 +467,17 @@ class Journal:
             await asyncio.wait([self._writer])
 
     def abort(self) -> None:
-        """The attempt's task ends."""
+        """Cancel the write in progress and mark the journal as lost, at the end of the attempt."""
         self.is_lost = True
         self.rejection = self.failed_commit = None  # their tracebacks refer to this
         if self._writer is not None:
             self._writer.cancel()
 
     async def retrying(self, request: Callable[[], Awaitable[T]]) -> T:
-        """Wait out an outage. Raises StoreError if the attempt is abandoned, or if the request is rejected."""
+        """Run a store request, retrying through an outage.
+
+        Raises StoreError if the attempt is abandoned, or the store rejects the request permanently.
+        """
         essential_for = f"the clean-up of {self.job.label}" if self.is_cancelled else ""  # it can't be resumed
         try:
             return await retrying(request, lambda _: not self._is_abandoned(), essential_for=essential_for)

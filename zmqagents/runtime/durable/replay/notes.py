@@ -1,4 +1,4 @@
-"""What the adapters of agent frameworks do to a job's journal besides running steps."""
+"""Lets the adapters of agent frameworks store notes in a job's journal, copy a journal, and undo steps."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from zmqagents.runtime.durable.replay.outcomes import OutcomeCodec
 
 
 class AdapterNotes:
-    """For one attempt; see the functions of ``jobs/steps.py``."""
+    """One attempt's journal access for framework adapters, which call it through ``jobs/steps.py``."""
 
     def __init__(self, journal: Journal, outcomes: OutcomeCodec, control: Control) -> None:
         self._journal = journal
@@ -27,7 +27,7 @@ class AdapterNotes:
         self._now_ms = journal.now_ms
 
     def release_steps(self, paths: Iterable[tuple[str, ...]]) -> None:
-        """See ``release_steps``."""
+        """Undo the stored outcomes of these steps, so that they run again. Each path lists names, outermost first."""
         found = (self._journal.entries.find("step", tuple((name, 0) for name in names)) for names in paths)
         self._journal.release(entry for entry in found if entry is not None and entry.has_ended)
 
@@ -38,7 +38,8 @@ class AdapterNotes:
             for entry, body in entries
             if entry.kind == "note" or (entry.kind == "step" and entry.outcome != "retrying")
         ]
-        indexes = [entry.index for entry, _ in copied]  # entries refer to each other by these, which now have no gaps
+        # Entries refer to each other by index. Leaving some out shifts the indexes, so translate each reference.
+        indexes = [entry.index for entry, _ in copied]
         for entry, body in copied:
             seen = tuple(bisect_right(indexes, index) - 1 for index in entry.seen)
             batch = None if entry.batch is None else bisect_left(indexes, entry.batch)
@@ -47,20 +48,20 @@ class AdapterNotes:
         self._journal.release(unused_failures(self._journal.entries.within(())))
 
     def add(self, note: Any) -> None:
-        """See ``add_note``."""
+        """Append JSON data to the journal as a note, unless the handler has ended. Raises MessageTooLargeError."""
         if self._control.phase not in CLOSED:
             body = self._outcomes.encode_note(note, MAX_JOURNAL_BYTES - self._journal.entries.size_bytes)
             count = len(self._journal.entries.names_in(()).get(("note", ""), ()))
             self._journal.append(Entry("note", (("", count),), self._now_ms()), body)
 
     def earlier(self) -> list[Any]:
-        """See ``notes``."""
+        """Return the notes that earlier attempts have stored, in order."""
         entries = self._journal.entries.names_in(()).get(("note", ""), {}).values()
         earlier = (entry for entry in entries if entry.index < self._journal.loaded_count)
         return [self._outcomes.decode_note(self._journal.body_of(entry)) for entry in earlier]
 
     def has_stored_steps(self) -> bool:
-        """Whether an earlier attempt has stored a step."""
+        """Return whether an earlier attempt has stored a step."""
         return any(
             entry.kind == "step" and entry.index < self._journal.loaded_count
             for entry in self._journal.entries.within(())

@@ -1,4 +1,4 @@
-"""The open waits of one attempt: for signals, for times and for other jobs.
+"""Decides when an attempt's open waits end: those for signals, for times and for other jobs.
 
 Several may be able to end at once, above all after a restart. They then end one at a time, in the order in which their
 causes occurred, so that the job decides as it would have if it had been running.
@@ -32,7 +32,7 @@ MAX_NARROW = 16  # open waits; with so few, a notice makes the job read all the 
 
 
 class WaitEnd(NamedTuple):
-    """Why a wait has ended."""
+    """When and why a wait ended: by a signal, a finished job or its deadline."""
 
     at_ms: int
     is_timeout: bool = False
@@ -47,16 +47,16 @@ class _OpenWait(Struct, eq=False):
     entry: Entry | None
     end: asyncio.Future[WaitEnd]
     is_checked: bool = False
-    """Whether it was found unable to end yet."""
+    """Whether the latest check found that the wait can't end yet."""
     job_end: WaitEnd | None = None
     must_read: bool = True
-    """Whether its job may have finished since it was last read."""
+    """Whether the awaited job may have finished since its record was last read."""
     is_child: bool = False
     expects_notice: bool = False
 
 
 class OpenWaits:
-    """Ends the waits outside all steps.
+    """Watches a handler's open waits, and ends each when its signal, deadline or awaited job's outcome arrives.
 
     Args:
         on_change: Called when ``open`` or ``are_idle`` may have changed.
@@ -82,15 +82,16 @@ class OpenWaits:
         self._is_asleep = False
         self._is_mailbox_stale = False
         self._partial_reads = 0
+        """The number of checks that read only some awaited jobs, since all were last read."""
         self._hosts_version = view.version
-        """These two date from when all jobs were last read."""
+        """The version of the cluster view when all awaited jobs were last read."""
         self._known_until_ms = 0
         """The time up to which all signals and finished jobs are known."""
         self._task: asyncio.Task[None] | None = None
 
     @property
     def open(self) -> list[Wait]:
-        """What the job waits for."""
+        """The waits that the handler is currently blocked in."""
         return [one.wait for one in self._open]
 
     def __bool__(self) -> bool:
@@ -98,11 +99,14 @@ class OpenWaits:
 
     @property
     def are_idle(self) -> bool:
-        """Whether none of them could end when it was last checked."""
+        """Whether every open wait has been checked, and found unable to end yet."""
         return all(one.is_checked for one in reversed(self._open))
 
     async def until_end(self, wait: Wait, entry: Entry | None = None) -> WaitEnd:
-        """The caller must record the outcome before it yields, or another wait could take the same signal."""
+        """Block until the wait ends, and return why it did.
+
+        The caller must record the outcome before it yields, or another wait could take the same signal.
+        """
         one = _OpenWait(wait, entry, asyncio.get_running_loop().create_future())
         self._open[one] = None
         self._changed.set()
@@ -117,13 +121,13 @@ class OpenWaits:
             self._on_change()
 
     def notify(self) -> None:
-        """A signal may have been stored, or any job may have finished."""
+        """Recheck all waits against the store, because a signal may have arrived or an awaited job may have finished."""
         self._is_mailbox_stale = True
         self._doubt_all_jobs()
         self._changed.set()
 
     def child_finished(self, key: str) -> None:
-        """The notice from its home."""
+        """Recheck the waits for the child job ``key``, after a notice that it has finished."""
         if awaiting := [one for one in self._unfinished_jobs() if one.wait.name == key]:
             for one in awaiting:
                 one.must_read = True
@@ -131,26 +135,27 @@ class OpenWaits:
             self._changed.set()
 
     def try_pausing(self) -> bool:
-        """End no wait until ``resume``. Returns False if they are being checked just now."""
+        """Stop checking the waits until ``resume``. Returns False, without pausing, if a check is running or due."""
         if not self._is_asleep or self._changed.is_set() or self._task is None:
             return False
         self._task.cancel()
         return True
 
     async def has_finished_job(self) -> bool:
-        """While they are paused: whether a job that is waited for has finished. Raises StoreError."""
+        """Return whether an awaited job has finished, reading the store while checks are paused. Raises StoreError."""
         self._doubt_some_jobs()
         await self._read_jobs(self._unfinished_jobs())
         return any(one.job_end is not None for one in self._open)
 
     @property
     def are_all_for_children(self) -> bool:
-        """Whether the job has submitted all the jobs that it waits for."""
+        """Whether every unfinished job that is awaited is a child of this job."""
         return all(one.is_child for one in self._unfinished_jobs())
 
     def resume(self) -> None:
-        """The job was woken."""
+        """Restart checking the waits after ``try_pausing``, because the job was woken."""
         has_notice = any(one.wait.kind == "job" and (one.must_read or one.job_end) for one in self._open)
+        # No notice explains the wake-up, so one may have been lost.
         if not has_notice:
             self._doubt_all_jobs()
         self._is_mailbox_stale = True
@@ -166,7 +171,7 @@ class OpenWaits:
             one.end.cancel()
 
     def detach(self) -> None:
-        """As ``Order.detach``."""
+        """Drop the callbacks, to break reference cycles that would keep the attempt in memory."""
         self._on_change = self._on_lost = lambda: None
 
     async def _run(self) -> None:
@@ -187,18 +192,19 @@ class OpenWaits:
             self._task = None
 
     async def _refresh(self, waits: list[_OpenWait]) -> None:
-        """Read the signals and the jobs, unless what is known of them is recent enough to decide."""
+        """Reload the mailbox and the awaited jobs, unless the cached data suffices to decide which wait ends first."""
         journal, now_ms = self._journal, self._now_ms()
         if self._is_mailbox_stale:
             self._is_mailbox_stale = False
             journal.mailbox_read_ms = -1
-        # Whatever came before a deadline wins against it.
+        # A signal or result that came before a deadline beats it, so a timeout needs a read from after the deadline.
         passed_ms = max((one.wait.deadline_ms for one in waits if one.wait.deadline_ms <= now_ms), default=-1)
         for_signals = [one.wait for one in waits if one.wait.kind == "signal"]
         is_outdated = journal.mailbox is None or journal.mailbox_read_ms <= passed_ms
-        # A signal that is known precedes all that are not.
+        # A cached signal precedes all unread ones, so another read could not change the winner.
         if for_signals and is_outdated and not any(map(journal.next_signal, for_signals)):
             await journal.read_mailbox()
+        # A deadline or signal is about to win, but a job whose notice was lost may have finished before it.
         if passed_ms >= 0 or any(map(journal.next_signal, for_signals)):
             self._doubt_all_jobs()
         await self._read_jobs(self._unfinished_jobs())
@@ -208,15 +214,17 @@ class OpenWaits:
         return [one for one in self._open if one.wait.kind == "job" and one.job_end is None]
 
     def _doubt_all_jobs(self) -> None:
+        """Mark every awaited job to be read from the store again."""
         self._partial_reads = 0
         self._hosts_version = self._view.version
         for one in self._open:
             one.must_read = True
 
     def _doubt_some_jobs(self) -> None:
-        """Those that may have finished without a notice."""
+        """Mark the awaited jobs that may have finished without a notice, so that they are read again."""
         self._partial_reads += 1
         is_affordable = len(self._open) <= max(MAX_NARROW, self._partial_reads)
+        # A host that has left may have taken its notices with it.
         if is_affordable or self._hosts_version != self._view.version:
             self._doubt_all_jobs()
         for one in self._open:
@@ -224,7 +232,8 @@ class OpenWaits:
 
     async def _read_jobs(self, waits: list[_OpenWait]) -> None:
         waits = [one for one in waits if one.must_read]
-        for one in waits:  # first, since a notice may come during the read
+        # Clear the flags before the read, or a notice that arrives during it would be lost.
+        for one in waits:
             one.must_read = False
         for one, job in zip(waits, await self._journal.read_jobs([one.wait.name for one in waits]), strict=True):
             if job is None or job.has_outcome:
@@ -232,6 +241,7 @@ class OpenWaits:
             else:
                 hosts = self._view.hosts(agent_type_of(job.agent))
                 one.is_child = self._journal.job.reference.matches(job.parent)
+                # Only a parent is notified, and only by hosts whose release sends such notices.
                 one.expects_notice = one.is_child and all(self._view.supports(host, CHILD_NOTICES) for host in hosts)
 
     def _end_first(self, waits: list[_OpenWait]) -> bool:

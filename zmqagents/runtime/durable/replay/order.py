@@ -1,4 +1,4 @@
-"""What makes a replay take the branches that earlier attempts took: the order of outcomes.
+"""Delivers the outcomes of steps and waits in journal order, so that a replay takes the same branches.
 
 A handler's tasks react to each other, so it matters which step ends first, and which end together. Every
 outcome therefore reaches the handler through an ``Order``, in the first attempt as in a replay. It delivers one *batch*
@@ -46,25 +46,25 @@ TIMEOUT_POLL_S = 0.02
 
 
 class _Slot(Struct, eq=False):
-    """An outcome's place in the order."""
+    """The place of one step's or wait's outcome in the delivery queue."""
 
     entry: Entry
     position: int
     batch: int
     is_written: bool = True
     delivery: asyncio.Future[None] | None = None
-    """Set once the handler has asked for it."""
+    """The future that resolves when the outcome is delivered; None until the handler requests the outcome."""
     is_barrier: bool = False
     withheld_for: TimedWait | None = None
 
     @property
     def is_over(self) -> bool:
-        """Whether it was delivered, or the handler has cancelled it."""
+        """Whether the outcome was delivered, or the handler has cancelled its wait for it."""
         return self.delivery is not None and self.delivery.done()
 
 
 class Order:
-    """Delivers the outcomes of the steps and waits directly inside one step, or outside all steps.
+    """Delivers the outcomes of steps and waits in journal order, within one step or at the handler's top level.
 
     Args:
         owner: The task that runs the enclosing step, or the handler.
@@ -84,19 +84,23 @@ class Order:
         self._stored_count = len(stored)
         self._cursor = 0
         self._overtaken_from: list[int] = []
-        """The positions at which the cursor has jumped ahead, in ascending order."""
+        """The queue positions at which delivery skipped unrequested outcomes, in ascending order."""
         self._open_write = -1
-        """The number of the write that the latest batch waits for."""
+        """The journal's ``writes_begun`` when the latest outcome was queued.
+
+        Outcomes with equal values share a write.
+        """
         self._ticks = 0
         self._pause: asyncio.TimerHandle | None = None
         self._pauses = 0
         self._is_pause_over = False
         self.is_sequential = True
         self._has_diverged = False
-        """Whether the handler has got the new outcome of a released step, and so may take another branch."""
+        """Whether the handler has received a new outcome from a retried step, and so may take another branch."""
         self.seen = -1
+        """The highest journal index of an outcome that the handler has received, or -1."""
         self.seen_ms = 0
-        """The greatest index of an outcome that the handler has got, and the latest time of one."""
+        """The latest end time of an outcome that the handler has received."""
 
     @property
     def is_replaying(self) -> bool:
@@ -104,28 +108,37 @@ class Order:
         return self._cursor < self._stored_count
 
     def undelivered_steps(self) -> list[Entry]:
-        """The steps that have succeeded in an earlier attempt, and whose results this one has not waited for."""
+        """Return the steps that succeeded in an earlier attempt, and whose results this attempt has not requested."""
         unasked = (slot.entry for slot in self._unasked.values())
         return [entry for entry in unasked if entry.kind == "step" and entry.outcome == "done"]
 
     def is_out_of_place(self, stored: Entry) -> bool:
-        """Whether another branch has led to this entry: it followed an outcome that the owner has got past unasked."""
+        """Return whether the stored entry was made on another branch of the code than this replay has taken.
+
+        That is so if it followed an outcome which the handler has skipped since a failed step ran again.
+        """
         is_owner = asyncio.current_task() is self._owner
         return self._has_diverged and is_owner and bool(stored.seen) and stored.seen[-1] in self._unasked
 
     def timed_wait(self) -> TimedWait | None:
-        """What the owner is in while another task begins a step."""
+        """Return the ``asyncio.wait`` or ``wait_for`` with a timeout that the owner task is blocked in, if any.
+
+        Returns None while no other task has begun a step or wait.
+        """
         return None if self.is_sequential else TimedWait.of(self._owner)
 
     def is_before(self, entry: Entry | None) -> bool:
-        """Whether a stored outcome is yet to be delivered; with ``entry``, one that precedes it."""
+        """Return whether a stored outcome that precedes ``entry`` is undelivered.
+
+        With None, any stored outcome counts.
+        """
         return self.is_replaying and (entry is None or self._slots[self._cursor].entry.index < entry.index)
 
     def enter(self) -> None:
-        """The current task begins a step or a wait."""
+        """Note that the current task begins a step or wait, and leave sequential mode if it is not the owner task."""
         if self.is_sequential and asyncio.current_task() is not self._owner:
             self.is_sequential = False
-            # A replay must give this task the time to get here before it delivers those.
+            # Undelivered outcomes now race with this task. A replay must let it get here before delivering them.
             for slot in self._slots[max(self._cursor, self._stored_count) :]:
                 if slot.entry.is_sequential:
                     slot.entry.is_sequential = False
@@ -134,16 +147,21 @@ class Order:
             self._settle()
 
     async def replay(self, entry: Entry) -> None:
-        """Wait until a stored outcome is delivered. An abandoned entry then was not cancelled again."""
+        """Wait until it is this stored outcome's turn to reach the handler.
+
+        For an abandoned entry, a normal return means that the handler has not cancelled it this time.
+        """
         slot = self._unasked.pop(entry.index, None)
         if slot is None:
             return
+        # The handler requests a skipped outcome after all. Rewind, so that skipped outcomes keep their order.
         while self._overtaken_from and self._cursor > slot.position:
             self._cursor = self._overtaken_from.pop()
         is_next = slot.position == self._cursor and not self._ticks
         slot.delivery = self._loop.create_future()
         if entry.outlasts_timeout:
             slot.withheld_for = self.timed_wait()
+        # With a single task, both then and now, nothing can race: deliver without yielding to the event loop.
         if is_next and self.is_sequential and entry.is_sequential and entry.outcome != "abandoned":
             self._deliver([slot])
             return
@@ -151,9 +169,10 @@ class Order:
         await self._await_delivery(slot)
 
     def record(self, entry: Entry, body: bytes = b"", *, must_write: bool = True) -> Awaitable[None]:
-        """Append a new outcome now. Await the result, until it is written and delivered.
+        """Append a new outcome to the journal now, and return an awaitable for its write and its delivery.
 
-        An outcome that a replay would arrive at by itself needs no write of its own, unless tasks are racing.
+        Pass ``must_write=False`` if a replay would reach the same outcome by itself. The outcome then gets its own
+        write only if tasks are racing.
         """
         entry.is_sequential = self.is_sequential
         self._journal.append(entry, body)
@@ -161,6 +180,7 @@ class Order:
         if must_write or not self.is_sequential:
             previous = self._slots[slot.position - 1]
             shares_write = slot.position > self._cursor and self._open_write == self._journal.writes_begun
+            # Outcomes that share a write arrive together, so ``asyncio.wait`` must see them together in a replay too.
             if shares_write and not previous.is_barrier:
                 slot.batch = entry.batch = previous.batch
             slot.is_written = False
@@ -171,7 +191,10 @@ class Order:
         return self._await_delivery(slot)
 
     async def barrier(self, wait: Entry | None) -> None:
-        """Wait until all outcomes so far are delivered, and the tasks have settled. ``wait`` is the one that asks."""
+        """Wait until all outcomes so far are delivered, and the handler's tasks have had time to react.
+
+        ``wait`` is the entry of the wait on whose behalf this is called, if it has one.
+        """
         slot = self._add(wait or Entry("sleep", (), 0))
         slot.is_barrier = True
         slot.batch = -1 - slot.position
@@ -179,13 +202,13 @@ class Order:
         await self._await_delivery(slot)
 
     def saw(self, entry: Entry) -> None:
-        """The handler has cancelled a step or a wait, which is an outcome too."""
+        """Record that the handler has observed this outcome, by receiving it or by cancelling the step or wait."""
         self.seen = max(self.seen, entry.index)
         self.seen_ms = max(self.seen_ms, entry.ended_ms)
         self._has_diverged |= entry.replaces is not None
 
     def close(self) -> None:
-        """The enclosing step or the handler has ended. The tasks that it has left behind get their outcomes."""
+        """Deliver all requested outcomes at once, because the enclosing step or the handler has ended."""
         self._end_pause()
         for slot in self._slots[min([self._cursor, *self._overtaken_from]) :]:
             try_set_result(slot.delivery, None)
@@ -194,7 +217,7 @@ class Order:
         self._unasked.clear()
 
     def detach(self) -> None:
-        """Drop the callback, whose reference cycle would leave all of the attempt to the garbage collector."""
+        """Drop the ``on_lost`` callback, to break a reference cycle that would keep the attempt in memory."""
         self._on_lost = lambda: None
 
     def _add(self, entry: Entry) -> _Slot:
@@ -223,6 +246,7 @@ class Order:
             self._advance()
 
     def _settle(self) -> None:
+        """Postpone the next delivery by ``SETTLE_TICKS`` event loop iterations, so that tasks can react first."""
         if not self._ticks:
             self._loop.call_soon(self._tick)
         self._ticks = SETTLE_TICKS
@@ -235,7 +259,7 @@ class Order:
             self._advance()
 
     def _advance(self) -> None:
-        """Deliver the next batch if the handler is ready for it."""
+        """Deliver the next batch of outcomes, if it is written and the handler has requested all of it."""
         slots = self._slots
         while not self._ticks and self._cursor < len(slots):
             head = slots[self._cursor]
@@ -247,13 +271,15 @@ class Order:
                     self._deliver([head])
                 return
             batch = [slot for slot in self._batch_at(head) if not slot.is_over]
+            # Part of the batch is unrequested: either its task is slower this time, or a deploy has removed the step.
             if any(slot.delivery is None for slot in batch):
                 if not self._overtake(head):
                     return
             elif head.entry.outcome == "abandoned" and not self._is_pause_over:
-                # A timeout in the handler may have cancelled it, and takes as long again.
+                # The handler cancelled this entry earlier, perhaps by a timeout. Give it as long to do so again.
                 self._pause_for(self._time_to_reach_s(head.entry) + PAUSE_S)
                 return
+            # The step originally lost to a timeout of ``asyncio.wait``. An instant replay would make it win.
             elif any(slot.withheld_for is not None and not slot.withheld_for.has_ended for slot in batch):
                 self._end_pause()
                 self._pause = self._loop.call_later(TIMEOUT_POLL_S, self._settle)
@@ -270,7 +296,10 @@ class Order:
             position += 1
 
     def _overtake(self, head: _Slot) -> bool:
-        """The next batch lacks a step. If something later waits, and has waited long enough, let that go first."""
+        """Skip stored outcomes that the handler has not requested, once a later outcome has waited long enough.
+
+        Returns whether delivery has moved on to that later outcome.
+        """
         later = (self._slots[position] for position in range(self._cursor, len(self._slots)))
         waiter = next((slot for slot in later if slot.delivery is not None and not slot.delivery.done()), None)
         if waiter is None:
@@ -278,9 +307,11 @@ class Order:
         # The only task has skipped the step, so nobody is left to ask for it.
         is_skipped = self.is_sequential and head.entry.is_sequential
         if not (is_skipped or waiter.entry.overtakes or self._is_pause_over or self._lacks_only_sequels(waiter)):
+            # Another task may still be on its way to the step. Halve each pause, or many removed steps stall the job.
             missing = next(slot.entry for slot in self._batch_at(head) if slot.delivery is None)
             self._pause_for(min(self._time_to_reach_s(missing) + PAUSE_S, MAX_PAUSE_S) / 2 ** min(self._pauses, 30))
             return False
+        # Store that the pause was in vain, so that later replays don't repeat it.
         if self._is_pause_over and waiter.entry.path:
             self._pauses += 1
             waiter.entry.overtakes = True
@@ -295,7 +326,10 @@ class Order:
         return True
 
     def _lacks_only_sequels(self, waiter: _Slot) -> bool:
-        """Whether all that the handler has yet to ask for, before this outcome, followed the one that it replaces."""
+        """Return whether ``waiter`` is a retried step, and every unrequested entry before it followed its old failure.
+
+        The handler may never request those entries again, so delivery need not wait for them.
+        """
         replaced = waiter.entry.replaces
         missing = (slot.entry for slot in self._slots[self._cursor : waiter.position] if slot.delivery is None)
         return replaced is not None and all(entry.seen and entry.seen[-1] >= replaced for entry in missing)
@@ -308,13 +342,14 @@ class Order:
             if not slot.is_barrier:
                 self.saw(slot.entry)
         self._cursor = batch[-1].position + 1
+        # Tasks must react to this batch before the next arrives, or the loser of a race could appear to have tied.
         is_alone = self.is_sequential and batch[0].entry.is_sequential
         is_next_asked = self._cursor < len(self._slots) and self._slots[self._cursor].delivery is not None
         if not is_alone or is_next_asked:
             self._settle()
 
     def _time_to_reach_s(self, entry: Entry) -> float:
-        """The most that this attempt still needs, if it is no slower than the one that wrote the entry."""
+        """Estimate the seconds until the handler reaches this entry, from how long the original attempt took."""
         elapsed_ms = self._journal.now_ms() - self._journal.job.started_ms
         return max(entry.elapsed_ms - elapsed_ms, 0) / 1_000
 
@@ -334,6 +369,7 @@ class Order:
 
 
 def _has_place(entry: Entry) -> bool:
+    """Return whether a stored entry has an outcome that a replay delivers in order."""
     return entry.has_ended and entry.is_ordered and entry.kind not in ("job", "note")
 
 

@@ -1,4 +1,4 @@
-"""How a step's function is called, and how its result or exception is stored."""
+"""Calls a step's function under its retry and timeout policy, and serializes its result or exception."""
 
 from __future__ import annotations
 
@@ -29,10 +29,13 @@ class StepPolicy(NamedTuple):
     is_ordered: bool = True
     commits: bool = False
     is_of_adapter: bool = False
-    """Whether its name alone identifies it, and its caller deals with a result that can't be stored."""
+    """Whether a framework adapter runs the step.
+
+    Such a step is matched by name alone, and the adapter handles a result that can't be stored.
+    """
 
     async def call(self, function: Callable[[], Any], name: str) -> Any:
-        """Make one try."""
+        """Call the step's function once and return its result. Raises TimeoutError after ``timeout_s``."""
         result = function()
         if not inspect.isawaitable(result):
             return result
@@ -44,15 +47,19 @@ class StepPolicy(NamedTuple):
             await asyncio.wait([task], timeout=self.timeout_s)
             is_late = not task.done()
         finally:
-            # It must have ended before the next try begins, or the handler moves on.
+            # The function must have ended before the next try begins or the handler moves on.
             if task.cancel():
                 await asyncio.wait([task])
+        # A function that suppresses its cancellation keeps its own result or exception.
         if is_late and task.cancelled():
             raise TimeoutError(f"step {name!r} was cancelled after timeout_s={self.timeout_s:g}")
         return result_or_exit(task.result())
 
     def pause_ms(self, error: BaseException, earlier_tries: int) -> int | None:
-        """The time until the next try; None if there is none. The rule is that of a job's retries."""
+        """Return the back-off before the step's next try, with jitter, or None if this error is not retried.
+
+        The rule is the same as for a job's retries.
+        """
         retry = self.retry
         if retry is None or ancestry_of(error, retry.on).isdisjoint(retry.on):
             return None
@@ -67,16 +74,19 @@ NO_POLICY = StepPolicy()
 
 
 class OutcomeCodec:
-    """Converts outcomes to the bodies of journal entries, and back."""
+    """Converts the results and exceptions of steps to the bodies of journal entries, and back."""
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
 
     def encode(self, entry: Entry, result: Any, error: BaseException | None, parts: Iterable[Payload]) -> bytes:
-        """Raises SerializationError or MessageTooLargeError for a step's result; any exception can be stored."""
+        """Serialize a result or exception, with the step's streamed parts, as the body of an entry.
+
+        Raises SerializationError or MessageTooLargeError if the result can't be stored. Any exception can be.
+        """
         if error is not None:
             return encode(StepOutput((FAILURE, JSON, json_text.encode(dump_failure(error))), "", list(parts)))
-        if entry.kind == "result":  # the other job's result, as that has stored it
+        if entry.kind == "result":  # another job's result is already encoded
             return encode(StepOutput(result, ""))
         try:
             return encode(StepOutput(self._codec.encode_own(result), type(result).__module__, list(parts)))
@@ -87,7 +97,7 @@ class OutcomeCodec:
             raise
 
     def decode(self, entry: Entry, body: bytes) -> tuple[Any, BaseException | None, list[Payload]]:
-        """The result, the exception and the parts. Raises SerializationError."""
+        """Return the (result, exception, streamed parts) stored in an entry's body. Raises SerializationError."""
         output = decode_output(body)
         if entry.outcome == "failed":
             return None, self.decode_failure(body), output.parts
@@ -103,11 +113,11 @@ class OutcomeCodec:
             ) from error
 
     def decode_failure(self, body: bytes) -> BaseException:
-        """The exception in the body of an entry that has failed."""
+        """Return the exception stored in the body of a failed entry."""
         return load_failure(json_text.decode(decode_output(body).result[2]))
 
     def encode_note(self, note: Any, free_bytes: int) -> bytes:
-        """Raises MessageTooLargeError."""
+        """Serialize a note as JSON. Raises MessageTooLargeError beyond ``free_bytes`` or the codec's size limit."""
         body = json_text.encode(note)
         max_bytes = min(self._codec.max_bytes, free_bytes)
         if len(body) > max_bytes:
@@ -115,19 +125,19 @@ class OutcomeCodec:
         return body
 
     def decode_note(self, body: bytes) -> Any:
-        """The inverse of ``encode_note``."""
+        """Return the JSON data stored in the body of a note."""
         return json_text.decode(body)
 
 
 class StoredJournal:
-    """The steps and notes of a job, as another job or a call reads them."""
+    """A read-only view of a job's stored steps and notes, for code outside that job."""
 
     def __init__(self, entries: list[tuple[Entry, bytes]], codec: OutcomeCodec) -> None:
         self.entries = entries
         self._bodies = {entry.index: body for entry, body in entries}
         self._codec = codec
         self.steps = [entry for entry, _ in entries if entry.kind == "step" and entry.has_ended]
-        """Those whose outcomes stand."""
+        """The steps that have ended and are not marked to run again."""
         self.notes = [
             codec.decode_note(body) for entry, body in entries if entry.kind == "note" and not entry.path[-1][0]
         ]
@@ -142,7 +152,7 @@ class StoredJournal:
 
 
 def raised_from(error: BaseException) -> Iterator[BaseException]:
-    """The exception, those that it was explicitly raised from, and the members of groups."""
+    """Yield the exception and, recursively, its explicit causes and the members of exception groups."""
     pending, seen = [error], set[int]()
     while pending:
         if id(one := pending.pop()) in seen:

@@ -56,6 +56,7 @@ MIN_SUSPENDING_PAUSE_MS = 2_000  # between the tries of a step; a shorter pause 
 
 
 class _Asking(Struct, eq=False):
+    """The context manager around a step or wait, which checks that it may begin and counts the job as active."""
     control: Control
     scope: Scope
     is_outermost: bool
@@ -82,12 +83,15 @@ _scope: ContextVar[Scope | None] = ContextVar("zmqagents_step", default=None)
 
 
 class StepRunner:
-    """Also the attempt's ``PartSender``, so that parts are stored with the steps that send them."""
+    """Runs the steps of one attempt: replays a stored outcome, or calls the function and stores its outcome.
+
+    It is also the attempt's ``PartSender``, so that streamed parts are stored with the steps that send them.
+    """
 
     def __init__(
         self, attempt: AttemptView, journal: Journal, codec: Codec, parts: PartBuffer, task: asyncio.Task[Any] | None
     ) -> None:
-        """``journal`` is loaded, and ``task`` runs the handler."""
+        """Create the runner from an already loaded ``journal``. ``task`` is the task that runs the handler."""
         self.attempt = attempt
         self.journal = journal
         self.codec = codec
@@ -109,7 +113,7 @@ class StepRunner:
     # -- steps -------------------------------------------------------------------------------------------------
 
     async def step(self, name: str, function: Callable[[], Any], policy: StepPolicy = NO_POLICY) -> Any:
-        """See ``zmqagents.step``."""
+        """Return or raise the step's stored outcome, or else run ``function`` and store its outcome first."""
         scope = self.current_scope()
         if scope is self.root:
             name = step_prefix.get()() + name
@@ -117,7 +121,9 @@ class StepRunner:
             entry, stored = await self.begin(scope, "step", name, None if policy.is_of_adapter else function)
             if stored is not None and stored.has_ended and await self.has_replayed(scope, stored):
                 return self.outcome_of(scope, stored)
-            if stored is not None and stored.has_result:  # only its delivery was cancelled
+            # The function returned earlier, but the handler cancelled the step before it got the result. Store that
+            # result again instead of repeating the effect.
+            if stored is not None and stored.has_result:
                 function, policy = partial(self.outcome_of, scope, stored), StepPolicy(is_ordered=policy.is_ordered)
                 self._retain_result(entry, self.journal.body_of(stored))
             entry.is_ordered = policy.is_ordered
@@ -132,6 +138,10 @@ class StepRunner:
     async def _try_until_end(
         self, scope: Scope, entry: Entry, function: Callable[[], Any], policy: StepPolicy, retrying: Entry | None
     ) -> Any:
+        """Call the function until it succeeds or has no tries left, then store its outcome and return or raise it.
+
+        ``retrying`` is the last failed try of an earlier attempt, whose count and back-off continue here.
+        """
         control = self.control
         order = self.inside(scope)[0]
         task = asyncio.current_task()
@@ -143,19 +153,24 @@ class StepRunner:
             await self._admit(scope, entry, task)
             call = partial(self._commit, scope, entry, function) if policy.commits else function
             result, error, inner = await self._try(scope, entry, call, policy, task)
+            # ``_commit`` has already stored the result, together with the agent's state.
             if policy.commits and error is None:
                 break
-            if control.phase in CLOSED and not self.attempt.is_interrupted():  # in a task that has outlived the handler
+            # A task that has outlived the handler gets its outcome, but can no longer write to the journal.
+            if control.phase in CLOSED and not self.attempt.is_interrupted():
                 break
-            control.check_running()  # the function may have suppressed a cancellation, so its work may be partial
+            # The function may have suppressed the attempt's cancellation. Its partial work must not be stored.
+            control.check_running()
             if inner.is_discarded:
                 self._retain_calls(entry)
                 break
-            if entry.arguments and not entry.digest and not order.is_sequential:  # another task has joined meanwhile
+            # Another task began a step while this one ran, so a replay needs the digests that tell them apart.
+            if entry.arguments and not entry.digest and not order.is_sequential:
                 Arguments(function, scope.owner).describe(entry, is_concurrent=True)
             pause_ms = None if error is None else policy.pause_ms(error, entry.tries)
             if error is None or pause_ms is None:
                 self.audit.check_child_not_rejected(inner, entry, error)
+                # If the handler's ``asyncio.wait`` timed out during the step, a replay must let it time out again.
                 entry.outlasts_timeout = timed_wait is not None and timed_wait.has_ended
                 parts = inner.parts or ()
                 error = await self.end(scope, entry, result, error, parts, may_refuse=policy.is_of_adapter)
@@ -169,19 +184,20 @@ class StepRunner:
         return result
 
     def is_outermost(self, scope: Scope) -> bool:
-        """Whether it is outside all steps, and no node of a graph is waiting for its steps."""
+        """Return whether the caller, in ``scope``, is outside all steps and outside any node of a graph."""
         return scope is self.root and not step_prefix.get()()
 
     def _retain_calls(self, discarded: Entry) -> None:
-        """A step that is not stored must still give its calls their ids."""
+        """Store the call ids of a step whose outcome is discarded, so that its next run uses the right ids."""
         if discarded.calls:
             self.journal.append(replace(discarded))
 
     async def _admit(self, scope: Scope, entry: Entry, task: asyncio.Task[Any] | None) -> None:
-        """Returns once a step may have its effect."""
+        """Wait until the step's function may run. Raises CancelledError if the attempt ends first."""
         if entry.has_stale_calls:
             self.attempt.warn(Doubt.STALE_RESPONSES, label_of(entry))
-        if max(entry.seen) >= self.journal.job.entries:  # what the handler has seen must hold before it acts on it
+        # Store every outcome that led to this step first, or a replay after a crash could take another branch.
+        if max(entry.seen) >= self.journal.job.entries:
             await self.flush()
         if scope is self.root:
             self.control.check_may_begin(task)
@@ -197,7 +213,7 @@ class StepRunner:
         policy: StepPolicy,
         task: asyncio.Task[Any] | None,
     ) -> tuple[Any, BaseException | None, Scope]:
-        """Call the function once. Returns its result or its exception, and the scope that it ran in."""
+        """Call the step's function once in a new scope, and return (result, exception, that scope)."""
         inner = Scope(self.journal, task, scope, entry, entry.path, entry.seen)
         name = entry.name
         scope_token = _scope.set(inner)
@@ -214,14 +230,16 @@ class StepRunner:
                 self.audit.check_calls_repeated(inner, entry)
             if inner.inside is not None or self.journal.entries.names_in(entry.path):
                 self.audit.check_skipped(entry.path, *self.inside(inner))
-                if self.inside(inner)[1].displaced:  # halt before its result is stored, or a resumed job would go on
+                # A loop's items have shifted. Halt before the result is stored, or a resumed job would skip an item.
+                if self.inside(inner)[1].displaced:
                     await self.control.admit()
             return result, None, inner
         except BaseException as error:
             inner.end_calls(entry, error)
             if self.control.is_recording:
                 entry.compensation = inner.compensation(error)[1]
-                self._release(inner, error, Releasing.UNUSED)  # for the steps inside it, this is an attempt that fails
+                # For the inner steps, a failed try is like a failed attempt: their failures may run again.
+                self._release(inner, error, Releasing.UNUSED)
             if is_failure(error):
                 return None, error, inner
             if inner.is_discarded:  # so that it isn't stored as abandoned either
@@ -233,7 +251,8 @@ class StepRunner:
             inner.has_ended = True
             if inner.inside is not None:
                 inner.inside[0].close()
-            if inner.awaited:  # by tasks that it has left behind, so it did not count as active
+            # Tasks left behind still await inner steps. Undo their ``begin_awaiting``, as they no longer will.
+            if inner.awaited:
                 self.control.add_active(1)
             _scope.reset(scope_token)
             current_step.reset(path_token)
@@ -248,13 +267,18 @@ class StepRunner:
         *,
         may_refuse: bool = False,
     ) -> BaseException | None:
-        """Store the outcome of a step or of another job, and wait until it is delivered. Returns its exception."""
+        """Store the outcome of a step or an awaited job, and wait for its turn to reach the handler.
+
+        Returns the exception to raise, or None. A result that can't be serialized is stored as a failure, unless
+        ``may_refuse`` is set: then the error is raised, and nothing is stored.
+        """
         try:
             body = self._encode(entry, result, error, parts)
         except Exception as unstorable:  # a custom serializer may raise anything
             if may_refuse:
                 raise
-            entry.is_final = error is None  # it has had its effect, and another try would end the same way
+            # The function has had its effect, and another try would fail the same way, so no retry may repeat it.
+            entry.is_final = error is None
             error = error or unstorable
             body = self.outcomes.encode(entry, None, error, ())
         ended = self._ended(scope, entry, error)
@@ -275,7 +299,9 @@ class StepRunner:
         return body
 
     def _ended(self, scope: Scope, entry: Entry, error: BaseException | None) -> Entry:
+        """Return a copy of the entry marked as done or failed, and register a failure with the scope."""
         order, identities = self.inside(scope)
+        # A crash could leave only this outcome, which a replay must not give to a sibling with the same name.
         if not order.is_sequential or entry.digest:
             identities.reserve_running(entry)
         if error is None:
@@ -290,6 +316,7 @@ class StepRunner:
         try:
             await delivery
         except asyncio.CancelledError:
+            # The cancellation came between the function's return and the delivery, so the effect has happened.
             if ended.outcome == "done" and entry.kind == "step":
                 self._retain_result(entry, body)
             raise
@@ -298,7 +325,7 @@ class StepRunner:
         self._has_finished_step |= entry.kind == "step"
 
     def _retain_result(self, entry: Entry, body: bytes) -> None:
-        """If the handler abandons a step whose function has returned, no retry may call that again."""
+        """Keep an undelivered result, so that no retry repeats the function if the handler cancels the step."""
         entry.has_result = True
         self._undelivered[entry.path] = body
 
@@ -310,6 +337,7 @@ class StepRunner:
                 f"step {entry.name!r} has commit=True, which takes an agent of your own with save_state and load_state,"
                 " that is persisted, and a handler that doesn't interleave with per_agent=1"
             )
+        # Block other journal writes, or one of them could store this entry without the state.
         await self.journal.hold()
         try:
             await self._check_may_commit(state, entry)
@@ -338,7 +366,7 @@ class StepRunner:
             )
 
     async def _count_try(self, entry: Entry, error: BaseException, pause_ms: int, earlier: Entry | None) -> Entry:
-        """Store a failed try that is not the last. It takes the place of the previous one."""
+        """Store a failed try and the time of the next, replacing the ``earlier`` try. Returns the stored entry."""
         now_ms = self._now_ms()
         tries = entry.tries + 1
         retrying = replace(entry, ended_ms=now_ms, outcome="retrying", tries=tries, deadline_ms=now_ms + pause_ms)
@@ -351,10 +379,11 @@ class StepRunner:
         return retrying
 
     async def _pause(self, scope: Scope, retrying: Entry) -> None:
-        """Wait for a step's next try. Suspending would cut an enclosing step off, and a clean-up can't suspend."""
+        """Wait out the back-off before a step's next try, letting the job suspend if the pause is long."""
         control = self.control
         await control.admit()
         pause_ms = retrying.deadline_ms - self._now_ms()
+        # Suspending would cut off an enclosing step, and a clean-up can't suspend at all.
         if scope is self.root and control.phase not in CANCELLED and pause_ms >= MIN_SUSPENDING_PAUSE_MS:
             control.check_may_begin(asyncio.current_task())
             with control.activity(-1):
@@ -363,24 +392,27 @@ class StepRunner:
             await self.journal.pause(pause_ms)
 
     def note_unrecorded_effect(self) -> None:
-        """The job is not handed over before another step has finished, by which its replay notices the repeat."""
+        """Postpone any hand-over to another host after the handler has had an effect outside a step.
+
+        Another step must finish first, since a replay notices the repeated effect only if a stored step follows it.
+        """
         if self.current_scope() is self.root:
             self._has_finished_step = False
 
     def discard(self) -> None:
-        """See ``discard_step``."""
+        """Mark the calling step so that neither its result nor its exception is stored."""
         self.current_scope().is_discarded = True
 
     def allow_waits(self, on_wait: Callable[[], None]) -> None:
-        """See ``allow_waits``."""
+        """Let the calling step contain durable waits. A wait calls ``on_wait``, and discards the step's outcome."""
         self.current_scope().on_wait = on_wait
 
     async def send(self, part: Any) -> None:
-        """See ``send_part``."""
+        """Stream a part to the job's readers, and record it in the enclosing steps for their replay."""
         await self.send_encoded(self.codec.encode(part))
 
     def send_encoded(self, part: Payload, piece: TextPiece | None = None) -> Awaitable[None]:
-        """As ``send``. With a ``piece``, steps store the part joined with the rest of its text."""
+        """Stream and record an already encoded part. With ``piece``, its text is stored joined to the previous text."""
         scope = self.current_scope()
         self._add_part(scope, part, piece)
         is_replayed = scope is self.root
@@ -397,12 +429,12 @@ class StepRunner:
     # -- what steps, waits and results have in common ----------------------------------------------------------
 
     def current_scope(self) -> Scope:
-        """The innermost running step of the calling code, or else the handler."""
+        """Return the scope of the innermost step around the caller, or the handler's scope outside all steps."""
         scope = _scope.get()
         return scope if scope is not None and scope.journal is self.journal else self.root
 
     def inside(self, scope: Scope) -> tuple[Order, Identities]:
-        """What orders and names the entries in a scope."""
+        """Return the scope's ``Order`` and ``Identities``, creating them on first use."""
         if scope.inside is None:
             order = Order(self.journal, scope.path, scope.owner, self.control.on_lost)
             scope.inside = order, Identities(self.journal, scope.path, scope.owner, self.attempt.warn)
@@ -414,12 +446,15 @@ class StepRunner:
         return self.journal.loaded_count > 0 and self.is_outermost(self.current_scope()) and self.audit.is_behind
 
     def asked(self, scope: Scope) -> AbstractContextManager[None]:
-        """Surrounds a step or a wait. Raises CancelledError unless it may begin."""
+        """Return the context manager that counts a step or wait as in progress.
+
+        Entering it raises CancelledError if the handler may begin nothing new.
+        """
         return _Asking(self.control, scope, is_outermost=scope is self.root)
 
     @contextmanager
     def awaiting(self, scope: Scope) -> Iterator[None]:
-        """In the block, the step does nothing by itself."""
+        """Count the scope's step as idle during the block, in which it only waits for something else."""
         scope.begin_awaiting(self.control)
         try:
             yield
@@ -429,7 +464,7 @@ class StepRunner:
     async def begin(
         self, scope: Scope, kind: EntryKind, name: str, function: Callable[[], Any] | None = None
     ) -> tuple[Entry, Entry | None]:
-        """A new entry with its path, and the stored one that has this path."""
+        """Create the entry for a step or wait, and return it with the matching stored entry, or with None."""
         order, identities = self.inside(scope)
         order.enter()
         now_ms = self._now_ms()
@@ -439,8 +474,10 @@ class StepRunner:
         if kind == "step":
             scope.note_beginning(entry, entry.seen[-1])
         if stored is not None:
+            # After a failed step has run again, the handler may reach this name by another branch than before.
             if entry.arguments and stored.has_ended and order.is_out_of_place(stored):
                 self.attempt.warn(Doubt.OUT_OF_PLACE, label_of(entry))
+            # A step that runs again continues its call ids, so that a persisted callee applies each call once.
             entry.calls = stored.calls
             entry.has_stale_calls = stored.has_stale_calls and not stored.has_result
             entry.replaces = stored.index if stored.released and stored.replaces is None else stored.replaces
@@ -451,7 +488,11 @@ class StepRunner:
         return entry, stored
 
     async def has_replayed(self, scope: Scope, stored: Entry) -> bool:
-        """Wait until a stored outcome is due. Returns False if the handler no longer cancels what it abandoned."""
+        """Wait for a stored outcome's turn in the replay, and return whether the caller should use the outcome.
+
+        Returns False if the handler cancelled this step or wait in an earlier attempt but not in this one, so that it
+        must run after all.
+        """
         if scope is self.root:
             await self.control.check_not_cut_off(stored)
         try:
@@ -465,7 +506,7 @@ class StepRunner:
         return stored.outcome != "abandoned"
 
     def outcome_of(self, scope: Scope, stored: Entry) -> Any:
-        """Return or raise what is stored."""
+        """Return a stored entry's result or raise its exception, after streaming its stored parts again."""
         result, error, parts = self.outcomes.decode(stored, self.journal.body_of(stored))
         if stored.changed:
             self.audit.check_not_lost(stored)
@@ -479,7 +520,7 @@ class StepRunner:
 
     @contextmanager
     def abandonable(self, scope: Scope, entry: Entry) -> Iterator[None]:
-        """Surrounds a wait; see ``_abandon``."""
+        """Record the wait as abandoned if the handler cancels it during the block."""
         phase = self.control.phase
         try:
             yield
@@ -488,8 +529,12 @@ class StepRunner:
             raise
 
     def _abandon(self, scope: Scope, entry: Entry, phase: HandlerPhase, cancelled: asyncio.CancelledError) -> None:
-        """If the handler has cancelled a step or wait that began in ``phase``, store that: a replay must not end it."""
+        """Record that the handler has cancelled a step or wait, so that a replay doesn't complete it either.
+
+        ``phase`` is the handler's phase when the step or wait began.
+        """
         control = self.control
+        # A suspension, the job's cancellation and the handler's end also cancel tasks, but aren't its decisions.
         is_by_handler = control.is_recording and control.phase is phase and control.phase not in WINDING_DOWN
         if is_by_handler and entry.is_ordered:
             now_ms = self._now_ms()
@@ -506,7 +551,7 @@ class StepRunner:
         self.control.check_running()
 
     def check_capacity(self, entry: Entry, size_bytes: int = 0) -> None:
-        """Raises JobError unless another entry fits, or a body of this size."""
+        """Raise JobError if the journal has no room for another entry or, given ``size_bytes``, for such a body."""
         is_full = not size_bytes and self.journal.entries.count >= MAX_STEPS
         if is_full or self.journal.entries.size_bytes + size_bytes > MAX_JOURNAL_BYTES:
             raise JobError(
@@ -517,7 +562,10 @@ class StepRunner:
     # -- releasing failures ------------------------------------------------------------------------------------
 
     def release(self, error: BaseException, releasing: Releasing) -> bool:
-        """The attempt has failed with this exception. Returns whether that is the failure of a step."""
+        """Mark the failed steps that the next attempt runs again, after the handler has raised ``error``.
+
+        Returns whether the error came from a step; always False with ``Releasing.NOTHING``.
+        """
         return releasing is not Releasing.NOTHING and self._release(self.root, error, releasing)
 
     def _release(self, scope: Scope, error: BaseException, releasing: Releasing) -> bool:
@@ -528,7 +576,10 @@ class StepRunner:
         return bool(raised)
 
     def compensation(self, error: BaseException) -> str:
-        """If the job has acted on this exception, says so, and how to continue it."""
+        """Return a message that names a step which may have compensated for ``error``, and says how to resume.
+
+        Returns an empty string if no step or child job has reacted to the error.
+        """
         failures, sequel = self.root.compensation(error)
         way_out = f"resume(rerun={[rerun_name_of(one) for one in failures[:4]]!r})" if failures else "resume()"
         subject = f"the failure of {label_of(failures[0])}" if failures else "a failure"
