@@ -36,7 +36,7 @@ _TIMER_PACKAGES = frozenset(["asyncio", "_asyncio", "anyio", "async_timeout"])
 
 
 def own_frames() -> Iterator[FrameType]:
-    """Those of the application in the running task, innermost first."""
+    """Yield the application's stack frames in the running task, innermost first."""
     frame: FrameType | None = sys._getframe(1)  # noqa: SLF001
     while frame is not None and frame.f_globals.get("__name__") not in _LOOPS:
         if _is_application(frame):
@@ -45,12 +45,13 @@ def own_frames() -> Iterator[FrameType]:
 
 
 def suspended_frames(task: asyncio.Task[Any] | None) -> list[FrameType]:
-    """Those of the application in a task that is not running, innermost first."""
+    """Return the application's stack frames in a task that is not running, innermost first."""
     frames = (call.cr_frame for call in _calls_of(task) if not call.cr_running)
     return [frame for frame in frames if frame is not None and _is_application(frame)][::-1]
 
 
 def _calls_of(task: asyncio.Task[Any] | None) -> Iterator[CoroutineType[Any, Any, Any]]:
+    """Yield the chain of coroutines that a task is awaiting, outermost first."""
     call: object = None if task is None else task.get_coro()
     while call is not None:
         if isinstance(call, CoroutineType) and call.cr_frame is not None:
@@ -74,14 +75,14 @@ def traceback_frames(error: BaseException) -> Iterator[FrameType]:
 
 
 class Site(NamedTuple):
-    """A line of the application."""
+    """A file name and line number in the application's source code."""
 
     file: str
     line: int
 
     @classmethod
     def of(cls, frames: Iterable[FrameType]) -> Site | None:
-        """Where the first of these frames is."""
+        """Return the file and current line of the first frame, or None if there are no frames."""
         return next((cls(frame.f_code.co_filename, frame.f_lineno) for frame in frames), None)
 
 
@@ -89,7 +90,7 @@ class Site(NamedTuple):
 
 
 def share_a_loop(one: Stack, other: Stack) -> bool | None:
-    """Whether the source has a loop around both, in a function that both are in. None if that needs missing source."""
+    """Return whether two stacks are inside the same source loop, or None if the source needed to tell is missing."""
     verdict: bool | None = False
     for (code, line), (other_code, other_line) in zip(reversed(one), reversed(other), strict=False):
         if code is not other_code:
@@ -106,7 +107,10 @@ def share_a_loop(one: Stack, other: Stack) -> bool | None:
 
 @lru_cache(maxsize=256)
 def _loops_in(file: str, function: str, first_line: int) -> list[range] | None:
-    """The lines of each loop from that line on, without its ``else``. None unless the function begins there."""
+    """Return the line range of each loop in the file from ``first_line`` on, without its ``else`` clause.
+
+    Returns None if the file can't be parsed, or the function no longer begins at that line.
+    """
     try:
         tree = ast.parse("".join(linecache.getlines(file)))
     except (SyntaxError, ValueError):  # the file has changed since its import
@@ -119,6 +123,7 @@ def _loops_in(file: str, function: str, first_line: int) -> list[range] | None:
         elif isinstance(node, ast.ListComp | ast.SetComp | ast.DictComp | ast.GeneratorExp):
             loops.append(range(node.lineno, (node.end_lineno or node.lineno) + 1))
         elif isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name == function:
+            # A deploy may have replaced the file since its import. A code object starts at its first decorator.
             is_found |= first_line == (node.decorator_list[0] if node.decorator_list else node).lineno
     return [lines for lines in loops if lines.start >= first_line] if is_found else None
 
@@ -144,7 +149,7 @@ def job_variables(function: FunctionType, owner: asyncio.Task[Any] | None) -> se
 
 
 def _nesting(outer: CodeType, inner: CodeType) -> list[CodeType]:
-    """The functions and comprehensions from ``outer`` down to the one that defines ``inner``; empty if none does."""
+    """Return the chain of code objects from ``outer`` down to the one that defines ``inner``; empty if none does."""
     for code in outer.co_consts:
         if code is inner:
             return [outer]
@@ -158,13 +163,16 @@ def _nesting(outer: CodeType, inner: CodeType) -> list[CodeType]:
 
 @lru_cache(maxsize=1)
 def existing_tasks(loop: asyncio.AbstractEventLoop) -> WeakSet[asyncio.Task[Any]]:
-    """The loop's tasks. An outage fails thousands of jobs at once, so one listing serves a whole iteration."""
+    """Return the loop's tasks, cached for one iteration because an outage can fail thousands of jobs at once."""
     loop.call_soon(existing_tasks.cache_clear)
     return WeakSet(asyncio.all_tasks(loop))
 
 
 def outermost_frame(task: asyncio.Task[Any] | None) -> FrameType | None:
-    """An exception that has passed through the task has this frame in its traceback."""
+    """Return the frame of the task's top-level coroutine, or None if it has ended.
+
+    An exception that has passed through the task has this frame in its traceback.
+    """
     return next((call.cr_frame for call in _calls_of(task)), None)
 
 
@@ -179,7 +187,7 @@ class TimedWait(NamedTuple):
 
     @classmethod
     def of(cls, task: asyncio.Task[Any] | None) -> TimedWait | None:
-        """The one that the task is in, if any."""
+        """Return the ``asyncio.wait`` or ``wait_for`` call with a timeout that the task is blocked in, or None."""
         for call in _calls_of(task):
             frame = call.cr_frame if call.cr_code in _TIMED_WAITS else None
             if frame is not None and (timeout_s := frame.f_locals.get("timeout")) is not None:
@@ -187,7 +195,7 @@ class TimedWait(NamedTuple):
         return None
 
     def wraps(self, task: asyncio.Task[Any] | None) -> bool:
-        """Whether it is a ``wait_for`` of this task. Before Python 3.12, that creates one for a coroutine."""
+        """Return whether this is a ``wait_for`` on ``task``. Before Python 3.12, it wraps a coroutine in a new task."""
         return self.call.cr_frame is not None and self.call.cr_frame.f_locals.get("fut") is task
 
     @property
@@ -197,22 +205,25 @@ class TimedWait(NamedTuple):
 
 
 def acting_task(owner: asyncio.Task[Any] | None) -> asyncio.Task[Any] | None:
-    """The current task, or ``owner`` if that has only wrapped it in ``wait_for``."""
+    """Return the current task, or ``owner`` if the current task is only what ``owner`` awaits in ``wait_for``."""
     task = asyncio.current_task()
     is_wrapped = task is not owner and (wait := TimedWait.of(owner)) is not None and wait.wraps(task)
     return owner if is_wrapped else task
 
 
 class Timer(NamedTuple):
-    """One that ``asyncio.sleep``, ``asyncio.timeout`` or the like has set."""
+    """A pending event loop timer, set by ``asyncio.sleep``, ``asyncio.timeout`` or the like."""
 
     remaining_s: float
     is_timeout: bool
-    """Whether it ends an ``async with`` block. Any other may be set again and again."""
+    """Whether the timer is a one-off timeout. Any other, such as a sleep in a loop, may be set again and again."""
 
 
 class Timers:
-    """Finds timers by the owner of the context in which they were set. Only asyncio's own loop shows them."""
+    """Finds the pending event loop timers of each owner, such as a handler, by the context that set them.
+
+    Only asyncio's own loop exposes its timers; on any other, none are found.
+    """
 
     def __init__(self, owner_of: Callable[[Context], object]) -> None:
         self._owner_of = owner_of
@@ -220,7 +231,7 @@ class Timers:
         self._by_owner: WeakKeyDictionary[Any, list[tuple[float, bool]]] = WeakKeyDictionary()
 
     def of(self, owner: object) -> list[Timer]:
-        """Those that were pending within the last ``SCAN_S``."""
+        """Return the owner's pending timers, from a scan that is at most ``SCAN_S`` old."""
         loop = asyncio.get_running_loop()
         if loop.time() - self._scanned_s >= SCAN_S:
             self._scan(getattr(loop, "_scheduled", ()))
@@ -231,6 +242,7 @@ class Timers:
         self._by_owner.clear()
         for handle in handles:
             context, callback = getattr(handle, "_context", None), getattr(handle, "_callback", None)
+            # A cancelled timer stays in the loop's heap for a while, without its callback.
             if context is None or callback is None or (owner := self._owner_of(context)) is None:
                 continue
             module = getattr(callback, "__module__", None) or type(getattr(callback, "__self__", None)).__module__

@@ -30,12 +30,15 @@ MIN_RETENTION_MS = 3_600_000  # of an outcome, after a jump
 class _Snapshot(NamedTuple):
     messages: dict[str, DurableMessage]
     next_ms: float
-    """When the next one falls due, or the next wait ends."""
+    """The earliest time at which a message falls due or a wait ends; infinite if nothing is pending."""
     busy: list[DurableMessage]
 
 
 class TimeSkipper:
-    """Moves the clock of the processes that ``services`` returns, which share the store of ``records``."""
+    """Fast-forwards the store's clock in a test, running durable work as it falls due.
+
+    ``services`` returns the durable services of all runtimes that share the store of ``records``.
+    """
 
     def __init__(
         self, skipped: SkippedTime, records: MessageStore, services: Callable[[], Sequence[DurableService]]
@@ -46,7 +49,10 @@ class TimeSkipper:
         self._now_ms = records.clock.now_ms
 
     async def advance(self, duration_ms: int, timeout_s: float) -> None:
-        """Run all that falls due within the duration. Raises TimeoutError if something runs for ``timeout_s``."""
+        """Move the clock forward by the duration, running all work that falls due on the way.
+
+        Raises TimeoutError if some work is still in progress after ``timeout_s`` of real time.
+        """
         snapshot = await self._settled(timeout_s)  # a wait that is about to begin must not begin after the jump
         # The time that the work takes comes on top, or two sleeps of a day would not end within two days.
         remaining_ms = duration_ms
@@ -59,6 +65,7 @@ class TimeSkipper:
             snapshot = await self._settled(timeout_s)
 
     async def _settled(self, timeout_s: float) -> _Snapshot:
+        """Wait until no durable work is due or in progress, and return a snapshot of the stored messages."""
         loop = asyncio.get_running_loop()
         until_s = loop.time() + timeout_s
         earlier = None
@@ -77,6 +84,7 @@ class TimeSkipper:
 
     async def _snapshot(self) -> _Snapshot:
         messages = {one.key: one async for page in self._records.with_prefix(MESSAGE.prefix) for one in page}
+        # A message whose agent type has no host stays due for ever, and must not hold up the clock.
         hosted = {name for service in self._services() for name in service.view.hosted_types()}
         times = [
             (self._next_ms(one, messages), one)
@@ -88,7 +96,7 @@ class TimeSkipper:
         return _Snapshot(messages, min((at_ms for at_ms, _ in times), default=math.inf), busy)
 
     def _next_ms(self, message: DurableMessage, messages: Mapping[str, DurableMessage]) -> int:
-        """When a pending message next has something to do; a time that has passed if that is now."""
+        """Return when a pending message next has work to do. A time in the past means that it is busy now."""
         pause_ends_ms = self._skipped.pause_ends_ms(message.key)
         if not message.waits:
             return min(pause_ends_ms, default=0) if message.is_running else message.due_ms
@@ -104,13 +112,13 @@ class TimeSkipper:
         return min([*pause_ends_ms, *(wait.deadline_ms for wait in message.waits)])
 
     async def _retain_outcomes(self, snapshot: _Snapshot, target_ms: int) -> None:
-        """A test reads the outcomes afterwards, which must not depend on whether a purge has come first."""
+        """Extend the retention of finished messages beyond ``target_ms``, so that the test can still read them."""
         for one in snapshot.messages.values():
             if not one.is_pending and one.due_ms < target_ms + MIN_RETENTION_MS:
                 await self._records.apply(one, Retained(target_ms + 2 * MIN_RETENTION_MS))
 
     async def _wake(self, snapshot: _Snapshot) -> None:
-        """The timers of schedulers and of running jobs were set before the jump."""
+        """Make schedulers and running jobs recheck their deadlines, since their timers predate the clock's jump."""
         for service in self._services():
             if service.records is None:
                 continue

@@ -1,4 +1,4 @@
-"""One attempt at a job or reminder, in the process that has its agent: take the lock, record the start, run, commit.
+"""Runs one attempt at a job or reminder on its agent's host: take the lock, record the start, run, commit.
 
 It gathers the facts of how its handler (``handler.py``) has ended, lets ``core/`` decide what they mean, performs the
 effects, and writes the result (``record.py``).
@@ -53,7 +53,7 @@ from zmqagents.runtime.serialization.exceptions import THE_STORE, ancestry_of
 logger = logging.getLogger("zmqagents")
 
 Dispatch: TypeAlias = Callable[[RunningHandler, Delivery], Awaitable[Outcome]]
-"""``Dispatcher.dispatch``, or what stands in for it where the agent's host can't make attempts."""
+"""A function that runs a handler: ``Dispatcher.dispatch``, or a substitute if the host can't run attempts."""
 
 _ROLLED_BACK = "a job has ended early, and its changes were rolled back"
 _NOTHING = nullcontext()
@@ -75,14 +75,17 @@ class _StoredDelivery(Delivery, eq=False, kw_only=True):
 
 
 class _NotStartedError(Exception):
-    """The start was not recorded: the record has changed, or the store has failed."""
+    """Raised if an attempt's start was not recorded, because the record has changed or the store has failed."""
 
     def __init__(self, latest: DurableMessage | None, failure: StoreError | None = None) -> None:
         self.latest, self.failure = latest, failure
 
 
 class Attempt:
-    """It runs once. Others interrupt it through its ``handler``."""
+    """One run of a job's or reminder's handler, from recording its start to storing its outcome.
+
+    An instance runs only once. Interrupt it through its ``handler``.
+    """
 
     def __init__(
         self, services: AttemptServices, storage: MessageStore, message: DurableMessage, dispatch: Dispatch | None
@@ -94,9 +97,9 @@ class Attempt:
         self.handler = AttemptHandler(services, self.record)
         self.key, self.agent = self.handler.key, message.agent
         self._blocked = message.blocked
-        """Its earlier wait for a host, which the start of this attempt erases from the record."""
+        """The message's earlier wait for a capable host, kept here because the start erases it from the record."""
         self.is_returned = False
-        """Whether the executor has given it back to its home before it started."""
+        """Whether the executor has handed the message back to its scheduler before the attempt started."""
 
     @property
     def has_started(self) -> bool:
@@ -104,19 +107,24 @@ class Attempt:
         return self.handler.phase not in UNSTARTED
 
     async def run(self, message: DurableMessage) -> DurableMessage | None:
-        """Attempt ``message``, which has its body, and return what the store holds then. Raises StoreError."""
+        """Run the attempt, and return the message's stored record afterwards, or None if there is none.
+
+        ``message`` must include its body. Raises StoreError.
+        """
         handler = self.handler
         self.record.message = message
         handler.running.task = self._services.runtime_tasks.current()
         current_attempt.set(handler)
         timer_owner.set(handler)
         self._services.parts.expect(self.key)
-        if message.is_running:  # in a process that is gone
+        # The record still shows an attempt in a process that is gone, which counts as a crash.
+        if message.is_running:
             message = self._apply(message, t.Crashed(self._services.view.own)).message
         latest: DurableMessage | None = message
         try:
             latest = await self._run(message)
         except StoreError as error:
+            # After a permanent rejection, each further attempt would repeat the handler's effects and fail again.
             if not (error.is_permanent and self.has_started):
                 raise
             latest = await self.record.give_up(error)
@@ -142,15 +150,18 @@ class Attempt:
                 self.handler.abandon()
 
     async def _run(self, queued: DurableMessage) -> DurableMessage | None:
+        """Dispatch the handler if the message is ready, and store the outcome. Returns the stored record."""
         record, handler = self.record, self.handler
-        if not queued.is_pending:  # that crash was its last
+        if not queued.is_pending:  # the crash that ``run`` has just counted was the last one allowed
             return await record.write(t.Transition(queued))
+        # A job that is due only to check on unfinished jobs is postponed without the cost of a replay.
         if queued.waits and (later := await recheck(record.storage.store, queued, self._now_ms())) is not None:
             return await record.write(later)
         try:
             body = decode_body(queued.body or b"")
         except msgspec.DecodeError as error:
             return await record.write(self._unreadable(queued, error))
+        # During a rolling deploy, only other or future hosts may have a handler for this message type.
         if self._services.announcements.is_unhandled(queued.agent, queued.type_name) and await self._must_block(queued):
             return await record.write(self._block(queued, None))
         if handler.is_interrupted():
@@ -180,13 +191,16 @@ class Attempt:
     # -- before the handler runs -------------------------------------------------------------------------------
 
     async def _must_block(self, queued: DurableMessage) -> bool:
-        """Whether to wait for a host with a handler for it. A reminder in a row of release 0.1.0 can't."""
+        """Return whether a message that this host has no handler for should wait for a host that has one.
+
+        A reminder stored in the format of release 0.1.0 can't wait.
+        """
         if self.record.storage.is_legacy:
             return False
         return self._blocked is not None or await self._services.announcements.is_expected(self.agent, queued.type_name)
 
     def _delivery_of(self, queued: DurableMessage, body: Body) -> Delivery:
-        """A reminder's handler may replace its own record, so its commit can't depend on that: it is deduplicated."""
+        """Build the dispatcher's ``Delivery`` for the stored message."""
         is_job, sender = queued.kind is Kind.JOB, None if body.sender is None else agent_id(body.sender)
         running = self.handler.running
         running.lineage = (job_marker(queued.agent, queued.id),)
@@ -197,6 +211,7 @@ class Attempt:
             payload=body.message,
             carrier=body.trace,
             is_incoming=body.submitter != self._services.view.own,
+            # A reminder's handler may replace its own record, so its commit can't be conditional on that record.
             deduplication_id=None if is_job else queued.attempt_id,
             refusable=False,
             resumed=queued.was_interrupted,
@@ -207,7 +222,10 @@ class Attempt:
         )
 
     async def start(self, queued: DurableMessage) -> None:
-        """The message may run: pass the quarantine, and record the attempt first."""
+        """Record the attempt's start in the store and load its journal, just before the handler runs.
+
+        A message that was running during a crash first waits for its turn in the quarantine.
+        """
         handler = self.handler
         group_size = 0
         if queued.crashes:
@@ -220,10 +238,12 @@ class Attempt:
             )
         except StoreError as error:
             raise _NotStartedError(None, error) from error
+        # The message was cancelled, replaced or started elsewhere while it waited for its lock.
         if not applied or latest is None:
             raise _NotStartedError(latest)
         self.record.message = latest
-        if handler.is_interrupted():  # during the write, which it could not cancel
+        # An interruption during the write could not cancel this task, so it takes effect now.
+        if handler.is_interrupted():
             handler.advance(HandlerEvent.ABORT)
             raise asyncio.CancelledError
         handler.prepare()
@@ -231,6 +251,7 @@ class Attempt:
             await handler.load_journal()
 
     async def _not_started(self, queued: DurableMessage, body: Body, outcome: Outcome) -> DurableMessage | None:
+        """Handle a dispatch that ended before the start was recorded, and return the stored record."""
         error = outcome.error
         if isinstance(error, _NotStartedError):
             if error.failure is not None:
@@ -238,6 +259,7 @@ class Attempt:
             return error.latest
         if error is not None and outcome.status is Status.UNREADABLE:
             return await self.record.write(self._unreadable(queued, error))
+        # A stop or a migration is not the message's fault, so it stays queued and uses up no attempt.
         is_stopped = self.handler.is_interrupted() or self._services.runtime_tasks.cut_off
         if error is None or is_stopped or self._is_leaving(error):
             return self.record.message
@@ -246,7 +268,10 @@ class Attempt:
     # -- facts -------------------------------------------------------------------------------------------------
 
     async def _conclude(self, body: Body, outcome: Outcome) -> t.Transition:
-        """The handler has ended. Facts that cost a request to the store are gathered only where they matter."""
+        """Return the transition of the stored message that follows from how its handler ended.
+
+        Facts that cost a store request are gathered only where they matter.
+        """
         handler, message = self.handler, self.record.message
         if outcome.error is None and message.kind is Kind.JOB and not message.is_cleaning_up:
             try:
@@ -271,6 +296,7 @@ class Attempt:
             case AttemptEnd.CANCELLED:
                 return self._apply(message, t.CancelRequested())
             case AttemptEnd.INTERRUPTED:
+                # A failed journal write also interrupts the handler. Count it as a failure, or it could recur for ever.
                 if handler.steps is not None and handler.steps.journal.rejection is not None:
                     raise handler.steps.journal.rejection
                 if handler.steps is not None and (lost := handler.steps.journal.failed_commit) is not None:
@@ -288,9 +314,12 @@ class Attempt:
         return is_process_leaving or isinstance(error, RedirectedError)
 
     async def _success(self, body: Body) -> t.Transition:
+        """Return the transition for a handler that has returned, which a warning or a late signal may override."""
         record = self.record
         if (halted := self._halted()) is not None:
             return halted
+        # A signal may have been accepted between the job's last timeout and its return. Finishing now would drop that
+        # signal, so close the mailbox and check.
         if record.journal is not None and (timeouts := final_timeouts(record.journal)):
             state, close = self.handler.state, partial(record.journal.close_mailbox, timeouts)
             keys = "" if state is None else state.changes_since_mark()
@@ -312,12 +341,16 @@ class Attempt:
         return self._apply(self.record.message, t.GivenUp(reason))
 
     def _warn_of_changes(self) -> None:
-        """The attempt has ended early. Its replay can't see what it has changed after its last stored outcome."""
+        """Warn if an attempt that ended early leaves state changes behind, which its replay will make again.
+
+        The replay itself can't detect changes that were made after the last stored outcome.
+        """
         state, steps = self.handler.state, self.handler.steps
         if state is not None and steps is not None and steps.has_begun_step and state.has_changed():
             self.handler.warn(Doubt.COMMITTED_CHANGE, "an attempt that ended early")
 
     async def _failure(self, body: Body, status: Status, error: BaseException) -> t.Transition:
+        """Classify the exception that ended the attempt, and return the resulting transition."""
         message = self.record.message
         if status is Status.REFUSED and isinstance(error, StoreError) and error.is_permanent:  # from ``load_journal``
             raise error
@@ -326,6 +359,7 @@ class Attempt:
         cause = cause_of(status, error, outage, can_block=can_block)
         if cause is Cause.NO_CAPABLE_HOST:
             return self._block(message, error if isinstance(error, StateVersionError) else None)
+        # The store, a peer or a callee was unavailable, which uses up none of the message's attempts.
         if cause is outage:
             postponed = self._outage(cause, error, has_raised=status is Status.RAISED)
             is_blockable = can_block and postponed.message.is_pending
@@ -333,6 +367,7 @@ class Attempt:
         if cause is Cause.NOT_ACTIVATED:
             summary = f"its agent can't be activated: {self._summary_of(error)}"
             return self._apply(message, t.Failed(cause, summary), error, jitter=_jitter())
+        # Another process took the agent over, so the handler may have failed only because its state was outdated.
         if cause is Cause.RAISED and await self._has_run_on_stale_state():
             summary = f"its agent was taken over: {self._summary_of(error)}"
             return self._apply(message, t.Failed(Cause.LOST_COMMIT, summary), error)
@@ -341,7 +376,10 @@ class Attempt:
         return self._apply(message, t.Failed(cause, str(error)))
 
     async def _has_run_on_stale_state(self) -> bool:
-        """A failed job that is rolled back commits no state, so the store can't refuse it as it would a success."""
+        """Return whether another process has taken over the agent on which this job has just failed.
+
+        A success would find out at its commit. A failure is rolled back and commits no state, so it must check.
+        """
         activation = self.handler.activation
         if activation is None or not self.handler.running.is_exclusive or self.record.message.kind is not Kind.JOB:
             return False
@@ -351,6 +389,7 @@ class Attempt:
         return activation.replaced
 
     async def _await_callee(self, postponed: t.Transition, error: BaseException) -> t.Transition:
+        """Make a postponed message wait for a host of the agent type that it called, if the error says there is none."""
         needed = unavailable_in(error) or ""
         if not needed.startswith("@"):  # else it is the store or a peer, and no agent type
             with suppress(StoreError):  # then it is retried as after any outage
@@ -385,10 +424,14 @@ class Attempt:
     def _apply(
         self, message: DurableMessage, event: t.JobEvent, error: BaseException | None = None, *, jitter: float = 0.0
     ) -> t.Transition:
-        """Look the event up, and perform the effects that precede the write. ``error`` has caused it."""
+        """Return the transition for ``event``, after logging it and marking the failed steps that must run again.
+
+        ``error`` is the exception that caused the event. The caller writes the transition to the store.
+        """
         transition = apply(message, event, now_ms=self._now_ms(), jitter=jitter)
         if error is not None and (steps := self.handler.steps) is not None:
-            # A clean-up can't wait for an operator.
+            # An automatic rerun is wrong once the job has compensated for the failure, so an operator must decide. A
+            # clean-up, which is not QUEUED, can't wait for one.
             is_rerun = transition.releasing is t.Releasing.RAISED and transition.message.phase is JobPhase.QUEUED
             if is_rerun and (compensation := steps.compensation(error)):
                 return self._given_up(f"{compensation}. The failure: {self._summary_of(error)}")
@@ -403,16 +446,18 @@ class Attempt:
         return transition
 
     async def _pause(self, steps: StepRunner, activation: Activation | None) -> DurableMessage | None:
-        """Suspend the job, or hand it over.
+        """Store the job as suspended, or as ready for another host, and return the stored record.
 
-        This is apart from the agent's commit, because a signal can fail the write, which would end the activation.
+        This write is separate from the agent's commit: a signal can make it fail, which would end the activation.
         """
         states, record = self._services.states, self.record
+        # The replay will make the handler's changes again, so roll them back if the lock makes that possible.
         if activation is not None and self.handler.running.is_exclusive:
             if not _outlives_attempt(activation):
                 await steps.journal.retrying(lambda: states.discard_holder(activation, _ROLLED_BACK))
         elif activation is not None:
             await self._commit_shared(steps, activation)
+        # An evicted handler's suspension is stored separately, and a later attempt may own the record by now.
         if self.handler.dormancy is not None and self.handler.is_dormant:
             return await self.handler.dormancy.end()
         if (halted := self._halted()) is not None:
@@ -424,7 +469,7 @@ class Attempt:
         return await steps.journal.suspend(steps.control.suspended_on)
 
     async def _commit_shared(self, steps: StepRunner, activation: Activation) -> None:
-        """A job that doesn't have its agent's lock leaves its changes behind when it pauses."""
+        """Save the state changes of a pausing job that doesn't hold its agent's lock, and so can't be rolled back."""
         if self.handler.state is not None and (keys := self.handler.state.changes_since_mark()):
             self.handler.warn(Doubt.CHANGE_OF_SUSPENSION, keys)
         if (step := steps.audit.changing_step) is None:
@@ -436,7 +481,10 @@ class Attempt:
             steps.audit.warn_of_loss(step)
 
     def _roll_back(self, activation: Activation | None) -> Activation | None:
-        """Drop what the handler has changed, unless other handlers' changes may be mixed in. Returns what is left."""
+        """Discard the handler's state changes, unless other handlers' changes may be mixed in.
+
+        Returns the activation if its state must still be committed, and otherwise None.
+        """
         if activation is None or not self.handler.running.is_exclusive:
             return activation
         if not _outlives_attempt(activation):

@@ -54,7 +54,10 @@ ENTRY_BYTES = 2 << 10
 
 
 class DormantJobs:
-    """The dormant handlers of one process, including those that are being evicted."""
+    """The registry of one process's dormant handlers, which stay in memory while their jobs are suspended.
+
+    It includes handlers that are being evicted.
+    """
 
     def __init__(self, services: AttemptServices, catalog: Catalog, tasks: Tasks) -> None:
         self.services = services
@@ -70,16 +73,23 @@ class DormantJobs:
         return len(self._sizes)
 
     def attempt_at(self, key: str) -> Attempt | None:
-        """That of the job's dormant handler."""
+        """Return the attempt of the dormant handler for this job key, or None if the job has none."""
         return self._by_key[key].attempt if key in self._by_key else None
 
     async def recheck(self, job: DurableMessage) -> Swap | None:
-        """As ``journal_records.recheck``, but a dormant handler needs to read neither its journal nor all children."""
+        """Postpone a due job whose dormant handler still awaits unfinished jobs, and return the write's result.
+
+        Returns None if nothing was written. Unlike ``journal_records.recheck``, this reads neither the journal nor all
+        children.
+        """
         dormancy = self._by_key.get(job.key)
         return await dormancy.recheck(job) if dormancy is not None and dormancy.can_continue(job) else None
 
     def continuation(self, attempt: Attempt, job: DurableMessage) -> Dormancy:
-        """Claim the job's dormant handler, or else start ``attempt``. Await ``run`` of the result next."""
+        """Return the ``Dormancy`` that runs the job: its dormant handler if usable, or else a new one for ``attempt``.
+
+        The caller must await the result's ``run`` next.
+        """
         dormancy = self._by_key.get(job.key)
         if dormancy is not None and dormancy.can_continue(job) and not attempt.handler.is_interrupted():
             dormancy.claim(job)
@@ -89,11 +99,14 @@ class DormantJobs:
         return Dormancy(self, attempt, job)
 
     def has_room(self, size_bytes: int) -> bool:
-        """If there is none, the newcomer is replayed. Evicting the oldest would hit each job just before it is due."""
+        """Return whether another dormant handler of this size fits into the memory budget.
+
+        If not, the newcomer is replayed. Evicting the oldest instead would hit each job just before it is due.
+        """
         return not self._is_closed and size_bytes <= self._free_bytes
 
     def add(self, dormancy: Dormancy, size_bytes: int) -> None:
-        """Its handler has become dormant."""
+        """Register a handler that has become dormant, and charge its size to the memory budget."""
         self._by_key[dormancy.attempt.key] = dormancy
         self._sizes[dormancy] = size_bytes
         self._free_bytes -= size_bytes
@@ -107,20 +120,23 @@ class DormantJobs:
             )
 
     def discard(self, dormancy: Dormancy) -> None:
-        """Its handler continues, or has ended."""
+        """Unregister a dormant handler that continues or has ended, and free its share of the memory budget."""
         self._free_bytes += self._sizes.pop(dormancy, 0)
         if self._by_key.get(dormancy.attempt.key) is dormancy:  # else a slow eviction has outlasted a later attempt
             del self._by_key[dormancy.attempt.key]
 
     def close(self) -> None:
-        """The runtime begins to stop."""
+        """Evict all dormant handlers and accept no more, because the runtime is stopping."""
         self._is_closed = True
         for dormancy in list(self._sizes):
             dormancy.evict()
 
 
 class Dormancy:
-    """Runs an attempt in a task of its own, so that its handler can outlast it, and serve the job's next attempts."""
+    """Runs an attempt in its own task, so that the handler can stay in memory while the job is suspended.
+
+    The same handler then serves the job's next attempts, without a replay.
+    """
 
     def __init__(self, jobs: DormantJobs, attempt: Attempt, job: DurableMessage) -> None:
         self._jobs = jobs
@@ -130,17 +146,23 @@ class Dormancy:
         self._record = attempt.record
         self._handler.dormancy = self
         self._has_stopped = asyncio.Event()
-        """Set when the handler has become dormant, or the task has ended."""
+        """An event that is set when the handler has become dormant, or its task has ended."""
         self._is_stored = asyncio.Event()
-        """Cleared while the job's suspension or its next start is written, which needs the journal and the lock."""
+        """An event that is clear while the job's suspension or next start is being written.
+
+        An eviction waits for it, because those writes need the journal and the agent's lock.
+        """
         self._is_out_of_the_way = asyncio.Event()
         now_ms = attempt.record.storage.clock.now_ms()
         self._replay_due_ms = now_ms + max(now_ms - job.created_us // 1_000, MAX_STAY_S * 1_000)
         self._is_evicted = False
         self._timer: asyncio.TimerHandle | None = None
-        """Set while the catalog lists the handler. It ends the stay, or else the wait for its eviction."""
+        """The timer that evicts the dormant handler or, during the eviction, releases its agent at the latest.
+
+        It is set exactly while the catalog lists the handler as dormant.
+        """
         self._steps: StepRunner
-        """Set by ``is_possible``. The handler drops its own reference at its end, which a write may outlast."""
+        """The handler's step runner, set by ``is_possible``. A write may outlast the handler's own reference."""
         self._task = jobs.tasks.spawn(self._run_attempt(job), jobs.tasks.context)
 
     @property
@@ -160,7 +182,7 @@ class Dormancy:
             self._has_stopped.set()
 
     async def run(self) -> DurableMessage | None:
-        """As ``Attempt.run``, but this also returns once the handler is dormant."""
+        """Run or continue the handler until it ends or becomes dormant, and return the job's stored record."""
         try:
             if self._handler.is_dormant and not (start := await self._resume()).applied:
                 await self._has_stopped.wait()  # for its eviction, which nobody else waits for
@@ -173,19 +195,19 @@ class Dormancy:
     # -- becoming dormant --------------------------------------------------------------------------------------
 
     def is_possible(self) -> bool:
-        """See ``DormancyView``."""
+        """Return whether keeping the handler in memory is safe, saves a costly replay and delays no other work."""
         handler = self._handler
         self._steps = cast("StepRunner", handler.steps)
         job = self._steps.journal.job
         if job.entries < MIN_ENTRIES or self._sleeps_too_long() or self._steps.journal.now_ms() >= self._replay_due_ms:
             return False
-        # The next attempt of a suspect of a crash has to pass the quarantine, and a closing one to reopen its mailbox.
+        # A crash suspect must pass the quarantine, and a closing job reopen its mailbox. Only a new attempt does so.
         if handler.replays_always or handler.is_turn or handler.reason_to_halt() or job.crashes or job.is_closing:
             return False
         return self._jobs.has_room(self._size_bytes()) and self._is_alone() and self._has_no_changes()
 
     def _is_alone(self) -> bool:
-        """Whether nothing else uses its agent, or waits for that or for a slot."""
+        """Return whether no other message uses the job's agent, or waits for the agent or for a concurrency slot."""
         agent, runs = self._handler.agent, self._handler.running.runs
         if (contender := self._contender) is not None and not contender.pool.allows_dormancy(contender):
             return False
@@ -194,7 +216,7 @@ class Dormancy:
         return runs is not None and len(runs.running(agent)) == 1
 
     def _has_no_changes(self) -> bool:
-        """A replay would lose or repeat them, or warn of a step that has made one."""
+        """Return whether the agent has no state changes that a replay would lose, repeat or warn of."""
         state = self._handler.state
         is_unchanged = state is None or state.is_unchanged()
         return is_unchanged and self._steps.audit.changing_step is None and self._handler.can_roll_back_alone()
@@ -214,7 +236,7 @@ class Dormancy:
         return HANDLER_BYTES + ENTRY_BYTES * journal.job.entries + payloads + (0 if parts is None else parts.size_bytes)
 
     def begin(self) -> None:
-        """See ``DormancyView``."""
+        """Make the handler dormant, start its eviction timer, and let ``run`` store the job's suspension."""
         handler = self._handler
         handler.advance(HandlerEvent.SLEEP)
         handler.stop_timeout()
@@ -243,6 +265,7 @@ class Dormancy:
             latest = await self._record.give_up(error)
         finally:
             self._services.parts.close(self.attempt.key, lifetime_s(latest, journal.now_ms()))
+            # The write failed, or the job was cancelled or taken over meanwhile.
             if latest is None or not self.can_continue(latest):
                 self.evict()
         return latest
@@ -257,20 +280,24 @@ class Dormancy:
     # -- continuing --------------------------------------------------------------------------------------------
 
     def can_continue(self, job: DurableMessage) -> bool:
-        """Whether the handler is still dormant, and nothing has happened to the stored job that it would miss."""
+        """Return whether the handler is still dormant, and nothing but a wake-up has changed the stored job."""
         is_dormant = self._handler.is_dormant and not self._handler.is_interrupted()
         return is_dormant and job.is_idle and job.was_at_most_woken_since(self._steps.journal.job)
 
     async def recheck(self, job: DurableMessage) -> Swap | None:
-        """Postpone the job if it is due only for a look at other jobs, and those are unfinished. Raises StoreError."""
+        """Postpone the job if it is due only to check on other jobs, and those are unfinished.
+
+        Returns the write's result, or None if nothing was written. Raises StoreError.
+        """
         journal, waits = self._steps.journal, self._steps.control.waits
         is_for_jobs = any(wait.kind == "job" for wait in waits.open) and job.waits[0].deadline_ms > journal.now_ms()
+        # Check ``can_continue`` last, since the handler may be evicted during the read.
         if not is_for_jobs or await waits.has_finished_job() or not self.can_continue(job):
             return None
         return await self._record.storage.apply(job, Rechecked(is_parent=waits.are_all_for_children))
 
     def claim(self, job: DurableMessage) -> None:
-        """From now on, others find a running handler."""
+        """Reserve the dormant handler for the job's next attempt, so that other messages no longer evict it."""
         self._record.message = self._steps.journal.job = job
         self._jobs.discard(self)
         self._release_agent()
@@ -280,7 +307,7 @@ class Dormancy:
         self._is_stored.clear()
 
     async def _resume(self) -> Swap:
-        """Record the start of the next attempt, and let the handler go on. Unless that is applied, it is evicted."""
+        """Record the next attempt's start and wake the handler, or evict it if the start is not applied."""
         handler, record = self._handler, self._record
         try:
             if not await self._has_latest_state():
@@ -290,7 +317,8 @@ class Dormancy:
             )
             if not is_applied or latest is None:
                 return Swap(applied=False, latest=latest)
-            if handler.is_interrupted():  # during the write
+            # The handler was evicted during the write. Undo the start, or the job would stay running with no handler.
+            if handler.is_interrupted():
                 return Swap(applied=False, latest=(await record.storage.apply(latest, Interrupted())).latest)
             record.message = self._steps.journal.job = latest
             handler.prepare()
@@ -303,7 +331,10 @@ class Dormancy:
             handler.evict_if_dormant()
 
     async def _has_latest_state(self) -> bool:
-        """Another process may have had the agent meanwhile, as during a split."""
+        """Return whether the agent's state in memory is still current.
+
+        Another process may have activated the agent meanwhile, as during a network split.
+        """
         if (activation := self._handler.activation) is None:
             return True
         try:
@@ -315,7 +346,7 @@ class Dormancy:
     # -- eviction ----------------------------------------------------------------------------------------------
 
     def evict(self) -> asyncio.Event:
-        """Cancel the dormant handler. The event is set once others may use its agent."""
+        """Cancel the dormant handler, and return an event that is set once other messages may use its agent."""
         if self._timer is not None and not self._is_evicted:
             self._is_evicted = True
             self._timer.cancel()
@@ -331,7 +362,7 @@ class Dormancy:
         self._is_out_of_the_way.set()
 
     async def end(self) -> DurableMessage | None:
-        """See ``DormancyView``."""
+        """Finish an eviction: store any warnings that it caused, and return the job's last known record."""
         await self._is_stored.wait()
         journal = self._steps.journal
         if journal.warnings != journal.job.warnings and journal.job.is_idle:  # of its ``finally`` blocks

@@ -1,4 +1,4 @@
-"""The handler of one attempt: what its code can ask of the attempt, and how it is interrupted."""
+"""Holds the running state of one attempt's handler, and interrupts the handler on request."""
 
 from __future__ import annotations
 
@@ -50,7 +50,10 @@ CLEANUP_S = 300.0  # for one attempt at the clean-up of a cancelled job
 
 
 class AttemptHandler:
-    """It can be interrupted while it waits or runs, but not while its attempt writes to the store."""
+    """The running state of one attempt's handler: its phase, steps, timeout and interruption.
+
+    The handler can be interrupted while it is queued or running, but not while the attempt writes its record.
+    """
 
     def __init__(self, services: AttemptServices, record: AttemptRecord) -> None:
         self._services = services
@@ -62,17 +65,17 @@ class AttemptHandler:
         self.published_tokens: list[str] = []
         self.parts: PartBuffer | None = None
         self.steps: StepRunner | None = None
-        """Created when a job first needs it."""
+        """The job's step runner; None until the job first needs one."""
         self.phase = HandlerPhase.NEW
         self.interruption: Interruption | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._has_returned = False
         self.standing_back_ms: int | None = None
         self.missed_entry = ""
-        """Names a step or a wait that the handler of a cancelled job has not replayed."""
+        """The label of a stored step or wait that a cancelled job's replay never reached; empty if there is none."""
         self.fatal_warning: str | None = None
         self.is_turn = False
-        """Whether it is a conversation's. A cancellation then ends it at once, also while it replays its journal."""
+        """Whether the job is a conversation turn, which a cancellation ends at once, even during a replay."""
         self.state: AgentState | None = None
         self.replays_always = services.replays_always
         self.shows_message = True
@@ -88,12 +91,12 @@ class AttemptHandler:
 
     @property
     def stored(self) -> DurableMessage:
-        """The record, as this attempt last saw it."""
+        """The message's stored record, as this attempt last read or wrote it."""
         return self._record.message if self.steps is None else self.steps.journal.job
 
     @property
     def activation(self) -> Activation | None:
-        """That of a job's agent, if it is persisted."""
+        """The activation of the job's agent; None unless the agent is persisted."""
         return None if self.delivery is None else self.delivery.activation
 
     # -- from its start to its end -----------------------------------------------------------------------------
@@ -103,7 +106,7 @@ class AttemptHandler:
         self.phase = next_phase(self.phase, event)
 
     def prepare(self) -> None:
-        """The start is recorded, and the handler is about to run."""
+        """Mark the handler as running, start its timeout and open its stream buffer, once the start is recorded."""
         message = self._record.message
         self.advance(HandlerEvent.RUN)
         if message.attempt_timeout_ms:
@@ -113,12 +116,15 @@ class AttemptHandler:
             self.running.parts = self.steps or self.parts  # a handler that was dormant already has both
 
     def stop_timeout(self) -> None:
-        """The handler has ended, or is dormant."""
+        """Cancel the timer that limits the duration of the attempt or its clean-up."""
         if self._timer is not None:
             self._timer.cancel()
 
     async def load_journal(self) -> None:
-        """Before the handler runs, since waiting for it later would change the order in which its tasks run."""
+        """Load the job's journal, and start delivering the cancellation if the job is cancelled.
+
+        Call this before the handler runs: waiting for the journal later would change the order of its tasks.
+        """
         journal = self._record.new_journal(self.published_tokens)
         await journal.load()
         steps = self._create_steps(journal)
@@ -126,7 +132,10 @@ class AttemptHandler:
             self._begin_cleanup(steps, is_replay=True)
 
     def observed(self, activation: Activation, invocation: Invocation) -> Awaitable[Outcome]:
-        """See ``Delivery``."""
+        """Start tracking the persisted agent's state, and return the handler's invocation to await.
+
+        In a replay without the agent's lock, the invocation is wrapped to detect repeated state changes.
+        """
         contender, is_exclusive = self.running.contender, self.running.is_exclusive
         is_interleaved = contender is not None and contender.per_agent == 1 and not is_exclusive
         states = self._services.states
@@ -135,7 +144,10 @@ class AttemptHandler:
         return self.state.watch_replay(invocation) if is_repeating else invocation
 
     def _create_steps(self, journal: Journal | None = None) -> StepRunner | None:
-        """Without a ``journal`` that was loaded, the job has no entries."""
+        """Return the step runner, creating it on first use, or None if this is not a started job.
+
+        Pass the loaded ``journal`` if the job has stored entries.
+        """
         if self.steps is None and self.parts is not None:
             journal = self._record.journal = journal or self._record.new_journal(self.published_tokens)
             self.steps = StepRunner(self, journal, self._services.codec, self.parts, self.running.task)
@@ -145,14 +157,20 @@ class AttemptHandler:
         return self.steps
 
     async def end(self, *, has_raised: bool) -> None:
-        """The handler has returned or raised. Afterwards its other tasks can't change the job's record any more."""
+        """Wind up after the handler has returned or raised: finish running steps and pending journal writes.
+
+        Running steps are awaited only after a failure or the job's cancellation. Afterwards, tasks that the handler has
+        left behind can no longer change the job's record.
+        """
         self._has_returned = not has_raised
-        if self.is_dormant:  # it ends first, or the eviction would cancel the task that runs this method
+        # Advance the phase first, or the eviction would cancel the task that runs this method.
+        if self.is_dormant:
             self.advance(HandlerEvent.END)
             self.interrupt(Interruption.SUSPEND)
         steps = self.steps
         is_cancelled = self.phase in CANCELLED
         if steps is not None and not self.is_interrupted():
+            # ``gather`` raises at the first failure while other steps still run. Store them, or a retry repeats them.
             if has_raised or is_cancelled:
                 with nullcontext() if self.state is None else self.state.still_running():
                     await steps.control.drain()
@@ -167,6 +185,7 @@ class AttemptHandler:
         if is_cancelled and not self.is_turn and (missed := steps.control.missed_entry()) is not None:
             self.missed_entry = label_of(missed)
         steps.control.close()
+        # A write in flight changes the record's version, on which the write of the outcome is conditional.
         await steps.journal.settle()
         job = steps.journal.job
         if is_cancelled:
@@ -175,7 +194,10 @@ class AttemptHandler:
         self._record.may_need_cleanup = not self.is_turn and steps.has_begun_step
 
     def close(self) -> None:
-        """Break reference cycles, or a burst of suspensions would hold its memory until a full collection."""
+        """Release the attempt's resources and break its reference cycles.
+
+        Otherwise a burst of suspensions would hold its memory until a full garbage collection.
+        """
         self.advance(HandlerEvent.END)
         self.delivery = self.state = self.dormancy = None
         if self.steps is not None:
@@ -188,17 +210,21 @@ class AttemptHandler:
     # -- interruptions; most of these are ``AttemptView`` ------------------------------------------------------
 
     def is_interrupted(self) -> bool:
-        """Whether it has been asked to end."""
+        """Return whether the attempt has been asked to end at once."""
         return self.interruption is not None
 
     def interrupt(self, reason: Interruption) -> None:
-        """Cancel the handler's task and token, or prevent it from running."""
-        if self.is_dormant:  # the job's record is not this attempt's to change
+        """Cancel the handler for this reason, or prevent it from starting. The first reason decides the outcome."""
+        # A dormant handler no longer owns the job's record, so any interruption is only an eviction.
+        if self.is_dormant:
             reason = Interruption.SUSPEND
-        if self.interruption is reason:  # the handler may be in its ``finally`` blocks
+        # A repeated request must not cancel the handler again in its ``finally`` blocks.
+        if self.interruption is reason:
             return
-        if reason is Interruption.CANCEL and self._record.message.is_cleaning_up:  # a late notice of the same
+        # This is a late notice of the cancellation that the attempt is already cleaning up after.
+        if reason is Interruption.CANCEL and self._record.message.is_cleaning_up:
             return
+        # A cancelled job with steps is not cut off: it keeps its journal, so that it can run clean-up steps.
         may_clean_up = not self.is_turn and self.phase in INTERRUPTIBLE and not self.interruption
         if reason is Interruption.CANCEL and self.steps is not None and may_clean_up:
             self._begin_cleanup(self.steps, is_replay=False)
@@ -212,7 +238,7 @@ class AttemptHandler:
             self.steps.control.abort_drain()
 
     def evict_if_dormant(self) -> None:
-        """See ``AttemptView``."""
+        """Cancel the handler if it is dormant, since the code of a suspended job must not act."""
         if self.is_dormant:
             self.interrupt(Interruption.SUSPEND)
 
@@ -226,32 +252,35 @@ class AttemptHandler:
         self._timer = asyncio.get_running_loop().call_later(timeout_s, self.interrupt, Interruption.TIMEOUT)
 
     def timeout_error(self) -> TimeoutError:
-        """The failure of a handler that was interrupted for its duration."""
+        """Return the error to report for an attempt or clean-up that has exceeded its time limit."""
         message = self._record.message
         if message.is_cleaning_up:
             return TimeoutError(f"the clean-up was cancelled after {CLEANUP_S:g} s")
         return TimeoutError(f"the attempt was cancelled after attempt_timeout_s={message.attempt_timeout_ms / 1_000:g}")
 
     def cancel_handler(self) -> None:
-        """See ``AttemptView``."""
+        """Cancel the handler's task and cancellation token, if its current phase allows that."""
         if self.phase in INTERRUPTIBLE and self.running.task is not None:
             self.running.task.cancel(SUSPENDED if self.interruption is Interruption.SUSPEND else None)
             self.token.cancel()
 
     def suspend(self) -> bool:
-        """See ``AttemptView``."""
+        """Cancel the handler so that the job waits in the store.
+
+        Returns False, and does nothing, if the rollback would lose another handler's state changes.
+        """
         if can_suspend := self.can_roll_back_alone():
             self.interrupt(Interruption.SUSPEND)
         return can_suspend
 
     def stand_back(self, delay_ms: int) -> None:
-        """See ``stand_back``."""
+        """End the attempt without a failure, and queue the job to run again after ``delay_ms``."""
         self.standing_back_ms = delay_ms
         self._create_steps()
         self.interrupt(Interruption.SUSPEND)
 
     def should_hand_over(self) -> bool:
-        """See ``AttemptView``."""
+        """Return whether this process is stopping, and another host can replay the job without repeating a change."""
         view = self._services.view
         if view.is_active or not view.can_take_over(self.agent, self._record.message.type_name):
             return False
@@ -260,11 +289,14 @@ class AttemptHandler:
         return self.can_roll_back_alone() if self.state.is_exclusive else not self.state.may_have_changed()
 
     def hand_over(self) -> None:
-        """See ``AttemptView``."""
+        """Cancel the handler so that another attempt continues the job, unless a warning halts it."""
         self.interrupt(Interruption.HAND_OVER)
 
     def can_roll_back_alone(self) -> bool:
-        """See ``AttemptView``."""
+        """Return whether the job's state changes can be undone without undoing those of other handlers.
+
+        Logs a warning the first time that both have changed the same state.
+        """
         others = None if self.activation is None else self.activation.other_changes
         if others is not None and others.is_mixed and not others.has_warned:
             others.has_warned = True
@@ -276,66 +308,69 @@ class AttemptHandler:
         return others is None or not (others.is_mixed or others.running)
 
     def abandon(self) -> None:
-        """See ``AttemptView``."""
+        """Stop the handler because this attempt can no longer write the job's record."""
         if self.interruption is None:
             self.interrupt(Interruption.STOP)
 
     def report_idle(self) -> None:
-        """See ``AttemptView``."""
+        """Tell the job's scheduler that the stored record now lists what the running job waits for."""
         self._services.notify_home(self._record.message)
 
     def timers(self) -> list[Timer]:
-        """See ``AttemptView``."""
+        """Return the pending asyncio timers that the handler has set outside steps."""
         return self._services.timers.of(self)
 
     def span(self, step: str) -> AbstractContextManager[object]:
-        """See ``AttemptView``."""
+        """Return a context manager that traces one run of the named step."""
         return self._services.telemetry.step(step)
 
     # -- for the handler's code --------------------------------------------------------------------------------
 
     @property
     def run_of_job(self) -> JobRun:
-        """What a decision is bound to."""
+        """The identity of the job's current run, to which approval decisions are bound."""
         return JobRun.of(self._record.message)
 
     def runs_this_code(self) -> bool:
-        """Whether the caller is a job's handler, or one of its tasks. Those of a failed attempt stay its own."""
+        """Return whether the caller is this job's handler or one of its tasks.
+
+        Tasks left behind by a failed or interrupted attempt still count; those left by a successful one don't.
+        """
         is_over = self._has_returned and self.phase in CLOSED and self.interruption is None
         return self._record.message.kind is Kind.JOB and running_handler() is self.running and not is_over
 
     def runs_this_reminder(self) -> bool:
-        """Whether the caller is a reminder's handler, or one of its tasks."""
+        """Return whether the caller is this reminder's handler or one of its tasks."""
         return self._record.message.kind is Kind.REMINDER and running_handler() is self.running
 
     def will_continue(self) -> bool:
-        """Whether the caller is being cancelled only so that a later attempt continues its job."""
+        """Return whether the caller is being cancelled only so that a later attempt continues its job."""
         if not self.runs_this_code():
             return False
         self.evict_if_dormant()
         return self.interruption in (Interruption.SUSPEND, Interruption.HAND_OVER, Interruption.STOP)
 
     def step_runner(self) -> StepRunner | None:
-        """That of this attempt, if the caller belongs to it."""
+        """Return this attempt's step runner, or None if the calling code doesn't belong to the job."""
         if not self.runs_this_code():
             return None
         self.evict_if_dormant()
         return self._create_steps()
 
     def all_hosts_run_steps(self) -> bool:
-        """Whether no host of the agent's type is of release 0.2.0 or earlier."""
+        """Return whether every host of the agent's type supports steps, which needs release 0.3.0 or later."""
         view = self._services.view
         return not any(map(view.lacks_steps, view.hosts(agent_type_of(self.agent))))
 
     def all_hosts_replay(self) -> bool:
-        """Whether none is of release 0.3.0 or earlier."""
+        """Return whether every host of the agent's type replays failures and notes, as releases from 0.4.0 on do."""
         view = self._services.view
         return not any(map(view.lacks_replay, view.hosts(agent_type_of(self.agent))))
 
     # -- warnings ----------------------------------------------------------------------------------------------
 
     def warn(self, doubt: Doubt, name: str, site: Site | None = None) -> None:
-        """See ``AttemptView``."""
+        """Add a replay warning about ``name`` to the job, and log it. ``site`` defaults to the calling line."""
         if (steps := self._create_steps()) is None:
             return
         journal, site = steps.journal, site or self.site()
@@ -345,15 +380,19 @@ class AttemptHandler:
         earlier, journal.warnings = journal.warnings, with_warning(journal.warnings, warning)
         is_stored = journal.warnings is not earlier
         self._services.warnings.add(journal.job, doubt, warning.text, site, is_stored=is_stored)
+        # Write now, so that a crash can't lose the warning. An ending attempt includes it in its last write.
         if is_stored and steps.control.is_recording:
             journal.write_soon()
 
     def site(self) -> Site | None:
-        """See ``AttemptView``."""
+        """Return the application's calling line or, if this task has none, the line where the handler is waiting."""
         return Site.of(own_frames()) or Site.of(suspended_frames(self.running.task))
 
     def reason_to_halt(self) -> str | None:
-        """See ``AttemptView``."""
+        """Return why a replay warning must make the job a dead letter, or None if the job may continue.
+
+        A fatal warning halts the job. With ``strict_replay``, so does any that an operator has not accepted.
+        """
         if self.steps is None or self.steps.journal.is_cancelled:  # a clean-up can't wait for an operator
             return None
         warnings = self.steps.journal.warnings if self._services.is_strict else ()
@@ -362,12 +401,15 @@ class AttemptHandler:
 
 
 def _owner_of_timer(context: Context) -> object:
-    """One that a step has left behind, as a client's pool does, delays nothing of the handler."""
+    """Return the handler that set a timer in this context, or None if the timer was set inside a step.
+
+    A timer that a step leaves behind, as a client's connection pool does, doesn't delay the handler.
+    """
     return None if context.get(current_step) else context.get(timer_owner)
 
 
 def new_timers() -> Timers:
-    """For the attempts of one process."""
+    """Create the scanner that finds the asyncio timers of each job's handler, shared by a process's attempts."""
     return Timers(_owner_of_timer)
 
 
@@ -378,13 +420,16 @@ def current_job_handler() -> AttemptHandler | None:
 
 
 def current_steps() -> StepRunner | None:
-    """The steps of the job whose handler makes this call; None elsewhere, also in the handler of a nested call."""
+    """Return the step runner of the calling job, or None outside a job, as in the handler of a nested call."""
     attempt = current_attempt.get()
     return None if attempt is None else attempt.step_runner()
 
 
 def warn_if_step_is_repeated() -> None:
-    """The caller runs a step outside a job. Log that, once per handler, if the runtime may run that handler again."""
+    """Log a warning, once for each handler, if ``step`` is called while handling a reminder or durable event.
+
+    Only a job stores its steps, so each retry of such a handler repeats them.
+    """
     handler = running_handler()
     if handler is None or handler.context is None:
         return

@@ -1,4 +1,4 @@
-"""One attempt's writes of its message's record: the start, and the outcome with or without the agent's state."""
+"""Writes an attempt's start and outcome to its message's stored record, with or without the agent's state."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ logger = logging.getLogger("zmqagents")
 
 
 class AttemptServices(Struct, frozen=True):
-    """What the attempts of one process share."""
+    """The runtime services and settings that all attempts of one process share."""
 
     view: ClusterView
     dispatcher: Dispatcher
@@ -51,7 +51,7 @@ class AttemptServices(Struct, frozen=True):
     announcements: Announcements
     telemetry: Telemetry
     notify_home: Callable[[DurableMessage], None]
-    """Makes the message's home read its record again."""
+    """A callback that makes the host which schedules a message read its record again."""
     class_of: Callable[[AgentKey], type[Any] | None]
     warnings: WarningLog
     timers: Timers
@@ -60,15 +60,18 @@ class AttemptServices(Struct, frozen=True):
 
 
 class AttemptRecord:
-    """Each write is conditional on the version of ``message``, so an attempt that was superseded changes nothing."""
+    """Writes one attempt's start and outcome to the store.
+
+    Each write is conditional on the version of ``message``, so an attempt that was superseded changes nothing.
+    """
 
     def __init__(self, services: AttemptServices, storage: MessageStore, message: DurableMessage) -> None:
         self._services = services
         self.storage = storage
         self.message = message
-        """As the store holds it, apart from what the journal writes while the handler runs."""
+        """The message's stored record, without the updates that the journal writes while the handler runs."""
         self.journal: Journal | None = None
-        """Once there is one, its changes share each write."""
+        """The job's journal, if it has one. Its pending changes are written together with the outcome."""
         self._has_failed_start = False
         self.may_need_cleanup = False
         """Whether the handler has begun a step, and cleans up if it is cancelled."""
@@ -79,7 +82,7 @@ class AttemptRecord:
         return has_withdrawn(self._services.view.node.record, self.message.agent)
 
     def new_journal(self, tokens: list[str]) -> Journal:
-        """One that has not been loaded. For ``tokens``, see ``Journal``."""
+        """Create the job's ``Journal``, without loading it. ``tokens`` collects the tokens of published events."""
         return Journal(
             self.storage,
             self.message,
@@ -91,7 +94,10 @@ class AttemptRecord:
     def write_start(
         self, queued: DurableMessage, group_size: int, *, is_exclusive: bool, is_interrupted: Callable[[], bool]
     ) -> Awaitable[Swap]:
-        """An attempt that holds its agent's lock waits out an outage, so that the next can't overtake it."""
+        """Mark the message as running in the store, and return whether that was applied, with the latest record.
+
+        An attempt that holds its agent's lock retries through an outage, so that the next message can't overtake it.
+        """
         if not is_exclusive:
             return self._try_start(queued, group_size)
         start = partial(self._try_start, queued, group_size)
@@ -123,7 +129,7 @@ class AttemptRecord:
         return after
 
     def write(self, transition: Transition, *, is_last_resort: bool = False) -> Awaitable[DurableMessage | None]:
-        """Write the outcome alone, and return what the store holds then.
+        """Write the attempt's outcome without the agent's state, and return the stored record.
 
         This waits out an outage, which is cheaper than running the handler again. If the store rejects the write, a job
         can ``give_up``. For a reminder, that would end its schedule.
@@ -138,7 +144,10 @@ class AttemptRecord:
         )
 
     async def give_up(self, rejection: StoreError) -> DurableMessage | None:
-        """The store has rejected a request of a started job. Running it again would repeat its effects for ever."""
+        """Make a started job a dead letter after the store has permanently rejected one of its requests.
+
+        Running the job again would repeat its effects for ever. Returns the stored record.
+        """
         if self.journal is not None and self.journal.job.version != self.message.version:  # as after a suspension
             self.message = self.journal.job
         logger.error("%s is given up: the store rejects a request of its attempt: %s", self.message.label, rejection)
@@ -164,8 +173,10 @@ class AttemptRecord:
             applied, latest = await self.storage.swap(self.message, after)
         if applied:
             self._report(dead_letter or after)
-        elif self.message.kind is Kind.REMINDER:  # it may have been set again
+        # The write lost a race: the reminder may have been set again while this occurrence ran.
+        elif self.message.kind is Kind.REMINDER:
             self._report(await end_detached(self.storage, self.message, given_up or after))
+        # The job was cancelled before its first step was stored, so the canceller saw nothing to clean up.
         elif latest is not None and self._has_missed_cleanup(latest):
             _, latest = await self.storage.apply(latest, CleanupMissed())
         return latest
@@ -175,6 +186,7 @@ class AttemptRecord:
         return has_unstored_step and allows(stored, CleanupMissed) and stored.reference == self.message.reference
 
     def _report(self, after: DurableMessage | None) -> None:
+        """Add the message to this process's dead letters if it was given up."""
         if after is not None and after.dead:
             payload: tuple[str, bytes | None] = "", None
             with suppress(msgspec.DecodeError):

@@ -16,7 +16,7 @@ logger = logging.getLogger("zmqagents")
 
 
 class WarningLog:
-    """``counts`` has the number of warnings by agent type."""
+    """Logs the replay warnings of one process's jobs, and tallies them by agent type in ``counts``."""
 
     def __init__(self, counts: Counter[str]) -> None:
         self._counts = counts
@@ -24,7 +24,10 @@ class WarningLog:
         self.listener: Callable[[str, Site | None], None] | None = None
 
     def add(self, job: DurableMessage, doubt: Doubt, text: str, site: Site | None, *, is_stored: bool) -> None:
-        """Each kind is logged once for each handler. ``is_stored`` is False for a repeat, or one beyond the limit."""
+        """Report a job's warning, logging each kind only once for each handler.
+
+        ``is_stored`` is False for a duplicate or a warning beyond the job's limit, which is not counted.
+        """
         agent_type = without_uuids(agent_type_of(job.agent))
         if (agent_type, job.type_name, doubt) not in self._logged:
             self._logged.add((agent_type, job.type_name, doubt))

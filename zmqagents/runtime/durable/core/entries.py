@@ -288,9 +288,9 @@ def is_progress(entry: Entry) -> bool:
 
 
 def outlasts_requeueing(entry: Entry) -> bool:
-    """Return whether ``retry()`` keeps this entry when it truncates the journal.
+    """Return whether an entry that was stored before the job's ``retry()`` still applies afterwards.
 
-    It keeps ended steps and results, children and notes, and drops waits, pending tries and a cancellation.
+    Ended steps and results, children and notes do. Waits and the tries of steps start anew, and a cancellation ends.
     """
     if entry.kind in ("step", "result"):
         return entry.outcome in ("done", "failed", "abandoned")

@@ -1,4 +1,4 @@
-"""What a job's handler calls to store its progress, and to wait without running."""
+"""The functions that a job's handler calls to run durable steps, wait for signals and sleep."""
 
 from __future__ import annotations
 
@@ -110,6 +110,7 @@ async def _run_step(policy: StepPolicy, name: str, function: Callable[..., Any],
     if policy.commits:
         raise RuntimeError(f"step {name!r} has commit=True outside the handler of a job: use runtime.submit")
     warn_if_step_is_repeated()
+    # Outside a job nothing is stored, but the step's retries and timeout still apply.
     for tries in itertools.count():
         try:
             return await policy.call(call, name)
@@ -161,6 +162,7 @@ async def wait_for_signal(
 
 
 def _asked(group: str, name: str, text: str, arguments: Any) -> ApprovalAsked:
+    """Build the approval request for a wait. Raises UnsupportedError if a host is too old to enforce approvers."""
     validation.check("text", text, str, "a string; pass data as arguments=")
     attempt, handler = current_attempt.get(), running_handler()
     shown = given = to_json(arguments)
@@ -189,7 +191,7 @@ async def durable_sleep(name: str, duration_s: float) -> None:
 
 
 async def sleep_until(name: str, when: datetime) -> None:
-    """As ``durable_sleep``, until a time.
+    """Sleep across restarts, until a time. The job is suspended meanwhile, and may run from the top.
 
     Args:
         name: Identifies the sleep, as with ``step``.
@@ -228,7 +230,10 @@ async def patched(name: str) -> bool:
 
 
 def deadline_after(argument: str, timeout_s: float | None) -> Callable[[int], int]:
-    """A function of the present time. It checks the argument only when it is called, which a replay doesn't do."""
+    """Return a function that computes a wait's deadline from its start time, both in milliseconds.
+
+    ``timeout_s`` is validated, under the name ``argument``, only when that function is called, which a replay skips.
+    """
     return (lambda _: NEVER_MS) if timeout_s is None else partial(_deadline_after, argument, timeout_s)
 
 
@@ -238,7 +243,7 @@ def _deadline_after(argument: str, duration_s: float, now_ms: int) -> int:
 
 
 def check_name(name: str) -> str:
-    """Returns the name of a step, a wait or a signal. Raises TypeError or ValueError."""
+    """Validate and return the name of a step, wait or signal. Raises TypeError or ValueError."""
     validation.check("name", name, str, "a string, such as 'approval'")
     if not 0 < len(name) <= MAX_NAME_CHARS or not name.isprintable():
         raise ValueError(f"name={name!r:.80}: write 1 to {MAX_NAME_CHARS} printable characters")
@@ -260,19 +265,25 @@ def _steps_for(function: str, name: str, deadline_of: Callable[[int], int]) -> S
 
 
 def is_recording() -> bool:
-    """Whether ``step`` stores its result here, and every host of the agent's type could continue the job then."""
+    """Return whether the caller is in a job, and every host of its agent's type can replay stored steps."""
     attempt = current_job_handler()
     return attempt is not None and attempt.all_hosts_run_steps()
 
 
 def all_hosts_read_notes() -> bool:
-    """Whether this is a job, and no host of its agent's type is of release 0.3.0, which ignores notes and failures."""
+    """Return whether the caller is in a job, and every host of its agent's type replays notes and failures.
+
+    Release 0.3.0 ignores both.
+    """
     attempt = current_job_handler()
     return attempt is not None and attempt.all_hosts_replay()
 
 
 def begin_turn() -> None:
-    """The job is a turn, which has no clean-up. Raises CancelledError if it runs only to clean up."""
+    """Mark the calling job as a conversation turn, which runs no clean-up when it is cancelled.
+
+    Raises CancelledError if the job is already cancelled.
+    """
     if (attempt := current_job_handler()) is not None:
         attempt.is_turn = True
         if attempt.phase in CANCELLED:
@@ -289,7 +300,7 @@ async def commit_change(function: Callable[[], None]) -> None:
 
 
 def warn_of_tool_change(text: str) -> None:
-    """A replay has lost what a tool has changed, or may repeat it. Outside a job, that is only logged."""
+    """Warn that a replay has lost a tool's state change, or may repeat it. Outside a job, only log the text."""
     if (attempt := current_job_handler()) is not None:
         attempt.warn(Doubt.LOST_TOOL_CHANGE, text)
     else:
@@ -297,13 +308,13 @@ def warn_of_tool_change(text: str) -> None:
 
 
 def hide_message() -> None:
-    """The job's message is a conversation's, which approvers don't get to see."""
+    """Keep the calling job's message out of its approval requests, as a conversation's message is private."""
     if (attempt := current_job_handler()) is not None:
         attempt.shows_message = False
 
 
 def current_run() -> JobRun | None:
-    """That of the job whose handler makes this call."""
+    """Return the identity of the calling job's current run, or None outside a job."""
     attempt = current_job_handler()
     return attempt.run_of_job if attempt is not None else None
 
@@ -330,18 +341,21 @@ async def start_from(other: StoredJournal) -> None:
 
 
 async def adapter_step(name: str, function: Callable[[], Any], *, is_ordered: bool) -> Any:
-    """As ``step``. Nothing waits for one that is not ordered, and its cancellation is not stored."""
+    """Run a step for a framework adapter, which a replay matches by name and not by arguments.
+
+    With ``is_ordered=False``, no other outcome waits for this step's, and its cancellation is not stored.
+    """
     return await _run_step(StepPolicy(is_ordered=is_ordered, is_of_adapter=True), name, function)
 
 
 def discard_step() -> None:
-    """Store neither the result nor the exception of the running step. The steps inside it stay."""
+    """Keep the calling step's result or exception out of the journal. Its inner steps are still stored."""
     if (steps := current_steps()) is not None:
         steps.discard()
 
 
 def allow_waits(on_wait: Callable[[], None]) -> None:
-    """Let the code of the running step wait. If it does, ``on_wait`` is called, and the step is discarded."""
+    """Let the calling step contain durable waits. A wait calls ``on_wait``, and discards the step's outcome."""
     if (steps := current_steps()) is not None:
         steps.allow_waits(on_wait)
 
@@ -359,12 +373,12 @@ def add_note(note: Any) -> None:
 
 
 def notes() -> list[Any]:
-    """The notes of earlier attempts, in order."""
+    """Return the data that the calling job's earlier attempts have stored with ``add_note``, in order."""
     steps = current_steps()
     return [] if steps is None else steps.notes.earlier()
 
 
 def has_stored_steps() -> bool:
-    """Whether an earlier attempt has stored a step."""
+    """Return whether an earlier attempt of the calling job has stored a step."""
     steps = current_steps()
     return steps is not None and steps.notes.has_stored_steps()

@@ -1,4 +1,4 @@
-"""A job and the state of its persisted agent: steps that commit it, and changes that a replay would get wrong.
+"""Commits a persisted agent's state with a step, and detects state changes that a replay would lose or repeat.
 
 With ``per_agent=1`` an unfinished attempt is rolled back, so what a step has changed is lost. Without it, the changes
 are committed, so a replay repeats those that were made outside steps. Both are found by comparing snapshots. A
@@ -34,17 +34,20 @@ MAX_KEYS = 4  # that a warning names
 
 
 class _Snapshots:
-    """Those of one attempt. Most steps leave the state alone, and comparing it is much cheaper than encoding it."""
+    """Takes snapshots of an agent's state during one attempt, reusing the last encoding if nothing has changed.
+
+    Most steps leave the state alone, and comparing it is much cheaper than encoding it.
+    """
 
     def __init__(self, agent: Agent) -> None:
         self._agent = agent
         self._encoded: bytes | None = None
         self._decoded: dict[str, Any] | None = None
         self.is_observable = True
-        """False once ``save_state`` has waited or failed, as it may in the middle of a handler."""
+        """Whether snapshots can be taken. False once ``save_state`` has blocked or raised, as it may mid-handler."""
 
     def take(self) -> bytes | None:
-        """None if the state can't be observed."""
+        """Return the agent's encoded state, or None if ``save_state`` doesn't provide it without waiting."""
         if not self.is_observable:
             return None
         with suppress(Exception):  # comparing arrays has no truth value
@@ -75,16 +78,19 @@ class ChangeWatch:
         self._resumptions = 0
         self._is_running = False
         self._changes: dict[Any, tuple[bytes | None, bytes | None]] = {}
-        """By key: its value before the code first changed it, and after it last did."""
+        """For each changed key of the state, its value before the watched code's first change and after its last."""
 
     @property
     def is_alone(self) -> bool:
-        """Whether all changes since the last snapshot are that code's."""
+        """Whether only the watched code can have changed the state since the last snapshot."""
         is_only_handler = self._solitude is not None and self._solitude == self._activation.solitude
         return is_only_handler and self._is_undisturbed()
 
     def begin_resumption(self) -> EndStep:
-        """For ``Stepwise``. Nothing else runs until the code is suspended again."""
+        """Start attributing changes to the watched coroutine, which ``Stepwise`` is about to resume.
+
+        Nothing else runs until it next yields. Returns the callback for that moment, or None after ``MAX_RESUMPTIONS``.
+        """
         if self._resumptions >= MAX_RESUMPTIONS:
             return None
         if self._resumptions:
@@ -99,9 +105,10 @@ class ChangeWatch:
         self._is_running = False
 
     def compare(self) -> None:
-        """Account for what has changed since the last snapshot."""
+        """Take a snapshot, and record the newly changed state keys if only the watched code can have changed them."""
         before, is_own = self._last, self._is_running or self.is_alone
         self.skip()
+        # A difference that another handler may have made is dropped, so that it can't cause a false warning.
         if is_own and before is not None and self._last not in (None, before):
             old, new = members_of_state(before), members_of_state(self._last or b"")
             for key in old | new:
@@ -109,12 +116,12 @@ class ChangeWatch:
                     self._changes[key] = self._changes.get(key, (old.get(key),))[0], new.get(key)
 
     def skip(self) -> None:
-        """Ignore it instead."""
+        """Take a new baseline snapshot, ignoring any changes since the last one."""
         self._last = self._snapshots.take()
         self._solitude = self._activation.solitude
 
     def close(self) -> str:
-        """Stop, and list the keys that have ended up with another value."""
+        """Stop watching, and return up to ``MAX_KEYS`` state keys whose values have changed, separated by commas."""
         self.compare()
         self._resumptions = MAX_RESUMPTIONS
         self._last = None
@@ -128,14 +135,14 @@ class _Mark(NamedTuple):
 
 
 def _set_at_next_yield() -> asyncio.Event:
-    """An event that is set once the calling task has let others run."""
+    """Return an event that is set once the calling task has yielded to the event loop."""
     event = asyncio.Event()
     asyncio.get_running_loop().call_soon(event.set)
     return event
 
 
 class AgentState:
-    """For one attempt whose agent is persisted. Create it just before the handler runs."""
+    """Tracks and commits one attempt's changes to its persisted agent. Create it just before the handler runs."""
 
     def __init__(
         self, states: StateManager, activation: Activation, *, is_exclusive: bool, is_interleaved: bool
@@ -145,11 +152,11 @@ class AgentState:
         self._snapshots = _Snapshots(activation.agent)
         self.is_exclusive = is_exclusive
         self.may_commit = not is_interleaved
-        """Else it would commit half of what the lock's holder does."""
+        """Whether steps may commit the state. An interleaved handler would commit the lock holder's partial work."""
         self._watches: list[ChangeWatch] = []
         self.replay_watch: ChangeWatch | None = None
         self._base = activation.digest
-        """The hash of the state without the handler's changes. It lacks others' uncommitted changes too."""
+        """The hash of the agent's state without the uncommitted changes of this handler or any other."""
         if not is_exclusive and not activation.was_saved:  # a state may change as it is loaded, or be new
             if activation.initial_digest is None:
                 activation.initial_digest = hash(self._snapshots.take())
@@ -161,30 +168,43 @@ class AgentState:
     # -- changes ---------------------------------------------------------------------------------------------------
 
     def may_have_changed(self) -> bool:
-        """For an agent without a lock: whether the handler may have made a change that a replay would repeat."""
+        """Return whether the agent's state differs from its baseline, or can't be observed.
+
+        For an agent without a lock, such a change stays in place, and a replay would repeat it.
+        """
         state = self._snapshots.take()
         return state is None or hash(state) != self._base
 
     def is_unchanged(self) -> bool:
-        """Whether the state is certainly the committed one, so that neither a rollback nor a commit would matter."""
+        """Return whether the state certainly equals the committed one, so that a rollback or commit has no effect."""
         others = self._activation.other_changes if self.is_exclusive else None
         if others is None or others.base is None:
             return not self.may_have_changed()
         return others.state is None and self._snapshots.take() == others.base
 
     def has_changed(self) -> bool:
-        """Whether it certainly has. Ask once it has ended."""
+        """Return whether this handler, and no other, has certainly changed the state.
+
+        Call it after the handler ends.
+        """
         was_alone = self._solitude is not None and self._solitude == self._activation.handlers_begun
         return was_alone and self.may_have_changed() and self._snapshots.is_observable
 
     def mark(self) -> None:
-        """What the handler changes from now on may be committed, and then be changed again by its replay."""
+        """Snapshot the state for ``changes_since_mark``, before code whose changes a replay could repeat.
+
+        A handler that holds its agent's lock needs no snapshot, since its changes are rolled back.
+        """
         if not self.is_exclusive:
             self._mark = _Mark(self._snapshots.take(), self._activation.solitude, _set_at_next_yield())
 
     def changes_since_mark(self) -> str:
-        """Lists the keys that it has certainly changed. Ask as soon as it has ended."""
+        """Return the comma-separated state keys that the handler has certainly changed since ``mark``.
+
+        Call this as soon as the handler has ended.
+        """
         mark, self._mark = self._mark, None
+        # If another handler may have run since the mark, the changes can't be attributed to this one.
         if mark is None or (mark.has_yielded.is_set() and mark.solitude != self._activation.handlers_begun):
             return ""
         state = self._snapshots.take()
@@ -192,7 +212,10 @@ class AgentState:
 
     @contextmanager
     def still_running(self) -> Iterator[None]:
-        """The handler has ended, but not its steps. No neighbour may take their changes for its own."""
+        """Count the ended handler as running during the block, while its remaining steps finish.
+
+        Otherwise another handler of the agent would mistake their changes for its own.
+        """
         self._activation.handlers_running += 1
         try:
             yield
@@ -200,36 +223,40 @@ class AgentState:
             self._activation.handlers_running -= 1
 
     def watch_replay(self, handler: Coroutine[Any, Any, T]) -> Awaitable[T]:
-        """Observe the handler until ``end_replay``."""
+        """Wrap the handler's coroutine so that its state changes are recorded until ``end_replay``."""
         watch = self.replay_watch = ChangeWatch(self._activation, self._snapshots, lambda: True)
         self._watches.append(watch)
         return Stepwise(handler, watch.begin_resumption)
 
     def end_replay(self) -> str:
-        """The handler has got as far as an earlier attempt. Lists the keys that it has changed on the way."""
+        """Stop watching a replay that has caught up, and return the comma-separated state keys that it changed."""
         watch, self.replay_watch = self.replay_watch, None
         return "" if watch is None else self.end_watch(watch)
 
     def watch_step(self, is_sequential: Callable[[], bool]) -> ChangeWatch:
-        """A step begins. ``is_sequential`` says that no other task of the job has taken part so far."""
+        """Start recording a step's state changes. ``is_sequential`` tells whether the job has used only one task."""
         self._watches.append(ChangeWatch(self._activation, self._snapshots, is_sequential))
         return self._watches[-1]
 
     def end_watch(self, watch: ChangeWatch) -> str:
-        """Lists the keys that were changed."""
+        """Stop a watch, and return the comma-separated state keys that the watched code changed."""
         self._watches.remove(watch)
         return watch.close()
 
     # -- steps that commit -----------------------------------------------------------------------------------------
 
     async def uncommitted_keys(self) -> list[str]:
-        """Wait until ``change`` may begin. Returns the keys that the lock's holder has changed. Raises StateError."""
+        """Return the state keys that this handler has changed under its agent's lock and not yet committed.
+
+        First waits for any snapshot in progress, so that ``change`` may follow. Raises StateError.
+        """
         activation = self._activation
         await self._until_no_snapshot()
         others = activation.other_changes
         if not self.is_exclusive or others is None:
             return []
         if others.base is None:
+            # If no other handler has interleaved, an equal hash saves reading the committed state from the store.
             is_undisturbed = others.state is None and not others.running
             if is_undisturbed and hash(await self._save()) == activation.digest:
                 return []
@@ -245,7 +272,10 @@ class AgentState:
             await self._states.wait_for_snapshot(self._activation)
 
     async def without_snapshots(self, work: Callable[[], Awaitable[T]]) -> T:
-        """The handler has returned, but its outcome is open. No neighbour may commit its last changes meanwhile."""
+        """Run ``work`` while no other handler can commit the agent's state, and return its result.
+
+        This keeps a returned handler's last changes out of the store until its outcome is decided.
+        """
         await self._until_no_snapshot()
         with self._states.snapshots_held(self._activation):
             return await work()
@@ -257,9 +287,10 @@ class AgentState:
             raise StateError(f"save_state() of {self._activation.key} failed: {error!r}") from error
 
     async def change(self, function: Callable[[], Any], encode: Callable[[Any], T]) -> tuple[Any, T, bytes]:
-        """Call the function. Returns its result, also encoded, and the state, which ``commit`` must get at once.
+        """Call a function that changes the agent's state, and return (result, encoded result, new state).
 
-        If it raises, or either can't be stored, the state is restored.
+        Pass the state to ``commit`` without yielding. If the function raises, or its result or the state can't be
+        stored, the previous state is restored.
         """
         activation = self._activation
         solitude, has_waited = activation.solitude, _set_at_next_yield()
@@ -301,13 +332,16 @@ class AgentState:
             raise
 
     async def commit_change(self, function: Callable[[], None]) -> None:
-        """As a step that commits, but without an entry in the journal. Raises StateError."""
+        """Call a function and commit its change to the agent's state, without a journal entry. Raises StateError."""
         await self._until_no_snapshot()
         _, _, state = await self.change(function, lambda _: None)
         await self.commit(state, ())
 
     def commit(self, state: bytes, writes: Sequence[Write]) -> asyncio.Future[None]:
-        """The future raises StateError, and the activation has then ended."""
+        """Start storing the agent's state and ``writes`` in one transaction.
+
+        If that fails, the returned future raises StateError, and the activation has ended.
+        """
         return self._states.commit_state(self._activation, state, writes)
 
 

@@ -176,7 +176,7 @@ class Identities:
         return moved
 
     def _set_aside_others(self, use: _Name, stored: Mapping[int, Entry], entry: Entry) -> None:
-        """Take the stored operations that the job has not built on out of the order, after a mismatch with ``entry``."""
+        """Stop matching stored operations by position if the job has not built on them, since ``entry`` differs."""
         followed_until = self._last_unclaimed_step_or_wait()
         rounds = self._rounds
         for count, one in sorted(stored.items()):
@@ -248,7 +248,7 @@ class Identities:
         return self._rounds
 
     def reserve_running(self, ending: Entry) -> None:
-        """Store placeholders for the other running steps named like ``ending``, so that a replay can tell them apart."""
+        """Store placeholders for other running steps with the name of ``ending``, so a replay can tell them apart."""
         use = self._names.get((ending.kind, ending.path[-1][0]))
         while use is not None and use.unreserved:
             other = use.unreserved.pop()

@@ -121,7 +121,7 @@ class OpenWaits:
             self._on_change()
 
     def notify(self) -> None:
-        """Recheck all waits against the store, because a signal may have arrived or an awaited job may have finished."""
+        """Recheck all waits against the store, since a signal may have arrived or an awaited job finished."""
         self._is_mailbox_stale = True
         self._doubt_all_jobs()
         self._changed.set()

@@ -1,4 +1,4 @@
-"""What a job does to other jobs: submissions and signals.
+"""Journals the jobs and signals that a job sends, so that a replay doesn't send them twice.
 
 A submission or a signal without an id is an *operation*. Its entry has the id, and is written before the request, so
 every replay sends the same id, or nothing once the request is known to have ended. The id is derived from the message,
@@ -31,16 +31,16 @@ from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.serialization.failures import is_failure
 
 Request: TypeAlias = Callable[[str], Awaitable[None]]
-"""Sends a submission or a signal under this id."""
+"""A function that sends a job submission or a signal under the id that it is given."""
 
 
 def new_id() -> str:
-    """For a job or a signal that was given none."""
+    """Return a random id for a job or signal whose sender gave none."""
     return environment.current.token_hex(16)
 
 
 class JobOperations:
-    """For one call of the handler's code."""
+    """Submits child jobs and sends signals for a job's handler, recording them in the journal."""
 
     def __init__(self, steps: StepRunner) -> None:
         self._steps = steps
@@ -48,7 +48,7 @@ class JobOperations:
         self._control = steps.control
 
     async def submit(self, agent: AgentKey, job_id: str | None, digest: bytes, request: Request) -> str:
-        """Submit a child, and return its id. ``digest`` is that of the message, if there is no ``job_id``."""
+        """Submit a child job and return its id. Without ``job_id``, the id is derived from the message's ``digest``."""
 
         async def submit_as(child_id: str) -> None:
             await self._submit(key_of(agent, Kind.JOB, child_id), lambda: request(child_id))
@@ -60,7 +60,7 @@ class JobOperations:
             return await self._once(f"the submit to {agent}", digest, submit_as, child_of=agent)
 
     async def signal(self, subject: str, digest: bytes, request: Request) -> None:
-        """Send a signal that has no id. ``subject`` names it and its job."""
+        """Send a signal under a generated id, unless an earlier attempt has. ``subject`` names signal and recipient."""
 
         async def send_as(signal_id: str) -> None:
             if self._control.is_recording:
@@ -72,7 +72,7 @@ class JobOperations:
             await self._once(subject, digest, send_as)
 
     async def _once(self, name: str, digest: bytes, perform: Request, *, child_of: AgentKey = "") -> str:
-        """Perform an operation, unless an earlier attempt has. Returns its id."""
+        """Send a submission or signal under a generated id, unless an earlier attempt has, and return the id."""
         steps, journal = self._steps, self._journal
         scope = steps.current_scope()
         # The replay of a cancelled job may get further than the job did, and must not take its clean-up's entries.
@@ -82,6 +82,7 @@ class JobOperations:
         entry = stored = None
         if self._control.is_recording:
             entry, stored = await self._claim(scope, name, digest)
+        # The old id would only return the failed child again, so derive a new id from it.
         if entry is not None and stored is not None and child_of and await self._needs_new_child(stored, child_of):
             entry.replaces = stored.index
             steps.inside(scope)[1].note_rerun(entry)
@@ -92,10 +93,13 @@ class JobOperations:
         is_full = stored is None and journal.entries.operations >= MAX_STEPS
         if is_full:
             steps.audit.warn(Doubt.UNRECORDED, name)
+        # No entry can be written; the attempt may have ended during the awaits above. The derived id still lets the
+        # recipient recognize a repeat.
         if is_full or entry is None or not self._control.is_recording:
             await perform(token if stored is None else stored.token)
             return token if stored is None else stored.token
-        if stored is None and not journal.job.has_operations and steps.is_repeating:  # an earlier release has run it
+        # The job began under a release that didn't record operations, and has sent this one with a random id.
+        if stored is None and not journal.job.has_operations and steps.is_repeating:
             steps.audit.warn(Doubt.REPEATED_EFFECT, name)
         if stored is not None and stored.has_ended:
             child = journal.entries.find("job", ((key_of(child_of, Kind.JOB, stored.token), 0),)) if child_of else None
@@ -120,7 +124,7 @@ class JobOperations:
         return entry, stored
 
     async def _needs_new_child(self, stored: Entry, agent: AgentKey) -> bool:
-        """Whether the child has failed, and the job is to try again."""
+        """Return whether a stored submission's child job has failed, and this retry must submit a new one."""
         key = key_of(agent, Kind.JOB, stored.token)
         child = self._journal.entries.find("job", ((key, 0),))
         if child is None or child.outcome or stored.epoch == self._journal.job.planned_ms:
@@ -134,6 +138,7 @@ class JobOperations:
         return False
 
     def _replayed(self, scope: Scope, entry: Entry, stored: Entry) -> str:
+        """Return the id of an operation that has already ended, or raise its stored exception."""
         if stored.arguments != entry.arguments:
             self._steps.audit.warn(Doubt.OTHER_MESSAGE, entry.path[-1][0])
         if stored.outcome == "done":
@@ -159,7 +164,10 @@ class JobOperations:
             journal.amend(entry)
 
     async def _submit(self, key: str, request: Callable[[], Awaitable[None]]) -> None:
-        """The child's entry is written first, so that no crash hides it from ``cancel(children=True)``."""
+        """Record a child job in the journal and submit it, unless an earlier attempt has.
+
+        The entry is written first, so that no crash hides the child from ``cancel(children=True)``.
+        """
         control, journal = self._control, self._journal
         scope = self._steps.current_scope()
         self._steps.reached_children.add(key)
@@ -180,6 +188,7 @@ class JobOperations:
                 if not control.is_behind():  # else the replay has to go on, to the steps that its clean-up undoes
                     await control.admit()
                 return
+        # This holds back the job's cancellation, since a child must be stored before it can be cancelled.
         control.submitting += 1
         try:
             await request()
@@ -191,7 +200,7 @@ class JobOperations:
                 journal.amend(entry)
 
     async def _was_submitted_earlier(self, child: Entry) -> bool:
-        """Whether an earlier attempt has submitted the child, so that another request would only cost a write."""
+        """Return whether an earlier attempt has submitted the child job, so that the request can be skipped."""
         if child.index >= self._journal.loaded_count or not (child.outcome or child.is_accepted):
             return False
         if child.outcome and child.is_accepted:  # its record may be gone by now
@@ -209,7 +218,7 @@ class JobOperations:
         control.begin_effect()
 
     def child_finished(self, key: str, *, has_failed: bool) -> None:
-        """The handler sees a job finish. The first time, that is progress."""
+        """Record in the journal that the handler has seen a child job finish, which counts as progress once."""
         entry = self._journal.entries.find("job", ((key, 0),))
         if self._control.is_recording and entry is not None and not entry.outcome:
             self._journal.append(replace(entry, ended_ms=self._journal.now_ms(), outcome="done", has_failed=has_failed))

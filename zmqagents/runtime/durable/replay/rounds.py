@@ -1,4 +1,4 @@
-"""Follows a loop that goes on after a failed step, so that the failed item can catch up in a retry.
+"""Tracks the iterations of a loop that continues after a failed step, so that a retry can finish the failed item.
 
 A batch skips the rest of a failed item, so the counts of that item's other steps go to the next one. When the failed
 step runs again and succeeds, those counts are taken. To tell whose they are, each entry that follows a failure names
@@ -34,16 +34,16 @@ _Position: TypeAlias = tuple[EntryKind, Stack]  # one line may submit a job and 
 
 
 class _Progress(Struct):
-    """That of one task, from its first failure on."""
+    """One task's position in its loop, tracked from the task's first failed step on."""
 
     failed_at: set[_Position] = field(default_factory=set)
     round: Round | None = None
     rerun_at: _Position | None = None
-    """That of a step which has run again, until the loop is back there."""
+    """The code position of a failed step that has run again; None once the loop returns there for its next item."""
     rerun_index: int = 0
-    """The entries before this one in the journal were made while that step's failure stood."""
+    """The journal index below which entries were made before the failed step ran again."""
     since_rerun: list[Round] = field(default_factory=list)
-    """The entries from that step on. In an earlier attempt, any of them may have begun a round."""
+    """The entries claimed from the retried step on. In an earlier attempt, any of them may have begun a round."""
 
 
 def _key_of(entry: Entry) -> Round:
@@ -51,7 +51,10 @@ def _key_of(entry: Entry) -> Round:
 
 
 class Rounds:
-    """For the entries directly inside one step, or outside all steps. ``names`` says which are claimed."""
+    """Assigns one scope's entries to loop iterations, so that a retried item doesn't take a later item's results.
+
+    ``names`` tells which entries this attempt has claimed.
+    """
 
     def __init__(
         self,
@@ -68,14 +71,14 @@ class Rounds:
         self._counts: dict[tuple[EntryKind, str], dict[Round | None, list[int]]] = {}
         """A cache: the counts of the stored entries, by name and round."""
         self.passed_over: set[int] = set()
-        """The indexes of the entries that were left for a later item."""
+        """The indexes of the entries that a retried loop item has skipped, because they belong to a later item."""
 
     def note_failure(self, entry: Entry) -> None:
-        """The current task is about to get the exception of a step."""
+        """Record the code position at which the current task gets this step's exception."""
         self._progress_of_task().failed_at.add(self._position(entry))
 
     def note_beginning(self, entry: Entry, stored: Entry | None) -> None:
-        """Set the round of an entry that has got its path."""
+        """Tag a new entry with its loop iteration, and advance the current task's position in the loop."""
         progress, position = self._progress_of_task(), self._position(entry)
         entry.round = progress.round
         if stored is not None and self.is_of_later_item(stored):
@@ -85,6 +88,7 @@ class Rounds:
         if stored is not None and stored.is_rerun:
             self.note_rerun(entry, None if stored.released else stored)
             return
+        # The loop is back at the retried step, so the failed item has caught up and the next one begins.
         if position == progress.rerun_at:
             progress.rerun_at = None
         if position in progress.failed_at:
@@ -93,7 +97,10 @@ class Rounds:
             progress.since_rerun.append(_key_of(entry))
 
     def note_rerun(self, entry: Entry, outcome: Entry | None = None) -> None:
-        """An item begins to catch up. ``outcome`` is the step's new one, if an earlier attempt has stored that."""
+        """Record that a failed step runs again, so that the steps after it belong to the retried loop item.
+
+        ``outcome`` is the step's new outcome, if an earlier attempt has already stored it.
+        """
         progress = self._progress_of_task()
         progress.rerun_at = self._position(entry)
         progress.rerun_index = self._journal.loaded_count if outcome is None else outcome.index
@@ -102,16 +109,16 @@ class Rounds:
         progress.since_rerun = [progress.round]
 
     def is_of_later_item(self, stored: Entry) -> bool:
-        """Whether an item is catching up, and has yet to reach this entry's round."""
+        """Return whether a failed loop item is being retried, and the stored entry belongs to a later iteration."""
         return not self._has_reached(stored.round) and self._progress_of_task().rerun_at is not None
 
     def precedes_rerun(self, stored: Entry) -> bool:
-        """Whether an item is catching up, and this entry was made before its step ran again."""
+        """Return whether a failed loop item is being retried, and the entry was stored before that retry."""
         progress = self._progress_of_task()
         return progress.rerun_at is not None and stored.index < progress.rerun_index
 
     def count_for(self, entry: Entry, name: str, stored: Mapping[int, Entry]) -> int:
-        """The next count of a name, unless that belongs to a later item."""
+        """Return the occurrence of the name that a step should claim: the next, unless a later loop item owns that."""
         use = self._names[entry.kind, name]
         following = stored.get(use.next_count)
         if following is None or not self.is_of_later_item(following):

@@ -1,4 +1,4 @@
-"""A running step, or the handler around all steps: what happens in it besides its steps and waits.
+"""Tracks the agent calls and the failures inside a running step, or at the handler's top level.
 
 **Calls.** A call in a step gets an id that its repeat gets too, so a persisted callee applies it once. The id changes
 only if the callee has responded and the step has then failed, since that step's retry wants a new response. The old
@@ -37,29 +37,29 @@ from zmqagents.runtime.serialization.failures import is_failure, members_of
 
 
 class Failure(NamedTuple):
-    """An exception that a step has raised."""
+    """An exception that a step has raised, with the step's journal entry."""
 
     error: BaseException
     entry: Entry
     older_tasks: Collection[object]
-    """For an outage: tasks that existed before it, including those that have begun no step yet."""
+    """The tasks that existed before the failure, even without a step yet. Only recorded for an outage."""
 
 
 class _Sequel(NamedTuple):
-    """A step or a child that has begun after a failure."""
+    """A step or child job that began after a failure, and so may be compensating for it."""
 
     entry: Entry
     seen: int
     first_seen: int
-    """As ``seen``, when its task first began something."""
+    """The index of the scope's latest outcome when this task began its first step or child job."""
     task: asyncio.Task[Any] | None
     frame: FrameType | None
     handled: BaseException | None
-    """The exception in whose ``except`` or ``finally`` block it began."""
+    """The exception in whose ``except`` or ``finally`` block the step or child job began, if any."""
 
 
 class CallInStep(Struct, eq=False):
-    """A call that a step makes."""
+    """A call to an agent from inside a step, with the data from which its repeatable message id is derived."""
 
     name: str
     round: CallRound
@@ -69,12 +69,15 @@ class CallInStep(Struct, eq=False):
 
     @property
     def message_id(self) -> str:
-        """Unlike a generated id, it makes a persisted callee store its outcome."""
+        """The call's deterministic message id, which makes a persisted callee store its response for a repeat."""
         return str(UUID(int=int(self.name, 16) ^ self.round.number, version=5))
 
 
 class Scope(Struct, eq=False):
-    """``entry`` and ``outer`` are None for the handler."""
+    """The in-memory context of one running step, or of the handler's code outside all steps.
+
+    For the handler's scope, ``entry`` and ``outer`` are None.
+    """
 
     journal: Journal
     owner: asyncio.Task[Any] | None = None
@@ -83,44 +86,44 @@ class Scope(Struct, eq=False):
     path: Path = ()
     seen: tuple[int, ...] = ()
     inside: tuple[Order, Identities] | None = None
-    """Created by the first step, wait or operation in it."""
+    """The objects that order and match the scope's entries; None until its first step, wait or operation."""
     failures: dict[int, Failure] = field(default_factory=dict)
-    """By the ``id`` of the exception."""
+    """The failures of the steps directly in this scope, keyed by the ``id`` of the exception."""
     sequels: list[_Sequel] | None = None
     first_seen: dict[object, int] = field(default_factory=dict)
-    """By task, from the first failure on; see ``_Sequel``."""
+    """For each task, the index of the latest outcome when it first began a step. Kept once a step has failed."""
     tasks_at_outage: Collection[object] = ()
-    """Only the handler's scope has them, from the attempt's first outage on."""
+    """The asyncio tasks that existed at the attempt's first outage. Only the handler's scope records them."""
     has_reused_child: bool = False
     """Whether a submit has returned a child that an earlier try had seen succeed."""
     calls: list[CallInStep] | None = None
     handled_at_call: BaseException | None = None
-    """The latest exception in whose ``except`` or ``finally`` block it has made a further call."""
+    """The latest exception in whose ``except`` or ``finally`` block the step has made a further call."""
     called_with: set[type] | None = None
-    """The classes of the messages that it has sent."""
+    """The classes of the messages that the step has sent to agents."""
     counts: Counter[tuple[str, bytes]] | None = None
     awaited: int = 0
-    """Inner steps and child jobs. While there are any, a step does nothing by itself."""
+    """The number of inner steps and child jobs being awaited. While there are any, the step itself counts as idle."""
     has_ended: bool = False
     is_discarded: bool = False
     on_wait: Callable[[], None] | None = None
-    """Set if a wait may leave the step, which is then discarded."""
+    """The callback for a durable wait inside this step, set by ``allow_waits``; None if waits are forbidden."""
     parts: StepParts | None = None
 
     def begin_awaiting(self, control: Control) -> None:
-        """An inner step begins, or a wait for a child."""
+        """Count one more awaited inner step or child job. With the first, this step stops counting as active."""
         self.awaited += 1
         if self.awaited == 1 and self.outer is not None and not self.has_ended:
             control.add_active(-1)
 
     def end_awaiting(self, control: Control) -> None:
-        """It has ended."""
+        """Count one fewer awaited inner step or child job. After the last, this step counts as active again."""
         self.awaited -= 1
         if not self.awaited and self.outer is not None and not self.has_ended:
             control.add_active(1)
 
     def new_id(self, subject: str, content: bytes) -> bytes:
-        """For the next request with this content. It is the same in every attempt, until ``retry()``.
+        """Derive the id of the next request with this content, which is the same in every attempt until ``retry()``.
 
         Requests are counted by their content, since those of concurrent tasks may come in another order.
         """
@@ -133,7 +136,10 @@ class Scope(Struct, eq=False):
     # -- calls -----------------------------------------------------------------------------------------------------
 
     def new_call(self, step: Entry, recipient: str, message: Any) -> tuple[CallInStep, bool]:
-        """Returns the call that the step is about to make, and whether this try has sent an equal message before."""
+        """Register a call that the step is about to make.
+
+        Returns the call, and whether this try has already sent an equal message to the recipient.
+        """
         content = digest_of_value((type(message).__name__, message))
         is_repeat = (recipient, content) in (self.counts or ())
         name = self.new_id(recipient, content).hex()
@@ -142,13 +148,14 @@ class Scope(Struct, eq=False):
         return self.calls[-1], is_repeat
 
     def end_calls(self, step: Entry, error: BaseException) -> None:
-        """The step has ended without a result. Its entry gets the rounds of its next try."""
+        """Record in a failed or cancelled step's entry which message ids its calls use in the next try."""
         if self.calls:
             # A step that has failed for want of one response has not rejected the others.
             unanswered = {id(call.error) for call in self.calls if not call.has_outcome}
             is_unanswered = not unanswered.isdisjoint(map(id, raised_from(error)))
             has_failed = is_failure(error) and not is_unanswered
             step.has_stale_calls = not has_failed and (step.has_stale_calls or self.handled_at_call is error)
+            # Only an answered call of a failed step gets a new id. Any other keeps its id, so it is applied once.
             step.calls = (step.calls or {}) | {
                 call.name: CallRound(call.round.number + 1) if call.has_outcome and has_failed else call.round
                 for call in self.calls
@@ -157,7 +164,7 @@ class Scope(Struct, eq=False):
     # -- compensation ----------------------------------------------------------------------------------------------
 
     def add_failure(self, error: BaseException, entry: Entry) -> None:
-        """One of its steps is about to raise this."""
+        """Register the exception that a step in this scope is about to raise, so that it can be traced to ``entry``."""
         if self.inside is not None:
             self.inside[1].note_failure(entry)
             if not self.failures:  # ``note_beginning`` has skipped the tasks so far
@@ -172,7 +179,10 @@ class Scope(Struct, eq=False):
         return self.tasks_at_outage
 
     def note_beginning(self, entry: Entry, seen: int) -> None:
-        """A step or a child begins, or is replayed. ``seen`` is the latest outcome of this scope so far."""
+        """Remember a step or child job that begins or is replayed after a failure, as a possible compensation.
+
+        ``seen`` is the index of this scope's latest outcome.
+        """
         handled = sys.exc_info()[1]
         if self.failures or handled is not None:
             task = asyncio.current_task()
@@ -181,11 +191,14 @@ class Scope(Struct, eq=False):
             self.sequels.append(_Sequel(entry, seen, first_seen, task, outermost_frame(task), handled))
 
     def raised(self, error: BaseException) -> list[Entry]:
-        """Those of its steps whose failures this exception is, was raised from, or has as members."""
+        """Return the entries of the steps whose exceptions are ``error``, its causes or members of its group."""
         return [self.failures[id(one)].entry for one in raised_from(error) if id(one) in self.failures]
 
     def compensation(self, error: BaseException) -> tuple[list[Entry], str]:
-        """The steps whose failures are in this exception, and the first step or child that has acted on any of it."""
+        """Return the failed steps behind ``error``, and the label of the first step or child job that reacted to it.
+
+        The label is empty if nothing has reacted.
+        """
         failures: list[Entry] = []
         label = ""
         for one, frames in _with_frames(error, frozenset()) if self.failures or self.sequels else ():
@@ -194,6 +207,7 @@ class Scope(Struct, eq=False):
                 failures.append(failure.entry)
                 label = label or failure.entry.compensation
             for sequel in self.sequels or () if not label else ():
+                # A compensation runs in the ``except`` block, or later in a task that may know of the failure.
                 if sequel.handled is one or (failure is not None and _follows(sequel, failure, frames)):
                     label = label_of(sequel.entry)
                     break
@@ -201,8 +215,10 @@ class Scope(Struct, eq=False):
 
 
 def _follows(sequel: _Sequel, failure: Failure, frames: frozenset[FrameType]) -> bool:
+    """Return whether a step or child job may have been started in reaction to the failure."""
     if sequel.seen < failure.entry.index or sequel.task is None or not is_failure(failure.error):
         return False
+    # A sibling in a batch merely carries on: its task is older than the failure, and never saw the exception.
     was_under_way = sequel.first_seen < failure.entry.index or sequel.task in failure.older_tasks
     return sequel.frame in frames or not was_under_way
 
@@ -210,7 +226,7 @@ def _follows(sequel: _Sequel, failure: Failure, frames: frozenset[FrameType]) ->
 def _with_frames(
     error: BaseException, outer: frozenset[FrameType]
 ) -> Iterator[tuple[BaseException, frozenset[FrameType]]]:
-    """The exception and the members of a group, each with the frames that it has passed through."""
+    """Yield the exception and any members of its group, each with the frames that it has passed through."""
     frames = outer.union(traceback_frames(error))
     yield error, frames
     for member in members_of(error):

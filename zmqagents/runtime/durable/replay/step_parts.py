@@ -1,4 +1,4 @@
-"""The parts that are stored with a step, so that a replay sends them again.
+"""Collects the parts that a step streams, which are stored with it so that a replay can send them again.
 
 A model's text is stored joined, since an envelope is some twenty times the size of a token. The result is an ordinary
 part, which every release can replay. No reader's position depends on the count: each attempt numbers its parts anew.
@@ -22,23 +22,23 @@ MAX_ESCAPED_BYTES = 6  # what JSON makes of one byte
 
 
 class TextPiece(Struct, gc=False):
-    """Declares that a part is ``wrap(text)``, and that its readers only append that text to the previous one."""
+    """A streamed text fragment that may be joined to the previous one, because readers only concatenate them."""
 
     text: str
     wrap: Callable[[str], Any]
-    """Hashable. Only pieces with an equal one are joined."""
+    """The hashable function that builds a part from text. Only pieces with equal functions are joined."""
 
 
 class _Stored(Struct, eq=False, gc=False):
-    """One part as it will be stored."""
+    """One streamed part, and its size, as it will be stored with the step."""
 
     part: Payload | TextPiece
-    """Encoded, unless it joins several."""
+    """The encoded part, or the still unencoded text of several joined parts."""
     size_bytes: int
 
 
 class _OpenText(Struct, gc=False):
-    """A text that may be continued."""
+    """A stored text to which later fragments may still be appended."""
 
     stored: _Stored
     joined: TextPiece
@@ -46,7 +46,7 @@ class _OpenText(Struct, gc=False):
 
 
 class StepParts:
-    """The last ``MAX_JOB_BYTES`` of what a step has sent, as in the buffer that a replay would fill."""
+    """Collects the parts that one step streams, keeping the last ``MAX_JOB_BYTES`` as the job's buffer does."""
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
@@ -54,10 +54,13 @@ class StepParts:
         self._parts: deque[_Stored] = deque()
         self._size_bytes = 0
         self._open: dict[object, _OpenText] = {}
-        """By their ``wrap``."""
+        """The texts that may still be extended, keyed by their ``wrap`` function."""
 
     def add(self, part: Payload, piece: TextPiece | None, sender: Path) -> None:
-        """``sender`` is the step that has sent it: this one, or one inside it."""
+        """Record a streamed part, joining its text to the previous one if possible.
+
+        ``sender`` is the path of the step that sent the part: this step, or one inside it.
+        """
         if piece is None:  # no text may overtake it
             self._open.clear()
             self._append(part)
@@ -79,7 +82,7 @@ class StepParts:
         return stored
 
     def _join(self, piece: TextPiece, sender: Path) -> bool:
-        """Append it to the text that it continues. Returns False if it must be stored by itself."""
+        """Append a fragment to the text that it continues. Returns False if it must be stored as a separate part."""
         text = self._open.get(piece.wrap)
         try:
             size_bytes = len(piece.text.encode())
@@ -100,10 +103,13 @@ class StepParts:
         return True
 
     def _close_texts_before(self, sender: Path) -> None:
-        """Only steps that run side by side interleave by chance. Within a step, the order of texts has a meaning."""
+        """Stop extending the texts sent by ``sender``, or by a step around or inside it.
+
+        Within a step the order of texts matters. Only concurrent steps interleave by chance, so their texts stay open.
+        """
         self._open = {wrap: text for wrap, text in self._open.items() if not _are_nested(text.sender, sender)}
 
 
 def _are_nested(one: Path, other: Path) -> bool:
-    """Whether they are the same step, or one contains the other."""
+    """Return whether two paths name the same step, or one step contains the other."""
     return one[: len(other)] == other[: len(one)]

@@ -57,6 +57,7 @@ MIN_SUSPENDING_PAUSE_MS = 2_000  # between the tries of a step; a shorter pause 
 
 class _Asking(Struct, eq=False):
     """The context manager around a step or wait, which checks that it may begin and counts the job as active."""
+
     control: Control
     scope: Scope
     is_outermost: bool

@@ -33,14 +33,17 @@ from zmqagents.state.records import Write
 
 
 def final_timeouts(journal: Journal) -> list[Entry]:
-    """The timeouts that a late signal undoes. An approver's deadline is final."""
+    """Return the timed-out waits at the end of the journal, which a late signal can still reopen.
+
+    Waits with approvers are left out, since their deadlines are binding.
+    """
     if journal.mailbox is None:
         return []
     return [one for one in journal.entries.final_timeouts() if one.path not in journal.guarded]
 
 
 class WaitRunner:
-    """For one call of the handler's code."""
+    """Runs or replays a handler's durable waits: for a signal, a time, an approval or another job."""
 
     def __init__(self, steps: StepRunner) -> None:
         self._steps = steps
@@ -52,7 +55,10 @@ class WaitRunner:
     async def wait(
         self, kind: WaitKind, name: str, deadline_of: Callable[[int], int], asked: ApprovalAsked | None = None
     ) -> Payload | None:
-        """The value of a signal, or None at the deadline. ``deadline_of`` takes the time at which the wait begins."""
+        """Wait for a signal or sleep, and return the signal's payload, or None at the deadline.
+
+        ``deadline_of`` computes the deadline from the time at which the wait first began.
+        """
         with self._asked_to_wait(f"the wait {name!r}") as scope:
             entry, ended = await self._steps.begin(scope, kind, name)
             if asked is not None:
@@ -66,7 +72,8 @@ class WaitRunner:
                         end = await self._until_decided(entry, asked)
                     outcome: Ending = "timeout" if end.is_timeout and kind == "signal" else "done"
                     ended = replace(entry, ended_ms=self._journal.now_ms(), outcome=outcome, signal=end.signal)
-                    # A replay would consume the same signal. But one that was on its way must not undo a timeout.
+                    # A replay would consume the same signal, so that needs no write. A timeout does, or a signal in
+                    # flight could reverse it after the handler has acted on it.
                     await self._control.order.record(ended, must_write=end.is_timeout)
                     self._control.check_running()
                     await self._control.check_not_cut_off(ended)
@@ -77,7 +84,10 @@ class WaitRunner:
 
     @contextmanager
     def _asked_to_wait(self, subject: str) -> Iterator[Scope]:
-        """As ``StepRunner.asked``. Every wait stands outside all steps."""
+        """Count a wait as in progress during the block, and yield the handler's scope, to which all waits belong.
+
+        Raises RuntimeError inside a step, unless the step has called ``allow_waits``.
+        """
         innermost = scope = self._steps.current_scope()
         while scope.outer is not None and scope.on_wait is not None:
             scope.is_discarded = True
@@ -92,8 +102,12 @@ class WaitRunner:
             yield scope
 
     async def _open(self, entry: Entry, stored: Entry | None, deadline_of: Callable[[int], int]) -> Entry:
-        """The entry of a wait that has no outcome yet. Its deadline counts from the first time that it was reached."""
+        """Return the journal entry of an unfinished wait, appending it if needed.
+
+        The deadline counts from the first time that any attempt reached the wait.
+        """
         await self._control.admit()
+        # A job that is cleaning up, or whose handler has ended, can't suspend for a wait.
         if self._control.phase in CANCEL_DELIVERED or self._control.phase in WINDING_DOWN:
             raise asyncio.CancelledError
         if stored is not None and not stored.outcome:
@@ -114,7 +128,7 @@ class WaitRunner:
         return end
 
     async def _until_decided(self, entry: Entry, asked: ApprovalAsked) -> WaitEnd:
-        """As ``_until_end``, with the request in the inbox meanwhile."""
+        """Put an approval request into the approvers' inbox, and wait for their decision or the deadline."""
         journal, control = self._journal, self._control
         approval = asked.approval_for(journal.job, entry)
         wait = GuardedWait("signal", approval.name, entry.started_ms, entry.deadline_ms, guard=approval.guard)
@@ -124,18 +138,20 @@ class WaitRunner:
                 await self._file(approval, asked.content)
             end = await self._until_end(wait, entry)
         except asyncio.CancelledError:
-            if control.is_recording and control.phase not in CANCELLED:  # by the handler, and not by a suspension
+            # Withdraw the request only if the handler itself has cancelled the wait. It must outlast a suspension.
+            if control.is_recording and control.phase not in CANCELLED:
                 journal.change_request(withdrawal)
                 journal.write_soon()
             raise
         signals = [] if journal.mailbox is None else journal.mailbox.signals
-        if end.signal is None or not signals[end.signal].approval:  # a timeout, or an approver's early signal
+        # A decision removes its request from the inbox. A timeout or an approver's early signal doesn't.
+        if end.signal is None or not signals[end.signal].approval:
             journal.change_request(withdrawal)
             journal.write_soon()
         return end
 
     async def _file(self, approval: Approval, content: Content) -> None:
-        """Put a request into the inbox, unless an earlier attempt has: an approver may be deciding it just now."""
+        """Put an approval request into the inbox, unless it is already there: an approver may be deciding it now."""
         try:
             stored = await self._journal.read_request(approval.key)
         except StoreError:
@@ -164,7 +180,10 @@ class WaitRunner:
     async def wait_for_job(
         self, key: str, deadline_of: Callable[[int], int], read: Callable[[WaitEnd], Awaitable[Payload]]
     ) -> Payload:
-        """As ``result``, but the job is suspended until the wait ends. ``read`` then returns or raises the outcome."""
+        """Await another job, letting this job suspend meanwhile, and store the outcome in the journal.
+
+        Once the wait has ended, ``read`` returns the other job's result or raises its exception.
+        """
         with self._asked_to_wait("wait_for_job") as scope:
             entry, stored = await self._steps.begin(scope, "result", key)
             if stored is not None and stored.has_ended and await self._steps.has_replayed(scope, stored):
@@ -178,6 +197,7 @@ class WaitRunner:
                 return await self._fetch(scope, entry, partial(read, await self._until_end(wait, entry)))
 
     async def _fetch(self, scope: Scope, entry: Entry, fetch: Callable[[], Awaitable[Payload]]) -> Payload:
+        """Await ``fetch`` for another job's outcome, and store that if the journal has room."""
         control, journal = self._control, self._journal
         # Steps need the rest of the journal. Without an entry, a replay looks the job up again.
         has_capacity = journal.entries.count < MAX_STEPS and journal.entries.size_bytes < MAX_JOURNAL_BYTES // 2
@@ -194,6 +214,6 @@ class WaitRunner:
 
     @contextmanager
     def reading_child(self, key: str) -> Iterator[None]:
-        """Surrounds a wait for another job's next part."""
+        """Count the handler as waiting for the job ``key`` during the block, which reads its next streamed part."""
         with self._steps.awaiting(self._steps.current_scope()), self._control.awaiting_child(key):
             yield
