@@ -281,8 +281,7 @@ class AttemptHandler:
 
     def should_hand_over(self) -> bool:
         """Return whether this process is stopping, and another host can replay the job without repeating a change."""
-        view = self._services.view
-        if view.is_active or not view.can_take_over(self.agent, self._record.message.type_name):
+        if self.view.is_active or not self.view.can_take_over(self.agent, self._record.message.type_name):
             return False
         if self.state is None:  # a state that isn't persisted migrates as it is, with the job's changes
             return not has_state(self._services.class_of(self.agent) or object)
@@ -359,13 +358,11 @@ class AttemptHandler:
 
     def all_hosts_run_steps(self) -> bool:
         """Return whether every host of the agent's type supports steps, which needs release 0.3.0 or later."""
-        view = self._services.view
-        return not any(map(view.lacks_steps, view.hosts(agent_type_of(self.agent))))
+        return not any(map(self.view.lacks_steps, self.view.hosts(agent_type_of(self.agent))))
 
     def all_hosts_replay(self) -> bool:
         """Return whether every host of the agent's type replays failures and notes, as releases from 0.4.0 on do."""
-        view = self._services.view
-        return not any(map(view.lacks_replay, view.hosts(agent_type_of(self.agent))))
+        return not any(map(self.view.lacks_replay, self.view.hosts(agent_type_of(self.agent))))
 
     # -- warnings ----------------------------------------------------------------------------------------------
 

@@ -335,8 +335,7 @@ async def start_from(other: StoredJournal) -> None:
     steps = current_steps()
     if steps is not None and not steps.journal.entries.count:
         steps.notes.copy(other.entries)
-        await steps.journal.flush()
-        steps.control.check_running()
+        await steps.flush()
         await stand_back(0)
 
 
@@ -351,13 +350,13 @@ async def adapter_step(name: str, function: Callable[[], Any], *, is_ordered: bo
 def discard_step() -> None:
     """Keep the calling step's result or exception out of the journal. Its inner steps are still stored."""
     if (steps := current_steps()) is not None:
-        steps.discard()
+        steps.current_scope().is_discarded = True
 
 
 def allow_waits(on_wait: Callable[[], None]) -> None:
     """Let the calling step contain durable waits. A wait calls ``on_wait``, and discards the step's outcome."""
     if (steps := current_steps()) is not None:
-        steps.allow_waits(on_wait)
+        steps.current_scope().on_wait = on_wait
 
 
 def release_steps(paths: Iterable[tuple[str, ...]]) -> None:

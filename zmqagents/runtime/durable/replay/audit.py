@@ -126,7 +126,6 @@ class ReplayAudit:
 
         The call doesn't wait for the write, since the step's later events would then overtake it.
         """
-        scope.called_with = scope.called_with or set()
         if message_class in scope.called_with or self._attempt.is_turn or not self._control.is_recording:
             return
         scope.called_with.add(message_class)
@@ -152,7 +151,7 @@ class ReplayAudit:
 
     def check_calls_repeated(self, scope: Scope, step: Entry) -> None:
         """Warn if a step has succeeded without repeating an earlier try's call, which may have been applied."""
-        repeated = {call.name for call in scope.calls or ()}
+        repeated = {call.name for call in scope.calls}
         if any(sent.sent_ms and name not in repeated for name, sent in (step.calls or {}).items()):
             self.warn(Doubt.OTHER_CALL, label_of(step))
 

@@ -307,16 +307,11 @@ class Control:
         waits = (one for one in begun if one.kind not in ("step", "job", "note"))
         return next((one for one in waits if not self.identities.is_claimed(one)), None)
 
-    def _unreached_step(self) -> Entry | None:
-        """Return a successful step of an earlier attempt that this attempt has not requested, or None.
-
-        A step that was requested, but whose result the job's cancellation withholds, counts as reached.
-        """
-        return next((step for step in self.order.undelivered_steps() if not self.identities.is_claimed(step)), None)
-
     def missed_entry(self) -> Entry | None:
         """Return a successful step or open wait of an earlier attempt that this attempt has not reached, or None."""
-        return self._unreached_step() or self._unreached_wait()
+        # A step that was requested, but whose result the job's cancellation withholds, counts as reached.
+        unreached = (step for step in self.order.undelivered_steps() if not self.identities.is_claimed(step))
+        return next(unreached, None) or self._unreached_wait()
 
     # -- idleness ----------------------------------------------------------------------------------------------
 
@@ -451,9 +446,8 @@ class Control:
         self.order.close()
         self.order.detach()
         self.identities.clear()
-        for unfinished in (*self._parked, self._cancelling):
-            if unfinished is not None:
-                unfinished.cancel()
+        for unfinished in filter(None, (*self._parked, self._cancelling)):
+            unfinished.cancel()
         self._on_change()
 
 

@@ -85,17 +85,17 @@ def is_self_contained(call: Callable[[], Any]) -> bool:
 class Arguments:
     """Computes the digests of one step's arguments. ``owner`` is the task of the enclosing step or the handler."""
 
-    __slots__ = ("_call", "_owner", "opaque")
+    __slots__ = ("_owner", "call", "opaque")
 
     def __init__(self, call: Callable[[], Any], owner: asyncio.Task[Any] | None) -> None:
-        self._call = call if isinstance(call, partial) else partial(call)
+        self.call = call if isinstance(call, partial) else partial(call)
         self._owner = owner
         self.opaque: list[Any] = []
         """The values that ``describe`` could not digest, such as clients. Only a concurrent step collects them."""
 
     def describe(self, entry: Entry, *, is_concurrent: bool) -> None:
         """Store the digest of the arguments in ``entry`` and, for a concurrent step, the digests that identify it."""
-        call = self._call
+        call = self.call
         has_arguments = bool(call.args or call.keywords)
         if not entry.arguments:  # else the step has begun, and may have changed them
             entry.arguments = _plain_digest(call) or self._digest(_Digester(self._owner, covers_closures=False))
@@ -107,16 +107,12 @@ class Arguments:
             self.opaque = [*digester.opaque, *(_identity_of(call.func) if has_arguments else ())]
 
     def _digest(self, digester: _Digester) -> bytes:
-        call = self._call
+        call = self.call
         if call.args or call.keywords:
             keywords = {name: digester.unless_context(value) for name, value in call.keywords.items()}
             return digester.digest((list(map(digester.unless_context, call.args)), keywords))
         members = digester.members_of(call.func)
         return digester.digest(members) if members else _NOTHING
-
-    def digest_of_0_4_0(self) -> bytes:
-        """Return the digest of the arguments as release 0.4.0 computed it, for matching that release's entries."""
-        return digest_of_0_4_0(self._call)
 
 
 def are_identical(ones: list[Any], others: list[Any]) -> bool:

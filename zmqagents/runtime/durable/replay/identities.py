@@ -14,7 +14,7 @@ from zmqagents.runtime.durable.core.entries import Entry, EntryKind, Path, Round
 from zmqagents.runtime.durable.core.matching import Match, MatchKind, NameUse, match_step
 from zmqagents.runtime.durable.core.warnings import Doubt
 from zmqagents.runtime.durable.introspection import acting_task
-from zmqagents.runtime.durable.replay.digests import Arguments, are_identical
+from zmqagents.runtime.durable.replay.digests import Arguments, are_identical, digest_of_0_4_0
 from zmqagents.runtime.durable.replay.journal import Journal
 from zmqagents.runtime.durable.replay.rounds import Rounds
 
@@ -87,14 +87,6 @@ class Identities:
         """Return whether the entry was left for a later loop item, so that another step ran in its place."""
         return self._rounds is not None and entry.index in self._rounds.passed_over
 
-    def note_failure(self, entry: Entry) -> None:
-        """Record where the current task gets this step's exception, to recognize later iterations of its loop."""
-        self._track_rounds().note_failure(entry)
-
-    def note_rerun(self, entry: Entry) -> None:
-        """Record that this submission replaces a failed child job, so that its loop item is being retried."""
-        self._track_rounds().note_rerun(entry)
-
     async def claim(self, entry: Entry, name: str, arguments: Arguments | None, *, is_sequential: bool) -> Entry | None:
         """Set the path of a new entry, and return the stored one with that path.
 
@@ -115,7 +107,11 @@ class Identities:
             found = self._take(use, stored, entry, name, self._next_count(use, stored, entry, name))
             has_changed = found is not None and found.arguments not in (b"", entry.arguments)
         else:
-            digests = [entry.fingerprint, entry.arguments, *([arguments.digest_of_0_4_0()] if use.is_of_0_4_0 else ())]
+            digests = [
+                entry.fingerprint,
+                entry.arguments,
+                *([digest_of_0_4_0(arguments.call)] if use.is_of_0_4_0 else ()),
+            ]
             match = await self._match(use, stored, entry, name, digests)
             found = self._take(use, stored, entry, name, match.count)
             has_changed = match.kind is MatchKind.AMBIGUOUS
@@ -162,10 +158,9 @@ class Identities:
         if not is_stored and (equal := use.set_aside.get(entry.arguments)):
             self._take(use, stored, entry, name, count if count not in stored else use.unused_count(stored))
             return self._move(equal.pop(0), entry)
-        if count != use.next_count:
-            return self._take(use, stored, entry, name, count)
-        match = await self._match(use, stored, entry, name, [entry.arguments])
-        return self._take(use, stored, entry, name, match.count)
+        if count == use.next_count:
+            count = (await self._match(use, stored, entry, name, [entry.arguments])).count
+        return self._take(use, stored, entry, name, count)
 
     def _move(self, operation: Entry, place: Entry) -> Entry:
         """Copy a set-aside operation to the path of ``place``, where later replays expect it, and return the copy."""
@@ -233,7 +228,7 @@ class Identities:
             self._tasks[task] = self._origins[key] = entry.origin or key
         found = stored.get(count)
         if self._rounds is not None or (found is not None and found.is_rerun):
-            self._track_rounds().note_beginning(entry, found)
+            self.rounds().note_beginning(entry, found)
         return found
 
     def _is_of_another_task(self, stored: Entry | None) -> bool:
@@ -243,7 +238,8 @@ class Identities:
         task = asyncio.current_task()
         return task is not None and self._origins[stored.origin] != self._tasks.get(task)
 
-    def _track_rounds(self) -> Rounds:
+    def rounds(self) -> Rounds:
+        """Return the tracker of loop iterations, which the first call creates and thereby switches on."""
         self._rounds = self._rounds or Rounds(self._journal, self._owner, self._names, self._warn)
         return self._rounds
 

@@ -15,6 +15,7 @@ from zmqagents.runtime.durable.core.handler_life import (
 from zmqagents.runtime.durable.replay.control import Control
 from zmqagents.runtime.durable.replay.journal import MAX_JOURNAL_BYTES, Journal
 from zmqagents.runtime.durable.replay.outcomes import OutcomeCodec
+from zmqagents.runtime.serialization import json_text
 
 
 class AdapterNotes:
@@ -24,7 +25,6 @@ class AdapterNotes:
         self._journal = journal
         self._outcomes = outcomes
         self._control = control
-        self._now_ms = journal.now_ms
 
     def release_steps(self, paths: Iterable[tuple[str, ...]]) -> None:
         """Undo the stored outcomes of these steps, so that they run again. Each path lists names, outermost first."""
@@ -52,13 +52,13 @@ class AdapterNotes:
         if self._control.phase not in CLOSED:
             body = self._outcomes.encode_note(note, MAX_JOURNAL_BYTES - self._journal.entries.size_bytes)
             count = len(self._journal.entries.names_in(()).get(("note", ""), ()))
-            self._journal.append(Entry("note", (("", count),), self._now_ms()), body)
+            self._journal.append(Entry("note", (("", count),), self._journal.now_ms()), body)
 
     def earlier(self) -> list[Any]:
         """Return the notes that earlier attempts have stored, in order."""
         entries = self._journal.entries.names_in(()).get(("note", ""), {}).values()
         earlier = (entry for entry in entries if entry.index < self._journal.loaded_count)
-        return [self._outcomes.decode_note(self._journal.body_of(entry)) for entry in earlier]
+        return [json_text.decode(self._journal.body_of(entry)) for entry in earlier]
 
     def has_stored_steps(self) -> bool:
         """Return whether an earlier attempt has stored a step."""

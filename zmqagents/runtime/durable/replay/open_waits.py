@@ -144,7 +144,7 @@ class OpenWaits:
     async def has_finished_job(self) -> bool:
         """Return whether an awaited job has finished, reading the store while checks are paused. Raises StoreError."""
         self._doubt_some_jobs()
-        await self._read_jobs(self._unfinished_jobs())
+        await self._read_jobs()
         return any(one.job_end is not None for one in self._open)
 
     @property
@@ -207,7 +207,7 @@ class OpenWaits:
         # A deadline or signal is about to win, but a job whose notice was lost may have finished before it.
         if passed_ms >= 0 or any(map(journal.next_signal, for_signals)):
             self._doubt_all_jobs()
-        await self._read_jobs(self._unfinished_jobs())
+        await self._read_jobs()
         self._known_until_ms = now_ms
 
     def _unfinished_jobs(self) -> list[_OpenWait]:
@@ -230,8 +230,8 @@ class OpenWaits:
         for one in self._open:
             one.must_read |= not one.expects_notice
 
-    async def _read_jobs(self, waits: list[_OpenWait]) -> None:
-        waits = [one for one in waits if one.must_read]
+    async def _read_jobs(self) -> None:
+        waits = [one for one in self._unfinished_jobs() if one.must_read]
         # Clear the flags before the read, or a notice that arrives during it would be lost.
         for one in waits:
             one.must_read = False

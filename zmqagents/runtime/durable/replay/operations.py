@@ -85,19 +85,20 @@ class JobOperations:
         # The old id would only return the failed child again, so derive a new id from it.
         if entry is not None and stored is not None and child_of and await self._needs_new_child(stored, child_of):
             entry.replaces = stored.index
-            steps.inside(scope)[1].note_rerun(entry)
+            steps.inside(scope)[1].rounds().note_rerun(entry)
             token, stored = scope.new_id(stored.token, digest).hex(), None
         while entry is not None and stored is None and token in journal.entries.tokens:
             # A later item of a loop has sent an equal message first, since this one had failed.
             token = scope.new_id(token, digest).hex()
+        token = token if stored is None else stored.token
         is_full = stored is None and journal.entries.operations >= MAX_STEPS
         if is_full:
             steps.audit.warn(Doubt.UNRECORDED, name)
         # No entry can be written; the attempt may have ended during the awaits above. The derived id still lets the
         # recipient recognize a repeat.
         if is_full or entry is None or not self._control.is_recording:
-            await perform(token if stored is None else stored.token)
-            return token if stored is None else stored.token
+            await perform(token)
+            return token
         # The job began under a release that didn't record operations, and has sent this one with a random id.
         if stored is None and not journal.job.has_operations and steps.is_repeating:
             steps.audit.warn(Doubt.REPEATED_EFFECT, name)
@@ -105,7 +106,7 @@ class JobOperations:
             child = journal.entries.find("job", ((key_of(child_of, Kind.JOB, stored.token), 0),)) if child_of else None
             scope.has_reused_child |= child is not None and child.has_ended and not child.has_failed
             return self._replayed(scope, entry, stored)
-        entry.token = token if stored is None else stored.token
+        entry.token = token
         if stored is not None and not stored.outcome:
             if stored.arguments != digest:  # the request that was cut off may have arrived
                 steps.audit.warn(Doubt.OTHER_MESSAGE, name)
@@ -120,8 +121,7 @@ class JobOperations:
         entry = Entry("note", (), self._journal.now_ms(), seen=(*scope.seen, order.seen), arguments=digest)
         entry.is_in_except = sys.exc_info()[1] is not None
         scope.note_beginning(entry, order.seen)
-        stored = await identities.claim_operation(entry, name)
-        return entry, stored
+        return entry, await identities.claim_operation(entry, name)
 
     async def _needs_new_child(self, stored: Entry, agent: AgentKey) -> bool:
         """Return whether a stored submission's child job has failed, and this retry must submit a new one."""

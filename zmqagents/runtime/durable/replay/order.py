@@ -319,10 +319,9 @@ class Order:
         self._end_pause()
         self._overtaken_from.append(self._cursor)
         self._cursor = waiter.position
-        for slot in list(self._batch_at(waiter)):
-            if slot.delivery is None:  # the rest of the batch goes without it
-                self._deliver([one for one in self._batch_at(waiter) if one.delivery is not None and not one.is_over])
-                break
+        # If part of the waiter's own batch is unrequested too, the rest goes without it.
+        if any(slot.delivery is None for slot in self._batch_at(waiter)):
+            self._deliver([one for one in self._batch_at(waiter) if one.delivery is not None and not one.is_over])
         return True
 
     def _lacks_only_sequels(self, waiter: _Slot) -> bool:
@@ -337,8 +336,7 @@ class Order:
     def _deliver(self, batch: list[_Slot]) -> None:
         self._end_pause()
         for slot in batch:
-            if slot.delivery is not None:
-                slot.delivery.set_result(None)
+            try_set_result(slot.delivery, None)
             if not slot.is_barrier:
                 self.saw(slot.entry)
         self._cursor = batch[-1].position + 1

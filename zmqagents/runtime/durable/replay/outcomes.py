@@ -124,10 +124,6 @@ class OutcomeCodec:
             raise MessageTooLargeError(len(body), max_bytes)
         return body
 
-    def decode_note(self, body: bytes) -> Any:
-        """Return the JSON data stored in the body of a note."""
-        return json_text.decode(body)
-
 
 class StoredJournal:
     """A read-only view of a job's stored steps and notes, for code outside that job."""
@@ -139,7 +135,7 @@ class StoredJournal:
         self.steps = [entry for entry, _ in entries if entry.kind == "step" and entry.has_ended]
         """The steps that have ended and are not marked to run again."""
         self.notes = [
-            codec.decode_note(body) for entry, body in entries if entry.kind == "note" and not entry.path[-1][0]
+            json_text.decode(body) for entry, body in entries if entry.kind == "note" and not entry.path[-1][0]
         ]
         """The adapter's notes. Operations and patches are stored as notes too, but have names and no JSON."""
 

@@ -89,17 +89,17 @@ class Scope(Struct, eq=False):
     """The objects that order and match the scope's entries; None until its first step, wait or operation."""
     failures: dict[int, Failure] = field(default_factory=dict)
     """The failures of the steps directly in this scope, keyed by the ``id`` of the exception."""
-    sequels: list[_Sequel] | None = None
+    sequels: list[_Sequel] = field(default_factory=list)
     first_seen: dict[object, int] = field(default_factory=dict)
     """For each task, the index of the latest outcome when it first began a step. Kept once a step has failed."""
     tasks_at_outage: Collection[object] = ()
     """The asyncio tasks that existed at the attempt's first outage. Only the handler's scope records them."""
     has_reused_child: bool = False
     """Whether a submit has returned a child that an earlier try had seen succeed."""
-    calls: list[CallInStep] | None = None
+    calls: list[CallInStep] = field(default_factory=list)
     handled_at_call: BaseException | None = None
     """The latest exception in whose ``except`` or ``finally`` block the step has made a further call."""
-    called_with: set[type] | None = None
+    called_with: set[type] = field(default_factory=set)
     """The classes of the messages that the step has sent to agents."""
     counts: Counter[tuple[str, bytes]] | None = None
     awaited: int = 0
@@ -143,7 +143,6 @@ class Scope(Struct, eq=False):
         content = digest_of_value((type(message).__name__, message))
         is_repeat = (recipient, content) in (self.counts or ())
         name = self.new_id(recipient, content).hex()
-        self.calls = self.calls or []
         self.calls.append(CallInStep(name, (step.calls or {}).get(name, CallRound())))
         return self.calls[-1], is_repeat
 
@@ -166,7 +165,7 @@ class Scope(Struct, eq=False):
     def add_failure(self, error: BaseException, entry: Entry) -> None:
         """Register the exception that a step in this scope is about to raise, so that it can be traced to ``entry``."""
         if self.inside is not None:
-            self.inside[1].note_failure(entry)
+            self.inside[1].rounds().note_failure(entry)
             if not self.failures:  # ``note_beginning`` has skipped the tasks so far
                 self.first_seen = dict.fromkeys([self.owner, *self.inside[1].tasks()], -1)
         older_tasks = () if unavailable_in(error) is None else self._tasks_at_first_outage()
@@ -186,7 +185,6 @@ class Scope(Struct, eq=False):
         handled = sys.exc_info()[1]
         if self.failures or handled is not None:
             task = asyncio.current_task()
-            self.sequels = self.sequels or []
             first_seen = self.first_seen.setdefault(task, seen)
             self.sequels.append(_Sequel(entry, seen, first_seen, task, outermost_frame(task), handled))
 
@@ -206,17 +204,15 @@ class Scope(Struct, eq=False):
             if failure is not None:
                 failures.append(failure.entry)
                 label = label or failure.entry.compensation
-            for sequel in self.sequels or () if not label else ():
-                # A compensation runs in the ``except`` block, or later in a task that may know of the failure.
-                if sequel.handled is one or (failure is not None and _follows(sequel, failure, frames)):
-                    label = label_of(sequel.entry)
-                    break
+            # A compensation runs in the ``except`` block, or later in a task that may know of the failure.
+            reactions = (later for later in self.sequels if later.handled is one or _follows(later, failure, frames))
+            label = label or next((label_of(reaction.entry) for reaction in reactions), "")
         return failures, label
 
 
-def _follows(sequel: _Sequel, failure: Failure, frames: frozenset[FrameType]) -> bool:
+def _follows(sequel: _Sequel, failure: Failure | None, frames: frozenset[FrameType]) -> bool:
     """Return whether a step or child job may have been started in reaction to the failure."""
-    if sequel.seen < failure.entry.index or sequel.task is None or not is_failure(failure.error):
+    if failure is None or sequel.seen < failure.entry.index or sequel.task is None or not is_failure(failure.error):
         return False
     # A sibling in a batch merely carries on: its task is older than the failure, and never saw the exception.
     was_under_way = sequel.first_seen < failure.entry.index or sequel.task in failure.older_tasks

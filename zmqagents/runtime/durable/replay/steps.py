@@ -163,7 +163,9 @@ class StepRunner:
             # The function may have suppressed the attempt's cancellation. Its partial work must not be stored.
             control.check_running()
             if inner.is_discarded:
-                self._retain_calls(entry)
+                # The outcome is not stored, but the step's next run must still continue its call ids.
+                if entry.calls:
+                    self.journal.append(replace(entry))
                 break
             # Another task began a step while this one ran, so a replay needs the digests that tell them apart.
             if entry.arguments and not entry.digest and not order.is_sequential:
@@ -187,11 +189,6 @@ class StepRunner:
     def is_outermost(self, scope: Scope) -> bool:
         """Return whether the caller, in ``scope``, is outside all steps and outside any node of a graph."""
         return scope is self.root and not step_prefix.get()()
-
-    def _retain_calls(self, discarded: Entry) -> None:
-        """Store the call ids of a step whose outcome is discarded, so that its next run uses the right ids."""
-        if discarded.calls:
-            self.journal.append(replace(discarded))
 
     async def _admit(self, scope: Scope, entry: Entry, task: asyncio.Task[Any] | None) -> None:
         """Wait until the step's function may run. Raises CancelledError if the attempt ends first."""
@@ -399,14 +396,6 @@ class StepRunner:
         """
         if self.current_scope() is self.root:
             self._has_finished_step = False
-
-    def discard(self) -> None:
-        """Mark the calling step so that neither its result nor its exception is stored."""
-        self.current_scope().is_discarded = True
-
-    def allow_waits(self, on_wait: Callable[[], None]) -> None:
-        """Let the calling step contain durable waits. A wait calls ``on_wait``, and discards the step's outcome."""
-        self.current_scope().on_wait = on_wait
 
     async def send(self, part: Any) -> None:
         """Stream a part to the job's readers, and record it in the enclosing steps for their replay."""

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -171,8 +172,7 @@ class WaitRunner:
         with self._steps.asked(scope):
             entry, stored = await self._steps.begin(scope, "result", key)
             if stored is not None and stored.has_ended and await self._steps.has_replayed(scope, stored):
-                payload: Payload = self._steps.outcome_of(scope, stored)
-                return payload
+                return cast("Payload", self._steps.outcome_of(scope, stored))
             await self._control.admit()
             with self._steps.abandonable(scope, entry):
                 return await self._fetch(scope, entry, fetch)
@@ -187,8 +187,7 @@ class WaitRunner:
         with self._asked_to_wait("wait_for_job") as scope:
             entry, stored = await self._steps.begin(scope, "result", key)
             if stored is not None and stored.has_ended and await self._steps.has_replayed(scope, stored):
-                payload: Payload = self._steps.outcome_of(scope, stored)
-                return payload
+                return cast("Payload", self._steps.outcome_of(scope, stored))
             if self._control.phase in CANCEL_DELIVERED:  # it can't suspend, so ``read`` has to wait
                 return await self._fetch(scope, entry, partial(read, WaitEnd(0)))
             entry = await self._open(entry, stored, deadline_of)
