@@ -273,7 +273,8 @@ class Attempt:
         Facts that cost a store request are gathered only where they matter.
         """
         handler, message = self.handler, self.record.message
-        if outcome.error is None and message.kind is Kind.JOB and not message.is_cleaning_up:
+        has_result = outcome.error is None and message.kind is Kind.JOB and not message.is_cleaning_up
+        if has_result:
             try:
                 body = replace(body, result=self._services.codec.encode(outcome.response), exception=None)
             except Exception as unserializable:  # noqa: BLE001 - a custom serializer may raise anything

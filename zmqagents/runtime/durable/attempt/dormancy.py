@@ -199,10 +199,15 @@ class Dormancy:
         handler = self._handler
         self._steps = cast("StepRunner", handler.steps)
         job = self._steps.journal.job
-        if job.entries < MIN_ENTRIES or self._sleeps_too_long() or self._steps.journal.now_ms() >= self._replay_due_ms:
+        is_worthwhile = job.entries >= MIN_ENTRIES and not self._sleeps_too_long()
+        # A periodic replay makes the handler leave its ``with`` blocks, whose locks others may be waiting for.
+        if not is_worthwhile or self._steps.journal.now_ms() >= self._replay_due_ms:
             return False
         # A crash suspect must pass the quarantine, and a closing job reopen its mailbox. Only a new attempt does so.
-        if handler.replays_always or handler.is_turn or handler.reason_to_halt() or job.crashes or job.is_closing:
+        must_end = (
+            handler.replays_always or handler.is_turn or handler.reason_to_halt() or job.crashes or job.is_closing
+        )
+        if must_end:
             return False
         return self._jobs.has_room(self._size_bytes()) and self._is_alone() and self._has_no_changes()
 

@@ -153,6 +153,11 @@ class Entry(Struct, omit_defaults=True, gc=False):
         return self.outcome in ("failed", "abandoned") and not self.released
 
     @property
+    def is_effect(self) -> bool:
+        """Whether the entry is a successful step or a child job, either of which may have acted on the world."""
+        return self.kind == "job" or (self.kind == "step" and self.outcome == "done")
+
+    @property
     def is_rerun(self) -> bool:
         """Whether an outcome of this step was undone, so that the step will run again or already has."""
         return self.released > 0 or self.replaces is not None
@@ -165,9 +170,8 @@ class Entry(Struct, omit_defaults=True, gc=False):
     def follows(self, failure: Entry) -> bool:
         """Return whether this is a successful step or a child job that began after the code had seen ``failure``."""
         level = len(failure.path) - 1
-        is_effect = self.kind == "job" or (self.kind == "step" and self.outcome == "done")
         is_beside = self.path[:level] == failure.path[:level] and self.path[: level + 1] != failure.path
-        return is_effect and is_beside and level < len(self.seen) and self.seen[level] >= failure.index
+        return self.is_effect and is_beside and level < len(self.seen) and self.seen[level] >= failure.index
 
 
 Names: TypeAlias = dict[tuple[EntryKind, str], dict[int, Entry]]
@@ -326,7 +330,7 @@ def unused_failures(entries: Iterable[Entry]) -> list[Entry]:
     for entry in entries:
         if entry.is_failure:
             failures.append(entry)
-        elif entry.kind == "job" or (entry.kind == "step" and entry.outcome == "done"):
+        elif entry.is_effect:
             # In each enclosing step, keep the entry that began last: it follows every failure that any other does.
             for level, seen in enumerate(entry.seen[: len(entry.path)]):
                 place = entry.path[:level], level
@@ -358,12 +362,8 @@ def released_by_resuming(job: DurableMessage, entries: Sequence[Entry], names: C
     rerun = {one.index for one in (*named, *released_by(Releasing.RAISED, named, entries), *final)}
     replayed = {one.path for one in entries if one.kind == "step" and one.has_ended and one.index not in rerun}
     for failure in failures:
-        if (
-            not failure.released
-            or failure.index in rerun
-            or failure.index in job.rerun
-            or _is_inside(failure, replayed)
-        ):
+        is_requested = failure.index in rerun or failure.index in job.rerun
+        if not failure.released or is_requested or _is_inside(failure, replayed):
             continue
         # The job may have compensated, as with a refund. Running the step again needs the operator's consent.
         if later := [one for one in entries if one.index < failure.released and one.follows(failure)]:

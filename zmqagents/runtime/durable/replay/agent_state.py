@@ -304,7 +304,8 @@ class AgentState:
             except BaseException:
                 await self._restore(before)
                 # Another handler may have made a change while save_state or load_state waited. It must not respond.
-                if has_waited.is_set() and (solitude is None or solitude != activation.solitude):
+                may_have_interleaved = has_waited.is_set() and (solitude is None or solitude != activation.solitude)
+                if may_have_interleaved:
                     self._states.discard(activation, "undoing a step that failed may have undone other changes")
                 raise
             finally:

@@ -207,7 +207,10 @@ class Control:
         if self.phase in CANCEL_PENDING:
             await self._park()
         must_halt = self._journal.warnings and self.phase not in CANCELLED and self._attempt.reason_to_halt()
-        if self.phase not in WINDING_DOWN and (must_halt or (is_between_steps and self._attempt.should_hand_over())):
+        must_leave = self.phase not in WINDING_DOWN and (
+            must_halt or (is_between_steps and self._attempt.should_hand_over())
+        )
+        if must_leave:
             # Other tasks may be in the middle of steps. ``_on_idle`` ends the attempt once those have finished.
             self._is_handing_over = True
             await self._park()
@@ -428,7 +431,8 @@ class Control:
         self.waits.close()
         if self.phase not in CANCEL_DELIVERED:  # nothing new will begin, so the order no longer matters
             self.order.close()
-        if self.running_steps or (self.asking and self.phase in CANCEL_DELIVERED):
+        has_unfinished_work = self.running_steps or (self.asking and self.phase in CANCEL_DELIVERED)
+        if has_unfinished_work:
             self._on_change()
             await self._is_drained.wait()
 

@@ -322,7 +322,8 @@ class Journal:
         """Prepare the next write. Returns None if nothing has changed, or this attempt can no longer write."""
         job = self.job
         has_new_header = self.waits != job.waits or self._is_closing != job.is_closing or self.warnings != job.warnings
-        if self.is_lost or not (self._unwritten or self._amended or self._requests or has_new_header):
+        has_changes = self._unwritten or self._amended or self._requests or has_new_header
+        if self.is_lost or not has_changes:
             return None
         # Most writes only add entries, and can skip the cost of applying a transition to the header.
         is_only_entries = not (has_new_header or job.has_setbacks or self.is_cancelled) and allows(job, JournalWritten)

@@ -100,7 +100,8 @@ class JobOperations:
             await perform(token)
             return token
         # The job began under a release that didn't record operations, and has sent this one with a random id.
-        if stored is None and not journal.job.has_operations and steps.is_repeating:
+        may_repeat_unrecorded = stored is None and not journal.job.has_operations and steps.is_repeating
+        if may_repeat_unrecorded:
             steps.audit.warn(Doubt.REPEATED_EFFECT, name)
         if stored is not None and stored.has_ended:
             child = journal.entries.find("job", ((key_of(child_of, Kind.JOB, stored.token), 0),)) if child_of else None

@@ -162,7 +162,8 @@ class Order:
         if entry.outlasts_timeout:
             slot.withheld_for = self.timed_wait()
         # With a single task, both then and now, nothing can race: deliver without yielding to the event loop.
-        if is_next and self.is_sequential and entry.is_sequential and entry.outcome != "abandoned":
+        cannot_race = self.is_sequential and entry.is_sequential and entry.outcome != "abandoned"
+        if is_next and cannot_race:
             self._deliver([slot])
             return
         self._settle()
@@ -306,7 +307,8 @@ class Order:
             return False
         # The only task has skipped the step, so nobody is left to ask for it.
         is_skipped = self.is_sequential and head.entry.is_sequential
-        if not (is_skipped or waiter.entry.overtakes or self._is_pause_over or self._lacks_only_sequels(waiter)):
+        may_overtake = is_skipped or waiter.entry.overtakes or self._is_pause_over or self._lacks_only_sequels(waiter)
+        if not may_overtake:
             # Another task may still be on its way to the step. Halve each pause, or many removed steps stall the job.
             missing = next(slot.entry for slot in self._batch_at(head) if slot.delivery is None)
             self._pause_for(min(self._time_to_reach_s(missing) + PAUSE_S, MAX_PAUSE_S) / 2 ** min(self._pauses, 30))

@@ -179,7 +179,8 @@ class StepRunner:
                 error = await self.end(scope, entry, result, error, parts, may_refuse=policy.is_of_adapter)
                 break
             retrying = await self._count_try(entry, error, pause_ms, retrying)
-        if self.attempt.replays_always and self.is_outermost(scope) and entry.is_ordered and not inner.is_discarded:
+        must_replay = self.attempt.replays_always and self.is_outermost(scope) and entry.is_ordered
+        if must_replay and not inner.is_discarded:
             control.check_running()
             await control.force_replay()
         if error is not None:
@@ -382,7 +383,8 @@ class StepRunner:
         await control.admit()
         pause_ms = retrying.deadline_ms - self._now_ms()
         # Suspending would cut off an enclosing step, and a clean-up can't suspend at all.
-        if scope is self.root and control.phase not in CANCELLED and pause_ms >= MIN_SUSPENDING_PAUSE_MS:
+        may_suspend = scope is self.root and control.phase not in CANCELLED
+        if may_suspend and pause_ms >= MIN_SUSPENDING_PAUSE_MS:
             control.check_may_begin(asyncio.current_task())
             with control.activity(-1):
                 await control.waits.until_end(Wait("sleep", retrying.name, retrying.ended_ms, retrying.deadline_ms))
