@@ -297,7 +297,7 @@ class Attempt:
             case AttemptEnd.CANCELLED:
                 return self._apply(message, t.CancelRequested())
             case AttemptEnd.INTERRUPTED:
-                # A failed journal write also interrupts the handler. Count it as a failure, or it could recur for ever.
+                # A failed journal write also interrupts the handler. Treated as a mere stop, it could recur for ever.
                 if handler.steps is not None and handler.steps.journal.rejection is not None:
                     raise handler.steps.journal.rejection
                 if handler.steps is not None and (lost := handler.steps.journal.failed_commit) is not None:
@@ -390,7 +390,7 @@ class Attempt:
         return activation.replaced
 
     async def _await_callee(self, postponed: t.Transition, error: BaseException) -> t.Transition:
-        """Make a postponed message wait for a host of the agent type that it called, if the error says there is none."""
+        """Make a postponed message wait for a host of the agent type that it called, if that type has none."""
         needed = unavailable_in(error) or ""
         if not needed.startswith("@"):  # else it is the store or a peer, and no agent type
             with suppress(StoreError):  # then it is retried as after any outage

@@ -99,7 +99,7 @@ class JobOperations:
         if is_full or entry is None or not self._control.is_recording:
             await perform(token)
             return token
-        # The job began under a release that didn't record operations, and has sent this one with a random id.
+        # The job began under a release that didn't record operations, and may have sent this one with a random id.
         may_repeat_unrecorded = stored is None and not journal.job.has_operations and steps.is_repeating
         if may_repeat_unrecorded:
             steps.audit.warn(Doubt.REPEATED_EFFECT, name)
