@@ -1,4 +1,4 @@
-"""The parts that jobs send, buffered in the process that runs them, for readers who come late or reconnect.
+"""Buffers the parts that jobs stream, in the process that runs them, so that readers can join late or reconnect.
 
 A job never waits for its readers: when its buffer is full, the oldest parts are dropped.
 """
@@ -36,24 +36,27 @@ READER_GRACE_S = 5.0  # an expired job's parts outlast its end and each read by 
 
 
 class PartsRequest(Struct):
-    """The argument of JOB_PARTS."""
+    """A request (JOB_PARTS) for the streamed parts of the job ``key`` that follow the part numbered ``after``."""
 
     key: str
     after: int
 
 
 class PartsBatch(Struct):
-    """The response to JOB_PARTS."""
+    """Consecutive streamed parts of one attempt of a job; the response to JOB_PARTS."""
 
     first: int
     """The number of the first part; the others follow without gaps."""
     parts: list[Payload]
     ended: bool
-    """Whether this attempt has no further parts."""
+    """Whether the job's attempt has ended, and no parts follow this batch."""
 
     @property
     def is_worth_a_request(self) -> bool:
-        """Whether it is so large that its reader is catching up, or its job is sending in bulk."""
+        """Whether the batch is so large that the reader should request the next batch rather than subscribe.
+
+        A large batch means that the reader is catching up, or that the job is sending in bulk.
+        """
         return sum(map(size_of, self.parts)) >= LINGER_BYTES
 
 
@@ -61,13 +64,13 @@ JOB_PARTS = OperationSpec[PartsRequest, PartsBatch](Operation.JOB_PARTS, PartsRe
 
 
 class PartBuffer:
-    """The parts of one attempt; a ``PartSender``."""
+    """A bounded buffer of the parts that one attempt of a job has streamed. Implements ``PartSender``."""
 
     def __init__(self, start: int, encode: Callable[[Any], Payload]) -> None:
         self._encode = encode
         self._first = (start - 1) * NUMBERS_PER_ATTEMPT + 1
         self._readers: dict[Callable[[], None], None] = {}
-        """What wakes those that wait for their next batch."""
+        """The callbacks of the readers that are waiting for their next batch, as an ordered set."""
         self._ended = False
         self._has_woken_reader = False
         self._pausing_senders = 0
@@ -75,7 +78,7 @@ class PartBuffer:
         self._burst_until_s = -math.inf
         self._linger_until_s = -math.inf
         self._unread_bytes = 0
-        """Of the parts that were added since the last batch."""
+        """The total size of the parts added since a reader last took a batch."""
         self._linger_timer: asyncio.TimerHandle | None = None
         self.size_bytes = 0
 
@@ -84,14 +87,14 @@ class PartBuffer:
         return deque()
 
     async def send(self, part: Any) -> None:
-        """See ``send_part``."""
+        """Encode and buffer a part for ``send_part``, then yield to the event loop."""
         self.add(self._encode(part))
         await asyncio.sleep(0)  # lets readers and cancellation in
 
     async def pace(self) -> None:
-        """As the pause of ``send``, but a burst that no reader is waiting for shares one.
+        """Yield to the event loop after a part was added, but only once per burst unless a reader is waiting.
 
-        That depends on timing, so it is only for code inside a step. Elsewhere a replay could reorder tasks.
+        Whether this yields depends on timing, so use it only inside a step. Elsewhere a replay could reorder tasks.
         """
         now_s = asyncio.get_running_loop().time()
         self._burst_parts += 1
@@ -109,7 +112,7 @@ class PartBuffer:
             self._burst_until_s = now_s + MAX_BURST_S
 
     def add(self, part: Payload) -> None:
-        """Buffer an encoded part."""
+        """Buffer an encoded part, dropping the oldest parts if the buffer is full."""
         self._parts.append(part)
         self.size_bytes += size_of(part)
         while self.size_bytes > MAX_JOB_BYTES and len(self._parts) > 1:
@@ -120,17 +123,20 @@ class PartBuffer:
             self._wake_after_linger()
 
     def end(self) -> None:
-        """The attempt has ended."""
+        """Mark the stream of parts as ended, and wake all waiting readers."""
         self._ended = True
         self._wake_readers()
 
     def restart(self) -> None:
-        """The next attempt continues the same handler. Readers get the parts again, as a replay would send them."""
+        """Reopen the buffer for a new attempt that continues the same in-memory handler.
+
+        The parts are renumbered, so that readers receive them again, just as they would from a replay.
+        """
         self._first += NUMBERS_PER_ATTEMPT
         self._ended = False
 
     async def read(self, after: int, max_bytes: int) -> PartsBatch:
-        """As ``take``, once a batch is due."""
+        """Wait until a batch is ready or the attempt ends, and return the parts that follow the number ``after``."""
         due = asyncio.Event()
         self.call_when_due(after, due.set)
         try:
@@ -140,7 +146,7 @@ class PartBuffer:
         return self.take(after, max_bytes)
 
     def call_when_due(self, after: int, wake: Callable[[], None]) -> None:
-        """Call ``wake`` once, when a reader with this last part should take its next batch; that may be now."""
+        """Call ``wake`` once, possibly right away, when a batch after the part numbered ``after`` is ready."""
         has_parts = self._index_after(after) < len(self._parts)
         is_new_or_behind = after < self._first
         if self._ended or (has_parts and is_new_or_behind):
@@ -151,11 +157,14 @@ class PartBuffer:
             self._wake_after_linger()
 
     def forget_reader(self, wake: Callable[[], None]) -> None:
-        """Undo ``call_when_due``."""
+        """Unregister a callback that was passed to ``call_when_due``."""
         self._readers.pop(wake, None)
 
     def take(self, after: int, max_bytes: int) -> PartsBatch:
-        """The next parts, of which the first may exceed ``max_bytes``. There may be none."""
+        """Return up to ``max_bytes`` of the parts that follow the number ``after``, without waiting or removing them.
+
+        The batch may be empty. Its first part is included even if it exceeds the limit.
+        """
         start = self._index_after(after)
         unread = list(islice(reversed(self._parts), len(self._parts) - start))  # most readers are near the end
         parts: list[Payload] = []
@@ -174,6 +183,7 @@ class PartBuffer:
         return min(max(after + 1 - self._first, 0), len(self._parts))
 
     def _wake_after_linger(self) -> None:
+        """Wake the readers once ``LINGER_S`` has passed since the last batch, or now if enough data is waiting."""
         loop = asyncio.get_running_loop()
         if self._unread_bytes >= LINGER_BYTES or loop.time() >= self._linger_until_s:
             self._wake_readers()
@@ -197,7 +207,7 @@ class _Finished(NamedTuple):
 
 
 class PartBuffers:
-    """The buffers of one process, by the key of their job."""
+    """Holds this process's buffers of streamed parts, for running and recently finished jobs, by job key."""
 
     def __init__(self, encode: Callable[[Any], Payload], max_bytes: int) -> None:
         self._encode = encode
@@ -207,10 +217,10 @@ class PartBuffers:
         self._finished_bytes = 0
         self._queued: dict[str, asyncio.Event | None] = {}
         self._timer_context = Context()
-        """A copy of an attempt's context would retain its handler."""
+        """An empty context for expiry timers. Inheriting an attempt's context would keep its handler in memory."""
 
     def expect(self, key: str) -> None:
-        """An attempt waits to start. Its readers wait with it, until ``open`` or ``close``, instead of polling."""
+        """Note that the job is about to start here, so that readers wait for ``open`` or ``close`` and needn't poll."""
         self._queued[key] = None
 
     def _wake(self, key: str) -> None:
@@ -218,7 +228,11 @@ class PartBuffers:
             readers.set()
 
     def open(self, key: str, start: int, earlier: PartBuffer | None = None) -> PartBuffer:
-        """The buffer for the job's attempt with this number. ``earlier`` is that of the handler which it continues."""
+        """Register and return the part buffer for the job's attempt number ``start``.
+
+        If the attempt continues a handler that is still in memory, pass that handler's buffer as ``earlier`` to reuse
+        it.
+        """
         self.drop(key)
         self._wake(key)
         if earlier is not None:
@@ -227,7 +241,7 @@ class PartBuffers:
         return buffer
 
     def close(self, key: str, retention_s: float) -> None:
-        """The job's attempt has ended, if there was one. Its job exists for ``retention_s`` at most."""
+        """End the job's stream of parts, if any, and keep them for late readers for about ``retention_s`` at most."""
         self._wake(key)
         buffer = self._running.pop(key, None)
         if buffer is None:
@@ -251,7 +265,7 @@ class PartBuffers:
             finished.expiry.cancel()
 
     async def read(self, request: PartsRequest) -> PartsBatch:
-        """Serve JOB_PARTS."""
+        """Wait for a job's next batch of parts. Return an empty, ended batch if the job has no buffer here."""
         key = request.key
         if key in self._queued:
             opened = self._queued[key] = self._queued[key] or asyncio.Event()
@@ -260,7 +274,10 @@ class PartBuffers:
         return PartsBatch(0, [], ended=True) if buffer is None else await buffer.read(request.after, self._batch_bytes)
 
     def for_reader(self, key: str) -> PartBuffer | None:
-        """The buffer of the job's latest attempt here. A finished one is then retained for a while longer."""
+        """Return the buffer of the job's latest attempt in this process, or None if there is no buffer.
+
+        A finished attempt's buffer then doesn't expire for at least ``READER_GRACE_S``.
+        """
         if key in self._running:
             return self._running[key]
         finished = self._finished.get(key)
@@ -273,13 +290,16 @@ class PartBuffers:
 
 
 def _drop(owner: weakref.ref[PartBuffers], key: str) -> None:
-    """The reference is weak, so that a timer doesn't retain the parts of a runtime that has stopped."""
+    """Free a job's expired parts.
+
+    ``owner`` is weak so that the timer doesn't keep a stopped runtime's buffers alive.
+    """
     if (buffers := owner()) is not None:
         buffers.drop(key)
 
 
 def lifetime_s(job: DurableMessage | None, now_ms: int) -> float:
-    """How long the parts of the job's last attempt may be asked for. A later attempt replaces them."""
+    """Return how many seconds to keep the parts of the job's last attempt, unless a new attempt replaces them."""
     if job is None:
         return 0.0
     if not job.is_pending:
@@ -288,5 +308,5 @@ def lifetime_s(job: DurableMessage | None, now_ms: int) -> float:
 
 
 def size_of(part: Payload) -> int:
-    """What a part counts against the limits."""
+    """Return a part's size in bytes for the buffer and batch limits, including a fixed overhead."""
     return PART_OVERHEAD_BYTES + len(part[2])

@@ -1,6 +1,7 @@
-"""Reminders: durable messages that have a name, may repeat, and leave no outcome (SPEC.md section 8.4).
+"""Sets, lists and cancels reminders: named durable messages that may repeat and keep no result.
 
-They are records where every host of their type can read records, and rows otherwise (``legacy/reminders.py``).
+Reminders are stored as records if every host of their agent type can read records, and otherwise as rows
+(``legacy/reminders.py``). See SPEC.md section 8.4.
 """
 
 from __future__ import annotations
@@ -63,20 +64,20 @@ REROUTE_S = 0.05  # for the loss of a home to become known here
 class _ReminderFields(NamedTuple):
     name: str
     due: datetime
-    """When it is sent next, in UTC."""
+    """The time of the reminder's next delivery, in UTC."""
     every_s: float | None
-    """Its period; None if it is sent once, or has a cron schedule."""
+    """The reminder's period; None if it is sent only once, or has a cron schedule."""
     message_type: str
 
 
 class Reminder(_ReminderFields):
     """A scheduled message for an agent: ``name``, ``due`` (the next time, in UTC), ``every_s`` and ``message_type``."""
 
-    # These are no members of the tuple, which programs unpack.
+    # These are not fields of the tuple, because existing programs unpack it into four values.
     cron: str | None = None
-    """Its cron expression, if it has one."""
+    """The reminder's cron expression, or None if it has no cron schedule."""
     timezone: str | None = None
-    """The time zone of ``cron``."""
+    """The name of the time zone in which ``cron`` is evaluated."""
 
     def __repr__(self) -> str:
         schedule = "" if self.cron is None else f", cron={self.cron!r}, timezone={self.timezone!r}"
@@ -84,7 +85,7 @@ class Reminder(_ReminderFields):
 
 
 class RemindRequest(Struct, omit_defaults=True):
-    """The argument of REMIND."""
+    """A request (REMIND) that asks an agent's home to set or replace a reminder."""
 
     agent: AgentKey
     name: str
@@ -96,17 +97,20 @@ class RemindRequest(Struct, omit_defaults=True):
     trace: dict[str, str] | None = None
     cron: Cron | None = None
     planned_ms: int = 0
-    """The due time by the sender's clock, which is the same in every repetition of the request."""
+    """The reminder's due time by the sender's clock. It stays the same when the request is resent."""
     request_id: bytes = b""
-    """Identifies its repetitions. It is stored as the body's ``submitter``, which a reminder has no other use for."""
+    """A random id by which a resent request is recognized.
+
+    It is stored in ``Body.submitter``, which reminders don't otherwise use.
+    """
     is_repeated: bool = False
-    """Whether it was sent to a lost home before, which may still apply it."""
+    """Whether the request was already sent to a home that became unreachable, and that may still apply it."""
     is_from_agent: bool = False
     """Whether a running handler of the agent itself sets the reminder."""
 
 
 class _Listed(Struct):
-    """One entry in the result of REMINDERS."""
+    """The name, schedule and message type of one reminder, in the response to a REMINDERS request."""
 
     name: str
     due_ms: int
@@ -123,7 +127,7 @@ CANCEL_REMINDER = OperationSpec[tuple[AgentKey, str], bool](Operation.CANCEL_REM
 def new_reminder(
     agent: AgentKey, name: str, body: Body, *, created_us: int, due_ms: int, every_ms: int
 ) -> DurableMessage:
-    """A reminder before its first attempt."""
+    """Build the durable message for a new reminder, clamping its due time and period to the storable range."""
     type_name, _, payload = body.message
     return DurableMessage(
         Kind.REMINDER,
@@ -142,7 +146,7 @@ def new_reminder(
 
 
 class Timing(NamedTuple):
-    """When a reminder occurs."""
+    """A reminder's schedule: a delay with an optional period, or a cron schedule."""
 
     in_ms: int
     every_ms: int
@@ -150,7 +154,7 @@ class Timing(NamedTuple):
 
     @classmethod
     def of(cls, in_s: float, every_s: float | None, cron: str | None, zone: str | tzinfo | None) -> Timing:
-        """Validate the arguments of ``remind``. Raises TypeError or ValueError."""
+        """Validate the timing arguments of ``remind``, and return the schedule. Raises TypeError or ValueError."""
         in_ms = validation.as_delay_ms(in_s)
         every_ms = validation.as_milliseconds("every_s", every_s or 0)
         if cron is None:
@@ -165,6 +169,7 @@ class Timing(NamedTuple):
         if not isinstance(zone_name, str):
             raise validation.wrong("timezone", zone, "an IANA name, such as 'Europe/Berlin', or a ZoneInfo")
         schedule = Cron(" ".join(cron.upper().split()), zone_name)
+        # Evaluate the schedule once, so that an invalid expression or time zone raises in the caller.
         schedule.next_ms(host_now_us() // 1_000)
         return cls(0, 0, schedule)
 
@@ -190,7 +195,7 @@ class ReminderClient:
         self._timeout_s = config.call_timeout_s or config.send_timeout_s
 
     async def add(self, agent: AgentKey, message: Any, timing: Timing, name: str | None) -> str:
-        """Have ``message`` sent to the agent; returns the reminder's name."""
+        """Schedule ``message`` for delivery to the agent, and return the reminder's name."""
         name = check_text("the reminder's name", self._default_name(message, timing) if name is None else name)
         request_id = environment.current.entropy.randbytes(8)
         planned_ms: int | None = None
@@ -205,6 +210,7 @@ class ReminderClient:
             if planned_ms is None:
                 planned_ms = self._clock.now_ms() + timing.in_ms
             else:
+                # The first home was lost. Resending the request must not restart the delay.
                 request.in_ms = planned_ms - self._clock.now_ms()
                 request.is_repeated = True
             request.planned_ms = planned_ms
@@ -216,7 +222,10 @@ class ReminderClient:
         return name
 
     def _default_name(self, message: Any, timing: Timing) -> str:
-        """That of a cron reminder is derived, or every start of a worker would add one more."""
+        """Return a name for an unnamed reminder: random or, with cron, a hash of the schedule and the message.
+
+        With a random name, a worker that sets a cron reminder at startup would add a duplicate on every start.
+        """
         if timing.cron is None:
             return environment.current.token_hex(8)
         return hashlib.blake2b(encode((timing.cron, self._payloads.fingerprint(message))), digest_size=8).hexdigest()
@@ -231,17 +240,17 @@ class ReminderClient:
         )
 
     async def cancel(self, agent: AgentKey, name: str) -> bool:
-        """Delete a reminder; returns whether there was one."""
+        """Delete a reminder, and return whether it was pending."""
         ask = partial(self._operations.ask, spec=CANCEL_REMINDER, timeout_s=self._timeout_s)
         return await self._at_home(agent, partial(ask, argument=(agent, str(name))))
 
     async def of(self, agent: AgentKey) -> list[Reminder]:
-        """The agent's reminders, by name."""
+        """Return the agent's pending reminders, sorted by name."""
         ask = partial(self._operations.ask, spec=REMINDERS, argument=agent, timeout_s=self._timeout_s)
         return [_reminder_of(one) for one in await self._at_home(agent, ask)]
 
     async def _at_home(self, agent: AgentKey, ask: Callable[[NodeId], Awaitable[ResultT]]) -> ResultT:
-        """If the home is lost during the request, the next one is asked."""
+        """Call ``ask`` with the agent's home and return its result, retrying at the next home if that host is lost."""
         rerouting = Rerouting(self._view.node, agent, asyncio.get_running_loop().time(), REROUTE_S)
         try:
             while True:
@@ -258,7 +267,11 @@ class ReminderClient:
             raise StateStoreError(str(error), committed=error.committed) from error
 
     async def _server_of(self, agent: AgentKey) -> NodeId:
-        """The home, or a stand-in for one of release 0.3.0, which sees no cron reminders and drops due occurrences."""
+        """Return the host that serves the agent's reminder requests, which is normally its home.
+
+        A newer host replaces a home of release 0.3.0 where possible, because that release can't see cron reminders and
+        drops due occurrences.
+        """
         view = self._view
         home = await view.home_of(agent)
         if not view.lacks_replay(home) or view.lacks_jobs(home) or view.needs_reminder_rows(agent_type_of(agent)):
@@ -283,27 +296,33 @@ def _cron_unsupported(view: ClusterView, host: NodeId, agent: AgentKey) -> Unsup
 
 
 class LegacyReminders(Protocol):
-    """The reminders that have to be rows; see ``legacy/reminders.py``."""
+    """The interface to reminders stored as rows, for old hosts and stores without records; see ``legacy/reminders.py``."""
 
     @property
     def scheduler(self) -> Scheduler:
-        """Runs them."""
+        """The scheduler that delivers the reminders stored as rows."""
 
     async def scheduler_for(self, agent: AgentKey, name: str) -> Scheduler:
-        """The scheduler in whose storage this reminder belongs. Afterwards the other storage doesn't have it."""
+        """Return the scheduler whose storage, rows or records, should hold this reminder.
+
+        Afterwards, the other storage holds no copy of the reminder.
+        """
 
     async def of(self, agent: AgentKey) -> list[DurableMessage]:
-        """The agent's rows."""
+        """Return the agent's reminders that are stored as rows."""
 
     def deleted(self, agent: AgentKey, names: list[str]) -> None:
-        """The rows of these reminders have been deleted."""
+        """Take note that the rows of the agent's reminders with these names have been deleted."""
 
     async def take_over(self, agent_type: str) -> None:
-        """The type's hosts have changed: migrate or schedule the rows whose home is this process."""
+        """Migrate or schedule the reminder rows whose home is this process, after the agent type's hosts change."""
 
 
 class ReminderServer:
-    """Serves reminders as their home. ``scheduler`` is None if the store has no records."""
+    """Serves requests to set, list and cancel reminders, at their agent's home.
+
+    ``scheduler`` is None if the store doesn't support records.
+    """
 
     def __init__(
         self, view: ClusterView, liveness: Liveness, legacy: LegacyReminders, scheduler: Scheduler | None
@@ -314,11 +333,11 @@ class ReminderServer:
         self._scheduler = scheduler
         self._clock = legacy.scheduler.storage.clock
         self._order = Lanes()
-        # In the direction of a migration, which may be under way.
+        # Rows come before records, so that a reminder that is migrating to a record isn't missed.
         self._storages = [one.storage for one in (legacy.scheduler, scheduler) if one is not None]
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
+        """Return the request handlers for setting, listing and cancelling reminders."""
         return [REMIND.served_by(self._store), REMINDERS.served_by(self._list), CANCEL_REMINDER.served_by(self._delete)]
 
     async def _store(self, given: RemindRequest) -> None:
@@ -331,6 +350,7 @@ class ReminderServer:
             await self._replace(given)
 
     async def _replace(self, given: RemindRequest) -> None:
+        """Store and schedule the requested reminder, replacing any reminder with the same name."""
         scheduler = await self._legacy.scheduler_for(given.agent, given.name)
         guards = [self._receipt_of(given)] if given.request_id and not scheduler.storage.is_legacy else []
         written: list[DurableMessage] = []
@@ -344,19 +364,26 @@ class ReminderServer:
                 return
             occurrence = detached(old) if old is not None and self._must_detach(old, given, now_us // 1_000) else None
             written = await replace_reminder(scheduler.storage, old, _reminder_for(given, now_us), occurrence, guards)
+            # A receipt shows that a resent copy of this request was applied first, so this copy is obsolete.
             if not written and guards and any(await scheduler.storage.store.get_records([guards[0].key])):
                 return
         for reminder in written:
             await scheduler.announce(reminder)
 
     def _receipt_of(self, given: RemindRequest) -> Write:
-        """A repetition leaves a receipt, which refuses a late original: the reminder may have changed again by then."""
+        """Return a write that makes its transaction fail if a resent copy of this request was already applied.
+
+        A resent request stores a receipt, so that the delayed original can't overwrite later changes to the reminder.
+        """
         key = f"{RECEIPT.of(given.agent)}remind {given.request_id.hex()}"
         receipt = StoredRecord(key, 1, RECEIPTS.name, self._clock.now_ms() + RECEIPT_MS, b"\x01", b"")
         return Write(key, ABSENT, receipt if given.is_repeated else None)
 
     async def _is_declared(self, given: RemindRequest) -> bool:
-        """Whether this very cron reminder is stored. Raises if it is not, and can't be."""
+        """Return whether an identical cron reminder is already stored.
+
+        If not, raise StateError or UnsupportedError if the store or one of the hosts doesn't support cron reminders.
+        """
         if self._scheduler is None:
             raise StateError("cron= needs a store with the methods of RecordStore, as the built-in stores have")
         old = await self._scheduler.storage.get(key_of(given.agent, Kind.REMINDER, given.name))
@@ -371,6 +398,7 @@ class ReminderServer:
         return [host for host in hosts if self._view.lacks_replay(host)]
 
     def _must_detach(self, old: DurableMessage, given: RemindRequest, now_ms: int) -> bool:
+        """Return whether the replaced reminder has a due occurrence that must be preserved in a record of its own."""
         if given.is_from_agent and is_movable(old):  # it may have fallen due behind the very handler that postpones it
             return False
         # An earlier release finishes its attempt, and would then run the detached occurrence as well.
@@ -378,6 +406,7 @@ class ReminderServer:
         return has_open_occurrence(old, now_ms) and not is_running_in_older
 
     async def _delete(self, argument: tuple[AgentKey, str]) -> bool:
+        """Delete a reminder and its outstanding occurrences, and return whether any of them was pending."""
         agent, name = argument
         await self._liveness.require_own()
         key = key_of(agent, Kind.REMINDER, name)
@@ -386,14 +415,14 @@ class ReminderServer:
             if (reminder := await storage.get(key)) is not None:
                 await storage.delete([key])
                 was_pending |= reminder.is_pending
-        # Only now, or a request that sets the reminder meanwhile could detach one more.
+        # Occurrences go last: while the reminder exists, a concurrent request that replaces it could detach another.
         if occurrences := [one.key for one in await self._pending(agent, name + DETACHED) if one.reminder_name == name]:
             for storage in self._storages:
                 await storage.delete(occurrences)
         return was_pending or bool(occurrences)
 
     async def _pending(self, agent: AgentKey, prefix: str = "") -> list[DurableMessage]:
-        """The agent's pending reminders whose ids have this prefix, by id."""
+        """Return the agent's pending reminders whose ids have this prefix, sorted by id."""
         found = {one.id: one for one in await self._legacy.of(agent) if one.id.startswith(prefix)}
         if self._scheduler is not None:
             async for page in self._scheduler.storage.with_prefix(key_of(agent, Kind.REMINDER, prefix)):
@@ -434,7 +463,7 @@ def _reminder_for(given: RemindRequest, now_us: int) -> DurableMessage:
 
 
 def _is_unchanged(old: DurableMessage, given: RemindRequest) -> bool:
-    """Whether the request declares the stored cron reminder again, or repeats the request that has stored it."""
+    """Return whether the request would change nothing: it already stored ``old``, or sets the same cron reminder."""
     if not old.is_pending or (old.cron, old.every_ms) != (given.cron, given.every_ms):
         return False
     try:
@@ -447,7 +476,7 @@ def _is_unchanged(old: DurableMessage, given: RemindRequest) -> bool:
 
 
 def _next_delivery_ms(reminder: DurableMessage, now_ms: int) -> int:
-    """The occurrence that is running has been sent already."""
+    """Return a reminder's due time or, if a repeating reminder is running now, the time of its next occurrence."""
     if reminder.is_running and reminder.repeats:
         with suppress(ValueError):  # this host lacks the time zone
             return reminder.next_occurrence_ms(now_ms)
@@ -455,7 +484,7 @@ def _next_delivery_ms(reminder: DurableMessage, now_ms: int) -> int:
 
 
 def refuse_reminders(instance_id: str) -> list[Handler]:
-    """The handlers of a process without a store, in place of ``ReminderServer``."""
+    """Return handlers that reject all reminder requests with StateError, for a process without a store."""
 
     async def refuse(_request: object) -> NoReturn:
         raise StateError(

@@ -1,4 +1,4 @@
-"""Deletes stored records, as ``store/schema.py`` prescribes: what an agent or a user owns, and what has expired.
+"""Deletes an agent's or a user's stored data, and purges expired records, by the rules in ``store/schema.py``.
 
 Nothing is written when a job ends, which may happen in any process or release. Instead each record that a job owns is
 checked when the job could have expired at the earliest, and is then deleted or postponed.
@@ -62,7 +62,10 @@ LARGE_PURGE_PAGE = 4_096  # a page takes a few round trips, and in each the work
 
 
 async def gather_all(requests: Iterable[Awaitable[T]]) -> list[T]:
-    """Make the requests together, so that they share round trips. An error is raised once all of them have ended."""
+    """Await the requests concurrently and return their results.
+
+    The first error is raised only after all requests have ended.
+    """
     results = await asyncio.gather(*requests, return_exceptions=True)
     for result in results:
         if isinstance(result, BaseException):
@@ -82,22 +85,23 @@ async def delete_agent(
     on_deleted: Callable[[list[DurableMessage]], Awaitable[None]],
     is_home: bool = False,
 ) -> list[str]:
-    """Delete all that an agent owns, and what refers to it. It is safe to repeat, also after an interruption.
+    """Delete an agent's stored data and the records that refer to it. Safe to repeat, even after an interruption.
 
     Args:
-        store: Has the rows.
-        records: Its records; None if it has none.
+        store: The store that holds the agent's state and legacy reminder rows.
+        records: The store's durable messages; None if the store doesn't support records.
         agent: The agent's key.
         with_state: False if the agent's host deletes the state, together with the instance that could write it again.
-        on_deleted: Gets the deleted messages, since some of them may be scheduled or running.
-        is_home: Whether this process is the agent's home, and adds no more jobs behind the marker of its backlog.
+        on_deleted: Called with the deleted messages, since some of them may be scheduled or running.
+        is_home: Whether this process is the agent's home, and has stopped adding jobs to the agent's backlog.
 
     Returns:
-        The names of the reminders that were rows.
+        The names of the deleted reminders that were stored as rows.
     """
     own = MESSAGE.of(agent)
     has_messages = records is not None and bool(await records.store.list_records(own, "", 1))
-    if records is not None and has_messages:  # before its jobs, or a repeat would not look for their pins
+    # Pins go before their jobs: a repeat after an interruption looks for pins only if it still finds messages.
+    if records is not None and has_messages:
         await _delete_pins(records.store, lambda key: key.startswith(own))
     running: list[DurableMessage] = []
 
@@ -108,7 +112,8 @@ async def delete_agent(
     names = await _delete_owned(store, records, agent, on_page)
     await on_deleted(running)  # together, since it may wait for the hosts' next sweep
     if records is not None:
-        if running:  # they may have published since
+        # Jobs that were running may have published events, and so written new pins, during the deletion.
+        if running:
             await _delete_pins(records.store, lambda key: key.startswith(own))
         await _delete_all(records, NOTICE.prefix + own)
         [marker] = await records.store.get_records([backlog_of(agent)])
@@ -125,7 +130,7 @@ async def _delete_owned(
     agent: AgentKey,
     on_deleted: Callable[[list[DurableMessage]], Awaitable[None]],
 ) -> list[str]:
-    """Delete all but the state. Returns the names of the reminders that were rows."""
+    """Delete an agent's records and reminder rows, but not its state. Return the names of the reminder rows."""
     # Rows come first: a reminder that migrates meanwhile becomes a record.
     rows = [row.key async for row in _reminder_rows(store, agent)]
     await store.forget(rows)
@@ -144,7 +149,10 @@ async def _delete_all(records: MessageStore, prefix: str) -> None:
 
 
 async def _delete_pins(store: RecordStore, is_own: Callable[[str], bool]) -> int:
-    """Those of the jobs whose keys are ``is_own``. No index leads there, so this reads the headers of all pins."""
+    """Delete the ``PIN`` records of the jobs whose keys satisfy ``is_own``, and return how many there were.
+
+    Pins are not indexed by job, so this reads the headers of all pins.
+    """
     count = 0
     async for page in by_prefix(store.list_records, PIN.prefix, LARGE_PURGE_PAGE):
         own = [record for record in page if (owner := _owner_of(record)) is not None and is_own(owner.key)]
@@ -154,15 +162,22 @@ async def _delete_pins(store: RecordStore, is_own: Callable[[str], bool]) -> int
 
 
 async def _delete_marker(records: MessageStore, marker: StoredRecord, *, is_home: bool = False) -> None:
-    """Unless jobs have been submitted since, which nobody would find without it."""
-    if not is_home:  # until then, the home adds jobs behind it without writing it again
+    """Delete the record that points to an agent's backlog queue, provided that the queue is empty.
+
+    Without the marker, no scheduler would find jobs that were submitted in the meantime.
+    """
+    # For MARKER_RENEWAL_MS after writing the marker, the home may add jobs without rewriting it.
+    if not is_home:
         await asyncio.sleep((marker.due_ms + MARKER_RENEWAL_MS - records.clock.now_ms()) / 1_000)
     if await records.oldest([marker.key], MAX_NUMBER) == [None]:
         await records.store.transact([Transaction([_deletion(marker)])])
 
 
 async def owns_anything(store: GroupCommit, agent: AgentKey) -> bool:
-    """Whether ``delete_agent`` would find anything. An active agent has a row before its first state is written."""
+    """Return whether the store holds any data that ``delete_agent`` would delete for this agent.
+
+    An active agent counts, because it has a row even before its state is first written.
+    """
     if any(row.key == agent for row in await store.rows(agent, "", 1)):
         return True
     pages = [_records_of(store, kind, agent) for kind in owned_by_agents()]
@@ -205,7 +220,7 @@ async def _records_of(store: RecordStore, kind: RecordKind, agent: AgentKey) -> 
 
 
 class _RowOwner(msgspec.Struct, array_like=True):
-    """The start of a reminder's row."""
+    """The first field of a legacy reminder row, decoded alone to find the agent that owns the row."""
 
     agent: AgentKey
 
@@ -218,7 +233,10 @@ async def _reminder_rows(store: Store, agent: AgentKey) -> AsyncIterator[Row]:
 
 
 def _is_foreign(value: bytes, agent: AgentKey) -> bool:
-    """The keys of rows are not escaped, so an agent's prefix also matches agents whose keys continue with U+001F."""
+    """Return whether a reminder row belongs to an agent other than ``agent``.
+
+    Row keys are not escaped, so an agent's prefix also matches agents whose keys continue with U+001F.
+    """
     try:
         return msgspec.msgpack.decode(value, type=_RowOwner).agent != agent
     except msgspec.DecodeError:  # forgetting its agent is the only way to remove a damaged row
@@ -238,9 +256,9 @@ class UserDeletion:
     No index leads from a user to a job at a shared agent, so this reads every message of the store.
 
     Args:
-        store: Has the rows and the records.
-        user_id: The user.
-        on_deleted: As for ``delete_agent``. It returns once the handlers of running messages were cancelled.
+        store: The store to delete from.
+        user_id: The id of the user whose data is deleted.
+        on_deleted: Called with the deleted messages. It must return only once their running handlers are cancelled.
         drop: Removes an agent's instance from the memory of its host, if the caller can reach that.
     """
 
@@ -259,10 +277,13 @@ class UserDeletion:
         self._drop = drop
         self._agents: set[AgentKey] = set()
         self._messages: set[str] = set()
-        """The keys of the deleted messages at other agents."""
+        """The keys of the user's messages that were deleted at agents that the user doesn't own."""
 
     async def run(self) -> int:
-        """Delete until a pass finds nothing. Returns the number of agents, and of messages at other agents."""
+        """Delete the user's data, repeating until a pass finds nothing more.
+
+        Return the number of deleted agents plus the number of messages deleted at other agents.
+        """
         for _ in range(MAX_PASSES):
             found = await self._delete_agents()
             if self._records is not None:
@@ -301,7 +322,10 @@ class UserDeletion:
         return len(agents)
 
     async def _own_rows(self, start: str) -> AsyncIterator[str]:
-        """The user's keys of the form ``{start}TYPE/KEY``, without ``start``. It reads one row of others per type."""
+        """Yield the user's row keys of the form ``{start}TYPE/KEY``, with ``start`` removed.
+
+        The scan skips from one agent type to the next, so it reads only one row of other users per type.
+        """
         after = ""
         while first := await self._store.raw_rows(start, after, 1):
             agent_type, slash, _ = first[0].key.removeprefix(start).partition("/")
@@ -327,7 +351,10 @@ class UserDeletion:
         return len(deleted)
 
     def _is_users(self, message: DurableMessage) -> bool:
-        """Messages of release 0.3.0 name no user, but their parent or their sender."""
+        """Return whether a message belongs to the user who is being deleted.
+
+        Messages from release 0.3.0 name no user, so their parent job, sender and topic are checked too.
+        """
         if message.parent is not None and self._is_own_message(message.parent.key):
             return True
         try:
@@ -338,7 +365,7 @@ class UserDeletion:
         return belongs_to(body.trace, self._user_id) or self._is_own(body.sender) or is_own_topic
 
     async def _delete_references(self, records: MessageStore) -> int:
-        """Pins, notices and markers have no text, but name the user's agents or jobs."""
+        """Delete the pins, notices and backlog markers that name the user's agents or jobs, and return their count."""
         count = await _delete_pins(self._store, self._is_own_message)
         async for page in by_prefix(self._store.list_records, NOTICE.prefix):
             notices = [one.key for one in page if self._is_own_message(one.key.removeprefix(NOTICE.prefix))]
@@ -384,6 +411,7 @@ async def _when_due(_store: RecordStore, due: list[StoredRecord], _now_ms: int) 
 
 
 async def _unless_pinned(store: RecordStore, receipts: list[StoredRecord], now_ms: int) -> list[Write]:
+    """Return writes that delete due event receipts, or postpone them if a job may publish their event again."""
     tokens = [receipt.key.rpartition("/")[2].removesuffix(DURABLE) for receipt in receipts]
     pins = await store.get_records([PIN.prefix + token for token in tokens])
     return [
@@ -393,9 +421,11 @@ async def _unless_pinned(store: RecordStore, receipts: list[StoredRecord], now_m
 
 
 async def _with_job(store: RecordStore, due: list[StoredRecord], now_ms: int) -> list[Write]:
-    """A journal, a position or a tally lasts as long as its job's record; a pin, while that is pending.
+    """Return writes that delete due records, or postpone them if the job that owns them still needs them.
 
-    A finished child lasts while its parent can run again, which would otherwise submit it anew.
+    Journals and index records last as long as their job's record, and pins while the job is pending. A finished child
+    lasts while its parent can run again, since the parent would otherwise submit it anew. Expired journals are deleted
+    directly rather than through the returned writes.
     """
     owned = [(record, owner) for record in due if (owner := _owner_of(record)) is not None]
     jobs = await store.get_records([owner.key for _, owner in owned])
@@ -407,6 +437,7 @@ async def _with_job(store: RecordStore, due: list[StoredRecord], now_ms: int) ->
         is_position = record.key.startswith((POSITION.prefix, TALLY.prefix))
         is_child = record.key.startswith(MESSAGE.prefix)
         is_in_use = job is not None and (is_position or job.is_pending or (is_child and allows(job, Retried)))
+        # A new job that reuses the id shares the journal's keys, so the mailbox must stay even if its owner differs.
         is_needed = is_mailbox or (is_in_use and owner.matches(job))
         if job is not None and is_needed:
             writes.append(_postponement(record, _next_check_ms(job, now_ms)))
@@ -451,14 +482,20 @@ def _next_check_ms(job: DurableMessage, now_ms: int) -> int:
 
 
 async def _delete_journals(store: RecordStore, mailboxes: dict[str, StoredRecord]) -> None:
-    """Delete what belongs to these mailboxes, by their jobs' keys. They sort last, so an interruption is resumed."""
+    """Delete the journals and approval requests of expired jobs. ``mailboxes`` maps job keys to mailbox records.
+
+    A mailbox sorts after its journal and is deleted last, so the next purge finishes an interrupted deletion.
+    """
     if await store.list_records(WAIT_APPROVAL.prefix, "", 1):  # most applications have none
         await _delete_by_prefix(store, {job: approvals_of(job) for job in mailboxes})
     await _delete_by_prefix(store, {job: mailbox.key.removesuffix(MAILBOX) for job, mailbox in mailboxes.items()})
 
 
 async def _delete_by_prefix(store: RecordStore, prefixes: dict[str, str]) -> None:
-    """Delete the records with each prefix in the order of their keys, unless its job has been submitted again."""
+    """Delete the records under each prefix in key order, unless their job has been submitted again.
+
+    ``prefixes`` maps each job's key to the key prefix of its records.
+    """
     while prefixes:
         pages = await gather_all(store.list_records(prefix, "", JOURNAL_PAGE) for prefix in prefixes.values())
         found = {job: page for job, page in zip(prefixes, pages, strict=True) if page}
@@ -468,7 +505,10 @@ async def _delete_by_prefix(store: RecordStore, prefixes: dict[str, str]) -> Non
 
 
 async def _transact_in_parts(store: RecordStore, transactions: list[Transaction]) -> list[bool]:
-    """A call of bounded size at a time, since the commits of running jobs wait behind it."""
+    """Run the transactions in batches of bounded size, and return whether each transaction was applied.
+
+    A single large batch would delay the commits of running jobs.
+    """
     applied: list[bool] = []
     while len(applied) < len(transactions):
         rest = transactions[len(applied) :]

@@ -1,10 +1,11 @@
-"""A durable message as it is stored, and the phase that its fields encode.
+"""Defines the stored form of a durable message: a job, a reminder or a stored event.
 
-The phase is derived, so that every release can read and write the same records. A *waiting* job is stored as a queued
-one that is due at its deadline: it needs nothing from the scheduler, and callers of release 0.2.0 can decode its
-status. A cancelled job that is *cleaning up* is queued or running for the scheduler, but cancelled for everyone else.
+A message's phase is derived from its fields rather than stored, so that every release can read and write the same
+records. A *waiting* job is stored as a queued job that is due at its deadline: the scheduler needs no special case, and
+callers of release 0.2.0 can decode its status. A cancelled job that is *cleaning up* is queued or running for the
+scheduler, but cancelled for everyone else.
 
-A plain job pays nothing for steps, since its history is in its header.
+The history of a job's attempts is in its header, so a job without steps needs no journal.
 """
 
 from __future__ import annotations
@@ -38,13 +39,13 @@ State: TypeAlias = Literal["queued", "running", "succeeded", "failed", "cancelle
 JobState: TypeAlias = Literal["queued", "running", "waiting", "succeeded", "failed", "cancelled"]
 WaitKind: TypeAlias = Literal["signal", "sleep", "job"]
 Payload: TypeAlias = tuple[str, str, bytes]
-"""Type name, content type and bytes of a message."""
+"""A serialized message: its type name, content type and bytes."""
 Rank: TypeAlias = tuple[int, int]
-"""Due time in milliseconds, and time of submission in microseconds."""
+"""The sort key of a pending message: its due time in milliseconds, then its submission time in microseconds."""
 
 
 class Kind(str, Enum):
-    """What a durable message is for."""
+    """The three kinds of durable message."""
 
     JOB = "job"
     REMINDER = "reminder"
@@ -52,32 +53,35 @@ class Kind(str, Enum):
 
 
 class JobPhase(Enum):
-    """Where a message is in its life; see ``life_cycle.py``."""
+    """The phases of a durable message's life cycle. ``life_cycle.py`` lists the events that each phase allows."""
 
     QUEUED = auto()
     WAITING = auto()
-    """For a signal, a time or another job, without running."""
+    """The job is suspended until a signal arrives, a deadline passes or another job finishes."""
     STANDING_BACK = auto()
-    """It has let others go first."""
+    """The job has postponed itself so that other jobs can run first."""
     BLOCKED = auto()
-    """It waits for a host, in a queue that the scheduler doesn't read."""
+    """The message waits for a suitable host, in a separate queue that the scheduler doesn't read."""
     RUNNING = auto()
     CLOSING = auto()
-    """It has looked at its mailbox for the last time, and is about to commit."""
+    """The running job has checked for signals for the last time, and is about to commit its outcome."""
     CLEANUP_QUEUED = auto()
     CLEANUP_BLOCKED = auto()
     CLEANUP_RUNNING = auto()
     SUCCEEDED = auto()
     FAILED = auto()
     DEAD = auto()
-    """It has failed in a way that an operator should look at."""
+    """The message is a dead letter: it was given up, and is retained for an operator to inspect."""
     CANCELLED = auto()
 
-    __hash__ = object.__hash__  # that of Enum is written in Python, and each step looks a phase up
+    __hash__ = object.__hash__  # faster than Enum.__hash__, which matters because every step looks up a phase
 
 
 class RetryPolicy(Struct, frozen=True, array_like=True, gc=False):
-    """A ``Retry`` as it is stored: exception classes are qualified names, which are compared, never imported."""
+    """The stored form of a ``Retry``.
+
+    Exception classes are stored as qualified names, which are compared but never imported.
+    """
 
     attempts: int = 1
     on: tuple[str, ...] = ("builtins.Exception",)
@@ -86,20 +90,20 @@ class RetryPolicy(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Blocked(Struct, frozen=True, array_like=True, gc=False):
-    """The wait of a message that no live host can handle; see ``BlockedWork``."""
+    """Describes why, and until when, a message waits for a suitable host; see ``BlockedWork``."""
 
     until_ms: int
-    """When it becomes a dead letter."""
+    """The time at which the message stops waiting for a host, and may become a dead letter."""
     due_ms: int
-    """Its place in its type's queue."""
+    """The message's original due time, which is restored when the message is unblocked."""
     state_version: int = 0
-    """The version of the agent's state, if that is the obstacle."""
+    """The version of the agent's stored state if no host can load that version; otherwise 0."""
     needs: str = ""
-    """The agent type that its handler calls, if the obstacle is that this has no host."""
+    """The agent type that the handler calls, if the message is blocked because that type has no host."""
 
 
 class EventHeader(Struct, frozen=True, array_like=True, gc=False):
-    """The fields of an EVENT frame that other durable messages lack."""
+    """The topic, message id and deduplication token of a stored event, as in its EVENT frame."""
 
     topic_type: str
     topic_source: str
@@ -108,7 +112,7 @@ class EventHeader(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Wait(Struct, frozen=True, array_like=True, gc=False):
-    """Something that a job waits for."""
+    """A signal, a sleep or another job that a job is waiting for."""
 
     kind: WaitKind
     name: str
@@ -117,7 +121,7 @@ class Wait(Struct, frozen=True, array_like=True, gc=False):
 
 
 class EndedAttempt(Struct, frozen=True, array_like=True, gc=False):
-    """An attempt at a job that did not succeed."""
+    """An item in a job's history: one run of its handler that ended without completing the job."""
 
     started_ms: int
     ended_ms: int
@@ -126,38 +130,41 @@ class EndedAttempt(Struct, frozen=True, array_like=True, gc=False):
 
 
 class JobWarning(Struct, frozen=True, array_like=True, gc=False):
-    """Something that a replay could not vouch for; see ``warnings.py``."""
+    """A warning, stored with a job, that a replay may have been incorrect; see ``warnings.py``."""
 
     subject: str
-    """A job has one warning for each."""
+    """The warning's deduplication key: a job stores at most one warning per subject."""
     text: str
     is_accepted: bool = False
-    """Whether the job was resumed or retried since."""
+    """Whether the warning was acknowledged by resuming or retrying the job."""
 
 
 class JobReference(Struct, frozen=True, array_like=True, gc=False):
-    """A job, as opposed to a later one with the same id, at one of its attempts."""
+    """Identifies a job and one of its attempts.
+
+    The creation time distinguishes it from a later job with the same id.
+    """
 
     key: str
     created_us: int
     starts: int = 0
 
     def matches(self, other: DurableMessage | JobReference | None) -> bool:
-        """Whether it is that job, at any attempt."""
+        """Return whether ``other`` refers to the same job, ignoring the attempt number."""
         return other is not None and (other.key, other.created_us) == (self.key, self.created_us)
 
 
 class Body(Struct, omit_defaults=True, gc=False):
-    """The part of a durable message that may be large."""
+    """The potentially large part of a durable message: its payload, context, and result or exception."""
 
     message: Payload
     sender: AgentKey | None = None
     trace: dict[str, str] | None = None
     submitter: NodeId = b""
-    """The process whose intervention handlers have seen the message."""
+    """The id of the submitting process, whose intervention handlers have already seen the message."""
     result: Payload | None = None
     exception: tuple[str, str, bytes] | None = None
-    """Class name, text and detail, as in an ERROR frame."""
+    """The exception that failed the message: its class name, text and detail, as in an ERROR frame."""
     event: EventHeader | None = None
 
 
@@ -166,7 +173,7 @@ decode_body = msgspec.msgpack.Decoder(Body).decode
 
 
 class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
-    """A message in the store. Times are those of the store's clock."""
+    """An immutable snapshot of a stored job, reminder or event. All times come from the store's clock."""
 
     kind: Kind
     agent: AgentKey
@@ -174,28 +181,34 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     type_name: str
     created_us: int
     due_ms: int
-    """When it runs next; once it is finished, when it is purged."""
+    """The time at which a pending message runs next, or at which a finished message is purged."""
     size_bytes: int = 0
     retry: RetryPolicy = RetryPolicy()
     retention_ms: int = DAY_MS
     every_ms: int = 0
-    """The period of a reminder that repeats."""
+    """The period of a repeating reminder; 0 if there is none."""
     cron: Cron | None = None
-    """Its schedule, in place of a period."""
+    """The reminder's cron schedule, if it has a schedule instead of a fixed period."""
     planned_ms: int = 0
-    """When a reminder was due before any retry; when a job was last requeued, which voids its earlier signals."""
+    """For a reminder, the occurrence's due time before any retry. For a job, the time of the last ``retry()``.
+
+    A job's signals are valid only while this value stays the same.
+    """
     state: State = "queued"
     dead: bool = False
     runner: NodeId = b""
-    """The process of the latest attempt."""
+    """The id of the process that started the latest attempt."""
     starts: int = 0
-    """``transitions.py`` explains this counter and those that follow."""
+    """The number of attempts started so far. ``transitions.py`` explains this and the following counters."""
     attempts: int = 0
     failures: int = 0
     crashes: int = 0
     lost_runners: tuple[NodeId, ...] = ()
     group_size: int = 0
-    """How many suspects of two crashes ran together in its latest attempt; see ``dispatch/ordering.py``."""
+    """The size of the group of crash suspects in which the latest attempt ran.
+
+    Messages that were running in two crashes run in shrinking groups to find the cause; see ``dispatch/ordering.py``.
+    """
     lost_commits: int = 0
     losses: int = 0
     outages: int = 0
@@ -204,41 +217,51 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     error: str | None = None
     attempt_timeout_ms: int = 0
     parent: JobReference | None = None
-    """The job that submitted it."""
+    """The job whose handler submitted this job, if any."""
     host: str = ""
+    """The instance id of the process that started the latest attempt."""
     started_ms: int = 0
-    """The instance id and the start of a job's latest attempt."""
+    """The start time of the latest attempt."""
     changed_ms: int = 0
     history: tuple[EndedAttempt, ...] = ()
     waits: tuple[Wait, ...] = ()
-    """What a job waits for, while it does nothing else."""
+    """The signals, sleeps and jobs that this job is waiting for; empty while it has other work to do."""
     entries: int = 0
-    """The length of a job's journal."""
+    """The number of entries in the job's journal."""
     first_outcome: int | None = None
-    """The index of the journal's first outcome of a wait."""
+    """The index of the first journal entry that holds a wait's outcome. ``retry()`` truncates the journal there."""
     has_steps: bool = False
-    """Whether the journal has steps or waits."""
+    """Whether the job's journal contains any steps or waits."""
     blocked: Blocked | None = None
-    """It outlasts ``is_blocked`` until an attempt starts, so that a release doesn't extend the wait."""
+    """The details of the message's wait for a suitable host, if it was blocked.
+
+    They are kept until an attempt starts, so that unblocking and blocking again doesn't extend the deadline.
+    """
     cleanup: State | None = None
-    """Set while a cancelled job cleans up. In the stored header it holds the state; see ``encode_header``."""
+    """A marker that is not None while a cancelled job cleans up.
+
+    In the stored header it holds the scheduling state, and ``state`` is "cancelled"; see ``encode_header``.
+    """
     is_closing: bool = False
-    """Whether it has emptied its mailbox, and is about to commit. Signals wait for that."""
+    """Whether the job has made its last check for signals and is about to commit. New signals wait for that commit."""
     has_approvals: bool = False
-    """Whether it has reached a wait that has approvers."""
+    """Whether the job has ever called ``wait_for_signal`` with ``approvers``."""
     has_operations: bool = False
-    """Whether only releases that record submissions and signals have written it. Earlier ones drop these three."""
+    """Whether the journal is known to record the job's ``submit`` and ``signal`` calls.
+
+    Releases that don't record these calls drop this field, ``warnings`` and ``rerun`` when they rewrite the header.
+    """
     warnings: tuple[JobWarning, ...] = ()
     rerun: tuple[int, ...] = ()
-    """The indexes of the entries that an operator has released."""
+    """The journal indexes of the failures that ``resume()`` has marked to run again."""
     version: int = 0
-    """The version of its record; 0 before it is stored."""
+    """The version of the message's record, used for compare-and-set; 0 before the message is stored."""
     body: bytes | None = None
-    """An encoded ``Body``; None if it was not read."""
+    """The encoded ``Body``; None if only the header was read from the store."""
 
     @property
     def phase(self) -> JobPhase:
-        """What the table of its life cycle looks up."""
+        """The message's life-cycle phase, derived from its stored fields."""
         if self.state == "running":
             if self.cleanup is not None:
                 return JobPhase.CLEANUP_RUNNING
@@ -251,18 +274,19 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
             return JobPhase.BLOCKED
         if self.waits:
             return JobPhase.WAITING
-        # Whatever else happens to it, such as a signal, changes it after the end of its attempt or makes it due.
+        # Standing back has no field of its own: the job is unchanged since its suspension, and due later. Any later
+        # event, such as a signal, advances ``changed_ms`` or makes the job due.
         is_standing_back = self.was_suspended and self.history[-1].ended_ms == self.changed_ms < self.due_ms
         return JobPhase.STANDING_BACK if is_standing_back else JobPhase.QUEUED
 
     @property
     def key(self) -> str:
-        """The key of its record."""
+        """The key under which the message is stored."""
         return key_of(self.agent, self.kind, self.id)
 
     @property
     def queue(self) -> str:
-        """The queue of its record."""
+        """The name of the store queue in which the message belongs, given its current state."""
         if self.blocked is not None and self.is_blocked:
             return blocked_queue_of(agent_type_of(self.agent))
         if self.state in _PENDING:
@@ -273,80 +297,86 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def rank(self) -> Rank:
-        """Its place among its agent's pending messages."""
+        """The sort key that orders an agent's pending messages: due time, then submission time."""
         return self.due_ms, self.created_us
 
     @property
     def place_ms(self) -> int:
-        """Its due time in its type's queue, to which a blocked message returns."""
+        """The message's due time or, if it is blocked, the due time that it gets back when unblocked."""
         return self.blocked.due_ms if self.blocked is not None and self.is_blocked else self.due_ms
 
     @property
     def is_pending(self) -> bool:
-        """Whether it ``is_idle`` or ``is_running``."""
+        """Whether the message is unfinished: waiting for an attempt, or running."""
         return self.state in _PENDING
 
     @property
     def is_idle(self) -> bool:
-        """Whether an attempt is yet to start, also one at its clean-up."""
+        """Whether the message is waiting for its next attempt, which may be a cancelled job's clean-up."""
         return self.state == "queued"
 
     @property
     def is_running(self) -> bool:
-        """Whether ``runner`` has started an attempt, and not ended it."""
+        """Whether the record shows an attempt in progress. The process in ``runner`` may have crashed since."""
         return self.state == "running"
 
     @property
     def is_cleaning_up(self) -> bool:
-        """Whether it is cancelled, and its handler has yet to finish cleaning up."""
+        """Whether the job was cancelled and its handler has yet to finish cleaning up."""
         return self.cleanup is not None
 
     @property
     def status(self) -> JobState:
-        """The state as applications see it."""
+        """The state reported to applications: "waiting" if suspended, "cancelled" during clean-up, else ``state``."""
         if self.cleanup is not None:
             return "cancelled"
         return "waiting" if self.waits and self.state == "queued" else self.state
 
     @property
     def has_outcome(self) -> bool:
-        """Whether it has finished as applications see it. A cancelled job may still be cleaning up."""
+        """Whether the job has succeeded, failed or been cancelled. A cancelled job may still be cleaning up."""
         return self.cleanup is not None or not self.is_pending
 
     @property
     def reference(self) -> JobReference:
-        """Identifies it in the records that it owns."""
+        """A reference to this job and its latest attempt, for storing in child jobs and other dependent records."""
         return JobReference(self.key, self.created_us, self.starts)
 
     def is_waiting_for(self, kind: WaitKind, name: str) -> bool:
-        """Whether it is waiting, and this signal, or the end of the job with this key, may end that."""
+        """Return whether the job may be waiting for ``name``, which is a signal's name or another job's key.
+
+        The header lists a limited number of waits, so any name matches if that list is full.
+        """
         is_named = any(wait.kind == kind and wait.name == name for wait in self.waits)
         return self.status == "waiting" and (is_named or len(self.waits) == MAX_LISTED_WAITS)
 
     @property
     def is_blocked(self) -> bool:
-        """Whether it waits for a host that can handle it. ``error`` says why."""
+        """Whether the message can't run until a suitable host appears. ``error`` gives the reason."""
         return self.blocked is not None and self.state == "queued" and self.due_ms == self.blocked.until_ms
 
     @property
     def label(self) -> str:
-        """Names it in logs and errors."""
+        """The message's kind, id and agent, formatted for logs and errors."""
         return f"{self.kind.value} {self.id!r} of {self.agent!r}"
 
     @property
     def reminder_name(self) -> str:
-        """The name under which a reminder was set. It differs from the id only for a detached occurrence."""
+        """The name that the application gave the reminder.
+
+        It equals ``id``, except for an occurrence that was moved to its own record when its reminder was replaced.
+        """
         name, _, number = self.id.rpartition(DETACHED)
         return name if name and number.isdecimal() else self.id
 
     @property
     def repeats(self) -> bool:
-        """Whether it is a reminder with a period or a cron schedule."""
+        """Whether the message is a reminder with a period or a cron schedule."""
         return self.every_ms > 0 or self.cron is not None
 
     @property
     def message_id(self) -> str:
-        """What the handler sees as ``ctx.message_id``. It is the same in every retry."""
+        """The id that the handler sees as ``ctx.message_id``. It is the same in every retry."""
         if self.kind is not Kind.REMINDER:
             return self.id
         planned = datetime.fromtimestamp(self.planned_ms / 1_000, timezone.utc).isoformat(timespec="milliseconds")
@@ -354,25 +384,30 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def attempt_id(self) -> str:
-        """Deduplicates a reminder, whose retry must not get the stored exception. Release 0.1.0 uses the same form."""
+        """The id by which a reminder's delivery is deduplicated.
+
+        It changes after each exception, so that a retry runs the handler instead of getting the stored exception.
+        Release 0.1.0 uses the same format.
+        """
         raised = self.failures + self.raised_outages
         return f"{self.message_id} try {raised + 1}" if raised else self.message_id
 
     @property
     def work(self) -> Work:
-        """Its column in the table of failures."""
+        """The message's kind as a ``Work`` value, which selects the failure rules in ``dispatch/failures.py``."""
         return _WORK[self.kind]
 
     @property
     def was_suspended(self) -> bool:
-        """Whether its last attempt ended in a wait."""
+        """Whether the job's last attempt ended in a suspension, to wait or to let other jobs run first."""
         return bool(self.history) and self.history[-1].outcome == SUSPENDED
 
     @property
     def was_interrupted(self) -> bool:
-        """Whether it is a job that lost its slot to a crash, a stop or a brief outage, and so may skip the rotation.
+        """Whether this is a job whose last attempt was cut short by a crash, a shutdown or a brief outage.
 
-        A job that gave its slot up, to wait or to back off, queues like a new one. So does one that was requeued.
+        Such a job may restart ahead of the round robin among agents. A job that was suspended, is backing off or was
+        requeued waits like a new job.
         """
         if self.kind is not Kind.JOB or not self.starts or self.failures:
             return False
@@ -381,48 +416,63 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         return not (self.was_suspended or is_backing_off or was_requeued)
 
     def was_at_most_woken_since(self, earlier: DurableMessage) -> bool:
-        """Whether it differs from that version only in what ``Woken`` and ``Rechecked`` change."""
+        """Return whether the message equals ``earlier``, apart from its waits and its due and change times.
+
+        The events ``Woken`` and ``Rechecked`` change these fields. The version and the body are ignored too.
+        """
         woken = replace(earlier, waits=self.waits, due_ms=self.due_ms, changed_ms=self.changed_ms)
         return replace(woken, version=self.version, body=self.body) == self
 
     def was_lost_since(self, time_ms: int) -> bool:
-        """Whether one of its attempts has ended without committing its agent's state since then."""
+        """Return whether an attempt may have lost uncommitted agent state at or after ``time_ms``.
+
+        Crashes count from that time on. Failed commits have no timestamp, so they always count.
+        """
         return self.lost_commits > 0 or any(one.outcome == LOST and one.ended_ms >= time_ms for one in self.history)
 
     @property
     def cut_off_since_ms(self) -> int | None:
-        """When the latest attempts began, if each of them has ended in the middle of whatever it was doing."""
+        """The start time of the current streak of crashed or interrupted attempts; None if there is no such streak."""
         cut_off = list(takewhile(lambda one: one.outcome in (LOST, INTERRUPTED), reversed(self.history)))
         return cut_off[-1].started_ms if cut_off else None
 
     def header(self) -> DurableMessage:
-        """This message without its body."""
+        """Return a copy of the message without its body."""
         return replace(self, body=None)
 
     def reported(self) -> DurableMessage:
-        """Its header for callers, which may be of a release that knows no clean-up."""
+        """Return the copy of the message that is sent to callers, without its body.
+
+        A job that is cleaning up appears as plainly cancelled, because older callers don't know about clean-up.
+        """
         if self.cleanup is None:
             return self.header()
         return replace(self, body=None, state="cancelled", cleanup=None, waits=())
 
     @property
     def has_setbacks(self) -> bool:
-        """Whether progress would reset any of its counters."""
+        """Whether the message has counted crashes, outages or failed activations, which a completed step resets."""
         return bool(self.crashes or self.lost_runners or self.outages or self.failed_activations)
 
     @property
     def max_group(self) -> float:
-        """With how many other suspects it may run: half of the group that has just crashed, to find the culprit."""
+        """The maximum size of the group of crash suspects in which the message may run next.
+
+        Halving the group after each crash isolates the message that causes the crashes.
+        """
         return self.group_size // 2 if self.group_size > 1 else math.inf
 
     def is_own_failure(self, cause: Cause) -> bool:
-        """Whether a failure with this cause counts in ``failures``, so that the message's retry policy applies."""
+        """Return whether a failure with this cause is charged to the message, so that its retry policy applies."""
         if cause is Cause.LOST_COMMIT:
             return self.kind is Kind.REMINDER  # the dispatcher commits for it, as for a call
         return cause in (Cause.RAISED, Cause.CANCELLED, Cause.REFUSED, Cause.DROPPED)
 
     def next_occurrence_ms(self, now_ms: int) -> int:
-        """When a reminder that repeats occurs after the present one. Missed ones are skipped. Raises ValueError."""
+        """Return the time of a repeating reminder's next occurrence, skipping occurrences that were missed.
+
+        Raises ValueError if the cron schedule can't be evaluated, for example because its time zone is unknown here.
+        """
         after_ms = max(now_ms, self.planned_ms)
         if self.cron is not None:
             return self.cron.next_ms(after_ms)
@@ -436,7 +486,10 @@ _WRAPPER = b"\x91"  # a msgpack array of one item
 
 
 def encode_header(message: DurableMessage) -> bytes:
-    """The stored header, in a form that keeps earlier releases from running what they would get wrong."""
+    """Serialize a message without its body.
+
+    A message that an earlier release would run incorrectly is encoded so that such a release skips it.
+    """
     if message.cleanup is not None:  # release 0.3.0 would run it as if nobody had cancelled it
         return encode(replace(message, body=None, state="cancelled", cleanup=message.state))
     header = encode(replace(message, body=None))
@@ -449,6 +502,6 @@ def encode_header(message: DurableMessage) -> bytes:
 
 
 def decode_header(header: bytes) -> DurableMessage:
-    """Raises msgspec.DecodeError."""
+    """Deserialize a header written by ``encode_header``. Raises msgspec.DecodeError if it is unreadable."""
     message = _decode_plain(header.lstrip(_WRAPPER))
     return message if message.cleanup is None else replace(message, state=message.cleanup)

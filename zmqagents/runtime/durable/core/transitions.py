@@ -1,4 +1,4 @@
-"""What can happen to a durable message, and what each event makes of it. Callers use ``life_cycle.apply``.
+"""Defines the events that change a durable message. Apply them through ``life_cycle.apply``.
 
 A message counts its failures here, and ``dispatch/failures.py`` decides what follows. *Progress* is a step, a wait or a
 child job that finishes for the first time. ``Retried`` and ``Resumed`` reset every counter except ``starts`` and
@@ -64,17 +64,20 @@ _OUTAGES = (Cause.OUTAGE, Cause.LOST_PEER)
 
 
 class Releasing(Enum):
-    """Which failures of its steps an attempt undoes, so that they run again; see ``entries.released_by``."""
+    """Selects the stored step failures to discard when an attempt ends, so that those steps run again.
+
+    See ``entries.released_by``.
+    """
 
     NOTHING = auto()
     RAISED = auto()
-    """The one that has ended the attempt through no fault of the job."""
+    """Discard only the step failure that ended the attempt. Used when the job is not at fault, as in an outage."""
     UNUSED = auto()
-    """That one, and all that the job has not acted on."""
+    """Discard the step failure that ended the attempt, and every other failure that the job has not acted on."""
 
 
 class LogLine(Struct, frozen=True, gc=False):
-    """A warning or an error, for the caller's logger."""
+    """A warning or an error that a transition asks its caller to log."""
 
     template: str
     arguments: tuple[object, ...]
@@ -82,24 +85,30 @@ class LogLine(Struct, frozen=True, gc=False):
 
 
 class Transition(Struct, frozen=True, gc=False):
-    """What a message becomes. The other fields are effects, which only the events of an attempt have."""
+    """The result of applying an event: the updated message, and side effects for the caller to perform.
+
+    Only the events of an attempt have side effects.
+    """
 
     message: DurableMessage
     is_retained: bool = True
-    """If False, its record is deleted."""
+    """Whether the message stays in the store. If False, its record is deleted."""
     keeps_changes: bool = False
     """Whether the handler's changes to its agent are committed. Otherwise they are rolled back."""
     releasing: Releasing = Releasing.NOTHING
     dead_occurrence: DurableMessage | None = None
-    """The occurrence that a repeating reminder has given up, as a dead letter; see ``store/occurrences.py``."""
+    """A dead letter to store for the failed occurrence of a repeating reminder; see ``store/occurrences.py``."""
     log: LogLine | None = None
 
 
 class JobEvent(Struct, frozen=True, gc=False):
-    """Something that happens to a job or a reminder, and sometimes to a stored event."""
+    """The base class of life-cycle events for jobs and reminders. Some also apply to stored events."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
-        """The rule. It relies on the table to have checked the message's phase."""
+        """Return the updated message and the side effects of this event.
+
+        ``life_cycle.apply`` has already checked that the message's phase allows the event.
+        """
         raise NotImplementedError
 
 
@@ -109,7 +118,10 @@ class JobEvent(Struct, frozen=True, gc=False):
 
 
 class AttemptStarted(JobEvent, frozen=True):
-    """It is written before the handler runs, so a message that is running in a lost process has seen a crash."""
+    """Marks the message as running in the process ``runner``, and counts the attempt.
+
+    This is stored before the handler runs, so a message that is marked as running in a lost process reveals a crash.
+    """
 
     runner: NodeId
     host: str = ""
@@ -133,7 +145,7 @@ class AttemptStarted(JobEvent, frozen=True):
 
 
 class JournalWritten(JobEvent, frozen=True):
-    """The attempt stores entries, and what its handler is doing."""
+    """Updates a running job's header, such as its list of waits, when the job writes to its journal."""
 
     waits: tuple[Wait, ...]
     is_closing: bool
@@ -146,7 +158,7 @@ class JournalWritten(JobEvent, frozen=True):
 
 
 class CancellationSeen(JobEvent, frozen=True):
-    """The job was cancelled while it ran, and its handler cleans up in place."""
+    """Records that a running job was cancelled, and that its handler cleans up within the current attempt."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         return Transition(replace(message, cleanup="running"))
@@ -156,7 +168,10 @@ class CancellationSeen(JobEvent, frozen=True):
 
 
 class Succeeded(JobEvent, frozen=True):
-    """The handler has returned. ``body`` has a job's result."""
+    """Completes a message whose handler has returned, or schedules a repeating reminder's next occurrence.
+
+    ``body`` is the encoded ``Body`` with a job's result.
+    """
 
     body: bytes | None = None
 
@@ -176,7 +191,7 @@ class Succeeded(JobEvent, frozen=True):
 
 
 class SignalMissed(JobEvent, frozen=True):
-    """The handler has returned because it found no signal, but one has come since, which nobody would read."""
+    """Queues a job again because a signal arrived after its last check for signals, and would otherwise go unread."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         # The mailbox stays closed, or a busy sender could make the job run again for ever.
@@ -184,10 +199,13 @@ class SignalMissed(JobEvent, frozen=True):
 
 
 class Interrupted(JobEvent, frozen=True):
-    """The attempt has ended through no fault of the message, which keeps its place in the queue."""
+    """Queues a message again after its attempt was cut short, for example by a shutdown.
+
+    The attempt doesn't count, and the message keeps its place in the queue.
+    """
 
     has_raised: bool = False
-    """Whether the handler saw the cause as an exception, which a step may have stored."""
+    """Whether the interruption reached the handler as an exception, which a step may have stored as its failure."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         releasing = Releasing.RAISED if self.has_raised else Releasing.NOTHING
@@ -195,10 +213,11 @@ class Interrupted(JobEvent, frozen=True):
 
 
 class Crashed(JobEvent, frozen=True):
-    """The process was lost during the attempt, as ``survivor`` sees it.
+    """Records that the process running the message was lost, and requeues the message or makes it a dead letter.
 
-    The sides of a network partition take each other for lost again and again. So each process counts once, and the
-    survivor not at all. A job that was only waiting is not blamed, nor one that ran in a group of suspects.
+    ``survivor`` is the process that noticed the loss. The sides of a network partition repeatedly consider each other
+    lost, so each process counts only once, and the survivor not at all. A job is not blamed for the crash if it was
+    only waiting, or ran in a group of crash suspects.
     """
 
     survivor: NodeId
@@ -219,16 +238,19 @@ class Crashed(JobEvent, frozen=True):
 
 
 class Failed(JobEvent, frozen=True):
-    """The attempt has failed, perhaps before it was started."""
+    """Records a failed attempt, and decides whether the message is retried, fails or becomes a dead letter.
+
+    The failure may have occurred before the handler started.
+    """
 
     cause: Cause
     summary: str
     classes: AbstractSet[str] = frozenset()
-    """Names the exception's class and its bases, for the retry policy."""
+    """The qualified names of the exception's class and base classes, to match against the retry policy."""
     body: bytes | None = None
-    """With the exception. It is retained if the message's own failure ends it."""
+    """The encoded ``Body`` with the exception. It is stored only if the failure is final and charged to the message."""
     has_raised: bool = False
-    """Whether the handler has raised an outage."""
+    """Whether the outage that failed the attempt was raised as an exception by the handler."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         after = self._decided(message, now_ms, jitter)
@@ -242,7 +264,9 @@ class Failed(JobEvent, frozen=True):
         return Transition(after, releasing=Releasing.RAISED, log=log)
 
     def _after_own_failure(self, message: DurableMessage, after: DurableMessage, now_ms: int) -> Transition:
-        if after.is_pending and after.failures:  # a new period has none
+        """Return the transition to ``after`` and its side effects, for a failure that the retry policy governs."""
+        # A reminder that has moved on to its next occurrence is pending too, but its failure count was reset.
+        if after.is_pending and after.failures:
             return Transition(after, releasing=Releasing.UNUSED, log=_retry_line(after, now_ms))
         when = f"in attempt {message.attempts}" if message.is_running else "before its handler started"
         log = LogLine("%s failed %s, and is not retried", (message.label, when), is_error=True)
@@ -253,6 +277,7 @@ class Failed(JobEvent, frozen=True):
         return Transition(replace(after, body=body), releasing=Releasing.UNUSED, log=log)
 
     def _decided(self, message: DurableMessage, now_ms: int, jitter: float) -> DurableMessage:
+        """Return the message after this failure: queued to run again, failed or given up."""
         earlier, after = self._counted(message, now_ms)
         after = replace(after, error=abridged(self.summary, MAX_ERROR_CHARS))
         retry = message.retry
@@ -263,16 +288,18 @@ class Failed(JobEvent, frozen=True):
             if decision.pause_ms is None:
                 return after
             return replace(after, due_ms=now_ms + round(decision.pause_ms * (1 + jitter / 4)))
-        if message.repeats and message.is_own_failure(self.cause):  # only this occurrence has failed
+        # Only this occurrence is given up; the reminder's schedule continues.
+        if message.repeats and message.is_own_failure(self.cause):
             return _next_period(message, now_ms)
         if message.is_cleaning_up:
+            # Callers have already seen the job as cancelled, so a failed clean-up must not mark it as failed.
             return _dead_lettered(after, self.summary, now_ms)
         if decision.action is Action.FAIL:
             return replace(after, state="failed", due_ms=now_ms + message.retention_ms)
         return _dead_lettered(after, f"{decision.reason}: {self.summary}" if decision.reason else self.summary, now_ms)
 
     def _counted(self, message: DurableMessage, now_ms: int) -> tuple[int, DurableMessage]:
-        """The value that the cause's counter had so far, and the message with this failure counted."""
+        """Increment the counter for this failure's cause, and return its old value and the updated message."""
         if self.cause in _OUTAGES:
             return message.outages, replace(
                 _excused(message, self.summary, now_ms),
@@ -292,7 +319,7 @@ class Failed(JobEvent, frozen=True):
 
 
 class GivenUp(JobEvent, frozen=True):
-    """No attempt can succeed."""
+    """Makes the message a dead letter, because no further attempt can succeed."""
 
     reason: str
 
@@ -304,7 +331,7 @@ class GivenUp(JobEvent, frozen=True):
 
 
 class Suspended(JobEvent, frozen=True):
-    """The job waits without running, until the first deadline or until it is ``Woken``."""
+    """Ends the attempt of a waiting job, and makes the job due at its earliest deadline unless ``Woken`` sooner."""
 
     waits: Sequence[Wait]
     has_progressed: bool = False
@@ -319,7 +346,10 @@ class Suspended(JobEvent, frozen=True):
 
 
 class StoodBack(JobEvent, frozen=True):
-    """The job lets others go first, for a time or until it is ``Woken``. Applications see it as queued."""
+    """Postpones a job by ``delay_ms``, or until it is ``Woken``, so that other jobs can run first.
+
+    Applications see the job as queued.
+    """
 
     delay_ms: int
 
@@ -328,7 +358,10 @@ class StoodBack(JobEvent, frozen=True):
 
 
 class Rechecked(JobEvent, frozen=True):
-    """The jobs that it waits for are unfinished. Children wake their parent, unless a crash loses that notice."""
+    """Schedules a suspended job's next check of the jobs that it awaits, which are still unfinished.
+
+    Children wake their parent unless a crash loses the notification, so with ``is_parent`` the checks can be rare.
+    """
 
     is_parent: bool
 
@@ -340,7 +373,10 @@ class Rechecked(JobEvent, frozen=True):
 
 
 class Woken(JobEvent, frozen=True):
-    """A signal has arrived, or a job that it waits for has finished. For a closing job, that fails its commit."""
+    """Makes a job due now, because a signal has arrived or a job that it awaits has finished.
+
+    If the job is about to commit its outcome, this write makes that commit fail, so that the signal isn't missed.
+    """
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         due_ms = min(message.due_ms, now_ms)
@@ -351,7 +387,10 @@ class Woken(JobEvent, frozen=True):
 
 
 class NoCapableHost(JobEvent, frozen=True):
-    """No live host can load the agent's state or, without ``error``, has a handler for the message."""
+    """Blocks a message that no live host can run, or makes it a dead letter once ``until_ms`` has passed.
+
+    With ``error``, no host can load the agent's state. Without it, no host has a handler for the message.
+    """
 
     error: StateVersionError | None
     until_ms: int
@@ -367,11 +406,14 @@ class NoCapableHost(JobEvent, frozen=True):
 
 
 class CalleeAbsent(JobEvent, frozen=True):
-    """Follows an outage. The handler needs an agent type that has no host, so running it again would be pointless."""
+    """Blocks a message whose handler failed because it calls an agent type that currently has no host.
+
+    Retrying is pointless until that type has a host again.
+    """
 
     agent_type: str
     until_ms: int
-    """When that type is no longer known."""
+    """The time at which the cluster forgets the absent agent type, and the message stops waiting for it."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         if self.until_ms <= max(message.due_ms, now_ms):
@@ -382,7 +424,7 @@ class CalleeAbsent(JobEvent, frozen=True):
 
 
 class Unblocked(JobEvent, frozen=True):
-    """It returns to its place in its type's queue."""
+    """Returns a blocked message to its agent type's pending queue, with its original due time."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         return Transition(replace(message, due_ms=message.place_ms, error=None))
@@ -392,7 +434,7 @@ class Unblocked(JobEvent, frozen=True):
 
 
 class CancelRequested(JobEvent, frozen=True):
-    """It is cancelled outside its handler. If it has steps, it is replayed so that it can clean up."""
+    """Cancels a job from outside its handler. A job with steps is queued for a replay, so that it can clean up."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         if message.is_cleaning_up:
@@ -401,19 +443,25 @@ class CancelRequested(JobEvent, frozen=True):
 
 
 class CleanupMissed(JobEvent, frozen=True):
-    """It was cancelled in the store during its first step, of which the store knew nothing yet."""
+    """Queues a clean-up for a job that was cancelled during its first step.
+
+    The stored job showed no steps yet, so the cancellation assumed that there was nothing to clean up.
+    """
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         return Transition(_awaiting_cleanup(replace(message, has_steps=True), now_ms))
 
 
 class CleanedUp(JobEvent, frozen=True):
-    """The handler of a cancelled job has ended."""
+    """Completes the cancellation of a job whose handler has ended."""
 
     is_late: bool = False
-    """Whether it has returned before it learned of the cancellation."""
+    """Whether the handler returned before it saw the cancellation, and so cleaned nothing up."""
     missed: str = ""
-    """Names a step or a wait that its replay has not reached. It runs no new step, so one that was added ends it."""
+    """The name of a stored step or wait that the clean-up replay failed to reach; empty if there is none.
+
+    This happens if a deploy has added an earlier step, because the replay is cancelled at the first new step.
+    """
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         cancelled = _cancelled(message, now_ms)
@@ -434,24 +482,27 @@ class CleanedUp(JobEvent, frozen=True):
 
 
 class Resumed(JobEvent, frozen=True):
-    """It is queued again, with all of its retries, its journal and its signals."""
+    """Queues a failed message again with a fresh retry budget, keeping its journal and its signals."""
 
     rerun: Sequence[int] = ()
-    """The indexes of the entries that an operator has released."""
+    """The journal indexes of the failures to discard, so that their steps run again."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         return Transition(replace(_resumed(message, now_ms), rerun=tuple(sorted({*message.rerun, *self.rerun}))))
 
 
 class Retried(JobEvent, frozen=True):
-    """As ``Resumed``, but a job loses its signals, and its journal from the first wait on."""
+    """Queues a failed or cancelled message again with a fresh retry budget.
+
+    Unlike with ``Resumed``, a job loses its signals, and its journal from the first outcome of a wait onwards.
+    """
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         return Transition(_retried(message, now_ms))
 
 
 class Retained(JobEvent, frozen=True):
-    """Its outcome is purged later."""
+    """Postpones the purge of a finished message until ``until_ms``."""
 
     until_ms: int
 
@@ -463,7 +514,7 @@ class Retained(JobEvent, frozen=True):
 
 
 def _ended(message: DurableMessage, outcome: str, now_ms: int) -> DurableMessage:
-    """Queued, with the running attempt of a job in its history."""
+    """Return the message in the queued state. If it is a running job, add the attempt to its history."""
     history = message.history
     if message.is_running and message.kind is Kind.JOB:
         attempt = EndedAttempt(message.started_ms, now_ms, message.host, abridged(outcome, MAX_OUTCOME_CHARS))
@@ -472,12 +523,12 @@ def _ended(message: DurableMessage, outcome: str, now_ms: int) -> DurableMessage
 
 
 def _excused(message: DurableMessage, outcome: str, now_ms: int) -> DurableMessage:
-    """As ``_ended``, for an attempt that doesn't count."""
+    """Return the message in the queued state, without counting its running attempt in ``attempts``."""
     return replace(_ended(message, outcome, now_ms), attempts=message.attempts - message.is_running)
 
 
 def _progressed(message: DurableMessage) -> DurableMessage:
-    """Earlier crashes were not its fault."""
+    """Return the message with its counts of crashes, outages and failed activations reset, as after progress."""
     return replace(message, crashes=0, lost_runners=(), outages=0, failed_activations=0)
 
 
@@ -497,6 +548,7 @@ def _awaiting_cleanup(job: DurableMessage, now_ms: int) -> DurableMessage:
 
 
 def _dead_lettered(message: DurableMessage, error: str, now_ms: int) -> DurableMessage:
+    """Return the message as a dead letter. A job that was cleaning up stays cancelled, and records the error."""
     after = _ended(message, error, now_ms)
     if message.is_cleaning_up:  # callers have seen it cancelled
         return replace(_cancelled(after, now_ms), error=abridged(CLEANUP_FAILED + error, MAX_ERROR_CHARS))
@@ -516,6 +568,7 @@ def _retried(message: DurableMessage, due_ms: int) -> DurableMessage:
 
 
 def _next_period(reminder: DurableMessage, now_ms: int) -> DurableMessage:
+    """Return a repeating reminder queued for its next occurrence, or a dead letter if that can't be computed."""
     try:
         return replace(_retried(reminder, reminder.next_occurrence_ms(now_ms)), attempts=0, error=None)
     except ValueError as error:  # this host lacks the time zone

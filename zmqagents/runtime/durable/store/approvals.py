@@ -1,6 +1,6 @@
-"""The inbox: one record for each request that a group of approvers decides. Functions raise StoreError.
+"""Stores, lists and decides approval requests, with one record per request. Store failures raise StoreError.
 
-A record stands in its group's queue, so listing costs what is open for that group. A decision is a compare-and-set of
+Each group of approvers has a queue, its *inbox*, so a listing reads no other group. A decision is a compare-and-set of
 the record, in one transaction with its effect: a signal for a job that waits, or a job that answers a conversation.
 
 Nothing is written when a job ends, so whether a record is open also depends on its job:
@@ -69,7 +69,7 @@ _TURN_MESSAGE = "ConversationTurn"
 
 
 class JobRun(Struct, frozen=True, array_like=True, gc=False):
-    """A job until ``retry()`` starts it anew."""
+    """Identifies one run of a job, which spans all of its attempts until ``retry()`` starts the job over."""
 
     key: str
     created_us: int
@@ -77,105 +77,116 @@ class JobRun(Struct, frozen=True, array_like=True, gc=False):
 
     @classmethod
     def of(cls, job: DurableMessage) -> JobRun:
-        """The job's present run."""
+        """Return the identity of the job's current run."""
         return cls(job.key, job.created_us, job.planned_ms)
 
 
 class Verdict(Struct, frozen=True, array_like=True, gc=False):
-    """Who has decided, and when."""
+    """Records who decided an approval request, and when."""
 
     user: str
     decided_ms: int
     digest: str
-    """That of the answer."""
+    """A hash of the answer, used to recognize a repeat of the same decision."""
 
 
 class Approval(Struct, frozen=True, omit_defaults=True, gc=False):
-    """The header of a request's record."""
+    """The header of an approval request's record: who may decide it, which job it concerns, and its verdict."""
 
     key: str
     guard: Guard
     kind: Literal["signal", "approval", "question"]
     name: str
-    """That of the signal, or the id of the conversation's request."""
+    """The name of the signal that the job awaits, or the id of the request within its conversation."""
     is_editable: bool = False
     deadline_ms: int = NEVER_MS
     job: JobRun | None = None
     verdict: Verdict | None = None
     stage: Literal["inbox", "collected", "closed"] = "inbox"
-    """A collected decision waits for the other answers to its conversation, and no longer depends on ``job``."""
+    """The request's processing stage, which selects its queue.
+
+    A "collected" request is decided, waits for the conversation's other answers, and no longer depends on ``job``.
+    """
     version: int = ABSENT
 
     @property
     def id(self) -> str:
-        """What approvers know it by. It locates the record in a queue, and reveals nothing of the agent."""
+        """The request id shown to approvers. It locates the record in a queue without revealing the agent."""
         return self.guard.id
 
     @property
     def queue(self) -> str:
-        """The queue of its record."""
+        """The name of the store queue that holds the request at its current stage."""
         if self.stage == "inbox":
             return inbox_of(self.guard.group)
         return COLLECTED.name if self.stage == "collected" else DECIDED.name
 
     def write(self, content: Content | None = None, *, is_conditional: bool = True) -> Write:
-        """Stores it, on condition that the record is still as it was read. Without ``content``, that stays."""
+        """Return the write that stores this request, by default only if its record is unchanged since it was read.
+
+        If ``content`` is None, the stored body is kept.
+        """
         body = None if content is None else msgspec.json.encode(content)
         record = StoredRecord(self.key, new_version(), self.queue, opened_ms(self.id), encode(self), body)
         return Write(self.key, self.version if is_conditional else None, record)
 
     def deletion(self) -> Write:
-        """Deletes it, unless it has changed since it was read."""
+        """Return the write that deletes this request, unless its record has changed since it was read."""
         return Write(self.key, self.version, None)
 
 
 class Precedent(Struct, frozen=True):
-    """A decision under which tools may have finished. The request takes no other, and needs that turn's steps.
+    """An earlier decision on a request, under which tools may already have run.
 
-    It is stored before the agent runs and removed if that fails before any tool has finished, so a crash leaves it.
+    The request then accepts only the same decision, and needs the earlier turn's steps to avoid repeating those tools.
+    The precedent is stored before the agent runs, so that it survives a crash. It is removed if the run fails before
+    any tool has finished.
     """
 
     verdict: Verdict
     answer: Any
     job: JobRun | None
-    """The latest job that has acted on it; None for a call."""
+    """The latest job that acted on the decision; None if the turn ran as a plain call."""
 
 
 class Content(Struct, frozen=True, omit_defaults=True):
-    """The body of a request's record."""
+    """The body of an approval request's record: the question or tool call shown to approvers, and the answer."""
 
     text: str = ""
     tool: str | None = None
     arguments: Any = None
     answer: Any = None
-    """Set once a conversation's request is decided."""
+    """The approver's answer to a conversation's request; None until the request is decided."""
     precedent: Precedent | None = None
 
     def checked(self) -> Content:
-        """Raises MessageTooLargeError."""
+        """Return this content, or raise MessageTooLargeError if its JSON exceeds ``MAX_REQUEST_BYTES``."""
         if (size_bytes := len(msgspec.json.encode(self))) > MAX_REQUEST_BYTES:
             raise MessageTooLargeError(size_bytes, MAX_REQUEST_BYTES)
         return self
 
 
 class OpenRequest(Struct):
-    """An item of the inbox."""
+    """An approval request's header together with its content, as listed in an approver's inbox."""
 
     approval: Approval
     content: Content
 
 
 class ApprovalAsked(Struct):
-    """What a job's wait asks of a group."""
+    """Describes the approval that a job's ``wait_for_signal`` requests from a group, before it is stored."""
 
     group: str
     requester: User | None
     content: Content
     identity: Any
-    """If a replay asks with another, it makes a new request, which no earlier decision covers."""
+    """JSON data that identifies what is being approved, and is hashed into the request's id.
+
+    If a replay passes different data, it makes a new request, which no earlier decision covers.
+    """
 
     def approval_for(self, job: DurableMessage, entry: Entry) -> Approval:
-        """The request of the wait with this entry. It is the same in every attempt."""
+        """Build the approval request for a wait's journal entry. Every attempt of the job gets the same request."""
         run = JobRun.of(job)
         identifier = approval_id(entry.started_ms, msgspec.to_builtins(run), entry.path, self.group, self.identity)
         guard = Guard(identifier, self.group, self.requester, job.agent)
@@ -184,14 +195,14 @@ class ApprovalAsked(Struct):
 
 
 class Answer(Struct):
-    """An approver's decision, and the options of the job that takes it to a conversation."""
+    """An approver's answer to a request, with the options for the job that delivers it to a conversation."""
 
     id: str
     user: User
     value: Any
-    """JSON data."""
+    """The approver's answer as JSON data."""
     payload: Payload
-    """The same, as the value of a signal."""
+    """The answer serialized as a signal's value, used if the request comes from a waiting job."""
     retry: RetryPolicy
     retention_ms: int
 
@@ -201,27 +212,30 @@ _decode_content = msgspec.json.Decoder(Content).decode
 
 
 def to_json(value: Any) -> Any:
-    """A value as JSON data. Models and dataclasses become objects, bytes Base64, and unknown objects their text."""
+    """Convert a value to JSON data.
+
+    Models and dataclasses become objects, bytes become Base64, and unknown objects become strings.
+    """
     return to_jsonable_python(value, bytes_mode="base64", inf_nan_mode="null", fallback=str)
 
 
 def digest_of(*values: Any) -> str:
-    """A hash of JSON data."""
+    """Return a hexadecimal hash of JSON data that doesn't depend on the order of keys."""
     return hashlib.blake2b(json.dumps(values, sort_keys=True).encode(), digest_size=16).hexdigest()
 
 
 def approval_id(now_ms: int, *identity: Any) -> str:
-    """Ids sort by age."""
+    """Return a request id made of the time and a hash of ``identity``, so that ids sort by creation time."""
     return f"{now_ms:013d}-{digest_of(*identity)}"
 
 
 def opened_ms(identifier: str) -> int:
-    """When the request with this id was made."""
+    """Return the creation time that is encoded in an approval request's id."""
     return int(identifier.partition("-")[0])
 
 
 def check_group(group: object) -> str:
-    """Returns the argument ``approvers``. Raises TypeError or ValueError."""
+    """Validate and return the group name passed as ``approvers``. Raises TypeError or ValueError."""
     if not isinstance(group, str):
         raise TypeError(f"approvers={group!r:.80}: write the name of a group, such as 'managers'")
     if not group or not group.isprintable():
@@ -230,12 +244,12 @@ def check_group(group: object) -> str:
 
 
 def turn_approval_key(agent: AgentKey, request_id: str) -> str:
-    """The key of the record of a conversation's request."""
+    """Return the key under which a conversation's approval request is stored."""
     return TURN_APPROVAL.of(agent) + digest_of(request_id)
 
 
 def check_approval(answer: Any, request_id: str, *, is_editable: bool) -> None:
-    """Raises InvalidAnswerError unless it is a valid answer to a conversation's request of the kind ``approval``."""
+    """Raise InvalidAnswerError unless ``answer`` is valid for a conversation's request of the kind ``approval``."""
     if isinstance(answer, bool):
         return
     if not isinstance(answer, dict) or not isinstance(answer.get("approved"), bool) or answer.keys() - _DECISION_KEYS:
@@ -251,6 +265,7 @@ def check_approval(answer: Any, request_id: str, *, is_editable: bool) -> None:
         raise InvalidAnswerError(f"the arguments for request {request_id!r} have to be an object")
     if arguments is not None and not answer["approved"]:
         raise InvalidAnswerError(f"request {request_id!r} is rejected, so it takes no arguments")
+    # Ignoring the edit would run the tool with arguments that the approver has not approved.
     if arguments is not None and not is_editable:
         raise InvalidAnswerError(
             f"the arguments of request {request_id!r} can't be edited: that works for the tool approvals of Pydantic AI"
@@ -266,19 +281,19 @@ def _approval_in(record: StoredRecord) -> Approval:
 
 
 async def read_requests(store: RecordStore, keys: Sequence[str]) -> list[OpenRequest | None]:
-    """The records with these keys, whether or not they are open."""
+    """Read the approval requests with these keys, whether open or decided. A missing request gives None."""
     records = await store.get_records(keys) if keys else []
     return [record and OpenRequest(_approval_in(record), _decode_content(record.body or b"{}")) for record in records]
 
 
 async def _header_of(store: RecordStore, key: str) -> DurableMessage | None:
-    """A job without its body, which may be large."""
+    """Read a job without its potentially large body. Return None if it is missing or unreadable."""
     records = await store.list_records(key, "", 1)
     return message_of(records[0]) if records and records[0].key == key else None
 
 
 async def job_of(store: RecordStore, run: JobRun | None) -> DurableMessage | None:
-    """None also if another job has taken its id."""
+    """Read the header of the job that ``run`` refers to. Return None if it is gone, even if a new job has its id."""
     if run is None:
         return None
     job = await _header_of(store, run.key)
@@ -286,19 +301,21 @@ async def job_of(store: RecordStore, run: JobRun | None) -> DurableMessage | Non
 
 
 async def is_open(records: MessageStore, approval: Approval) -> bool:
-    """Whether it waits for a decision; see the module's docstring."""
+    """Return whether an approval request still awaits a decision, which also depends on the state of its job."""
     if approval.stage != "inbox":
         return False
     job = await job_of(records.store, approval.job)
     is_same_run = job is not None and JobRun.of(job) == approval.job
     if approval.kind == "signal":
+        # Nothing updates the request when its job times out, ends or is retried.
         is_in_time = records.clock.now_ms() <= approval.deadline_ms
         return job is not None and is_same_run and is_in_time and not job.has_outcome
+    # A conversation's request reopens if the turn that carried its decision failed, was cancelled or was retried.
     return job is None or not is_same_run or job.status in ("failed", "cancelled")
 
 
 async def _open_among(records: MessageStore, approvals: Sequence[Approval]) -> list[Approval]:
-    """Also deletes the waits that are over, so that no later listing pays for them."""
+    """Return the requests that are still open, and delete the requests of jobs that no longer wait for them."""
     are_open = await asyncio.gather(*(is_open(records, one) for one in approvals))
     over = [one for one, is_it in zip(approvals, are_open, strict=True) if not is_it and one.kind == "signal"]
     if deletions := [Transaction([one.deletion()]) for one in over if one.stage == "inbox"]:
@@ -307,6 +324,7 @@ async def _open_among(records: MessageStore, approvals: Sequence[Approval]) -> l
 
 
 async def _with_contents(store: RecordStore, approvals: Sequence[Approval]) -> list[OpenRequest]:
+    """Read the contents of these approval requests, omitting requests that were deleted or replaced meanwhile."""
     found = await read_requests(store, [one.key for one in approvals])
     # A record that has changed meanwhile may hold another request.
     return [new for old, new in zip(approvals, found, strict=True) if new is not None and new.approval.id == old.id]
@@ -315,7 +333,10 @@ async def _with_contents(store: RecordStore, approvals: Sequence[Approval]) -> l
 async def read_inbox(
     records: MessageStore, user: User, after: str, limit: int, max_bytes: int
 ) -> tuple[list[OpenRequest], str | None]:
-    """The oldest requests after this id that the user may decide, and the id to continue with, if there are more."""
+    """Read a page of the open requests that the user may decide, oldest first, starting after the id ``after``.
+
+    Return the requests and the ``after`` for the next page, which is None on the last page.
+    """
     by_group = await asyncio.gather(*(_read_group(records, user, group, after, limit) for group in user.groups))
     found = sorted((one for group in by_group for one in group), key=lambda one: one.id)
     page: list[OpenRequest] = []
@@ -328,7 +349,10 @@ async def read_inbox(
 
 
 async def _read_group(records: MessageStore, user: User, group: str, after: str, limit: int) -> list[Approval]:
-    """More than ``limit`` if there are, and all of the last millisecond: a queue orders that by key, and not by id."""
+    """Read one group's open requests that the user may decide, until more than ``limit`` are found or none remain.
+
+    The last millisecond is read completely, because the queue orders ties by key while the caller sorts by id.
+    """
     found: list[Approval] = []
     position: Position = (opened_ms(after) if after else 0, "")
     while page := await records.store.queued_records(inbox_of(group), position, limit + 2):
@@ -341,7 +365,7 @@ async def _read_group(records: MessageStore, user: User, group: str, after: str,
 
 
 async def read_all(records: MessageStore, prefixes: Iterable[str]) -> list[OpenRequest]:
-    """For operators: the open requests whose keys have one of these prefixes, oldest first. It changes nothing."""
+    """Return all open approval requests under these key prefixes, oldest first, without changing the store."""
     found: list[OpenRequest] = []
     for prefix in prefixes:
         async for page in by_prefix(records.store.list_records, prefix):
@@ -351,7 +375,7 @@ async def read_all(records: MessageStore, prefixes: Iterable[str]) -> list[OpenR
 
 
 async def find(store: RecordStore, groups: Iterable[str], identifier: str) -> Approval | None:
-    """The request with this id, if it is for one of these groups. It may be decided."""
+    """Return the approval request with this id, open or decided, or None if none of these groups has it."""
     if not re.fullmatch(ID_PATTERN, identifier):
         return None
     groups = set(groups)
@@ -379,13 +403,13 @@ async def find(store: RecordStore, groups: Iterable[str], identifier: str) -> Ap
 
 
 def already_decided(approval: Approval) -> AlreadyDecidedError:
-    """The error for a second decision."""
+    """Return the error for an attempt to decide a request that is already decided."""
     by = "" if approval.verdict is None else f" by {approval.verdict.user!r}"
     return AlreadyDecidedError(f"the request was decided{by} already, and the first decision stands")
 
 
 def steps_are_lost(precedent: Precedent) -> AlreadyDecidedError:
-    """The error for continuing a turn whose record of finished tools is gone."""
+    """Return the error for an approved turn that can't continue because its stored tool results are gone."""
     return AlreadyDecidedError(
         f"{described(precedent)}. Its steps are no longer stored, so it can't continue without repeating them: check"
         " their effects, and have the requester dismiss the request"
@@ -393,7 +417,7 @@ def steps_are_lost(precedent: Precedent) -> AlreadyDecidedError:
 
 
 def described(precedent: Precedent) -> str:
-    """What an approver has to know of it."""
+    """Return text for an error message that tells an approver who answered earlier, and that tools may have run."""
     return (
         f"{precedent.verdict.user!r} has answered {json.dumps(precedent.answer):.200}, and tools may have finished"
         " before that turn failed or was cancelled"
@@ -401,14 +425,18 @@ def described(precedent: Precedent) -> str:
 
 
 def _effect_of(approval: Approval, answer: Any) -> Any:
-    """An answer without its reason."""
+    """Return an answer in a normalized form for comparison, without an approval's free-text reason."""
     if approval.kind != "approval":
         return answer
     return (answer, None) if isinstance(answer, bool) else (answer["approved"], answer.get("arguments"))
 
 
 def decided(request: OpenRequest, user: User | None, answer: Any, now_ms: int) -> OpenRequest:
-    """A conversation's request with this decision. Raises NotApproverError or InvalidAnswerError."""
+    """Validate the user's answer to a conversation's request, and return a copy of the request with that decision.
+
+    Nothing is stored. Raises NotApproverError, InvalidAnswerError, or AlreadyDecidedError if the answer contradicts an
+    earlier decision under which tools may have run.
+    """
     approval = request.approval
     approver = approval.guard.check(user)
     if approval.kind == "approval":
@@ -424,7 +452,7 @@ def decided(request: OpenRequest, user: User | None, answer: Any, now_ms: int) -
 
 
 async def decide(records: MessageStore, answer: Answer) -> DurableMessage | None:
-    """Store a decision. Returns the job that it makes due; None if it repeats the decision that stands.
+    """Store an approver's decision, and return the job to wake or start, or None if the decision was already stored.
 
     Raises:
         JobNotFoundError: The user's groups have no such request.
@@ -440,6 +468,7 @@ async def decide(records: MessageStore, answer: Answer) -> DurableMessage | None
         if not await is_open(records, approval):
             if approval.verdict is None:
                 raise _not_found(answer.id)
+            # The same answer from the same user is a retry after a lost response, and succeeds.
             if (approval.verdict.user, approval.verdict.digest) != (answer.user.id, digest_of(answer.value)):
                 raise already_decided(approval)
             return None
@@ -447,7 +476,7 @@ async def decide(records: MessageStore, answer: Answer) -> DurableMessage | None
             signal = Signal(approval.name, environment.current.token_hex(8), answer.payload, user=answer.user)
             try:
                 job = await _decide_wait(records, approval, signal, digest_of(answer.value))
-            except JobFinishedError:  # since it was read; the next round finds out why
+            except JobFinishedError:  # the job ended after it was read; the next iteration reports the reason
                 continue
         else:
             job = await _decide_turn(records, approval, answer)
@@ -460,7 +489,10 @@ def _not_found(identifier: str) -> JobNotFoundError:
 
 
 async def _decide_wait(records: MessageStore, approval: Approval, signal: Signal, digest: str) -> DurableMessage | None:
-    """None if the record has changed since it was read."""
+    """Close a waiting job's approval request and store the deciding signal, in one transaction.
+
+    Return the job, or None if the request has changed since it was read.
+    """
     verdict = Verdict(approval.guard.check(signal.user).id, records.clock.now_ms(), digest)
     closing = replace(approval, verdict=verdict, stage="closed").write(Content())
     job_key = "" if approval.job is None else approval.job.key
@@ -471,7 +503,10 @@ async def _decide_wait(records: MessageStore, approval: Approval, signal: Signal
 
 
 async def _decide_turn(records: MessageStore, approval: Approval, answer: Answer) -> DurableMessage | None:
-    """None if the record has changed since it was read."""
+    """Store the decision on a conversation's request and a new job that delivers it, in one transaction.
+
+    Return the job, or None if the request has changed since it was read.
+    """
     [request] = await read_requests(records.store, [approval.key])
     if request is None or request.approval.version != approval.version:
         return None
@@ -486,7 +521,11 @@ async def _decide_turn(records: MessageStore, approval: Approval, answer: Answer
 
 
 def _answering_job(approval: Approval, answer: Answer, now_us: int) -> DurableMessage:
-    """An ordinary turn of the requester, which a page can follow. The host takes the decision from the record."""
+    """Build the job that delivers an approver's answer to a conversation.
+
+    It is an ordinary turn in the requester's name, so their client can follow it. The host reads the authoritative
+    decision from the request's record.
+    """
     turn_id = f"decision-{environment.current.token_hex(12)}"
     turn = msgspec.json.encode({"input": {"answers": {approval.name: answer.value}}, "id": turn_id})
     body = Body((_TURN_MESSAGE, "application/json", turn), trace=add_user(None, approval.guard.requester))
@@ -505,9 +544,10 @@ def _answering_job(approval: Approval, answer: Answer, now_us: int) -> DurableMe
 
 
 async def send_signal(records: MessageStore, key: str, signal: Signal) -> DurableMessage:
-    """As ``store_signal``, but a signal for an open request is a decision, and may raise as ``decide`` does.
+    """Store a signal and return its job. If the job has an open approval request for the signal, also decide it.
 
-    That only informs its sender: the wait itself skips every signal that is not an approver's.
+    Deciding may raise NotApproverError or AlreadyDecidedError. These errors only inform the sender: the job's wait
+    enforces the rule itself, by skipping signals that don't come from an approver.
     """
     job = await _header_of(records.store, key)
     if job is not None and job.has_approvals:
@@ -518,6 +558,7 @@ async def send_signal(records: MessageStore, key: str, signal: Signal) -> Durabl
             if approval.name == signal.name
         ]
         if waiting := sorted(await _open_among(records, approvals), key=lambda one: one.id):
+            # Concurrent waits may share a name. If the sender may decide none, the first raises NotApproverError.
             approval = next((one for one in waiting if one.guard.admits(signal.user)), waiting[0])
             woken = await _decide_wait(records, approval, signal, digest_of(signal.id))
             if woken is None:

@@ -1,4 +1,4 @@
-"""The stored form of a job's journal and signals (SPEC.md section 8.4.7). Functions raise StoreError.
+"""Reads and writes a job's journal and signals (SPEC.md section 8.4.7). Store failures raise StoreError.
 
 The *journal* is a sequence of records; the job's header has its length. A later entry replaces an earlier one with the
 same kind and path, so the entries that have an outcome stand in the order in which the handler saw them end. The
@@ -51,7 +51,7 @@ MAX_SIGNAL_BYTES = 16 << 20  # of all of them together: each signal rewrites the
 
 
 class _Envelope(Struct, gc=False):
-    """Hides an entry from release 0.3.0, which can't decode it, but skips a wait of another epoch."""
+    """Wraps a journal entry that release 0.3.0 can't decode, disguised as an obsolete sleep, which that release skips."""
 
     entry: Entry | None = None
     kind: str = "sleep"
@@ -61,17 +61,17 @@ class _Envelope(Struct, gc=False):
 
 
 class StepOutput(Struct, omit_defaults=True, gc=False):
-    """The body of the entry of a step or a result."""
+    """The body of a journal entry: the result of a step or an awaited job, and the parts that the step streamed."""
 
     result: Payload
-    """For a failure, the exception under the type name ``FAILURE``."""
+    """The serialized result or, after a failure, the exception under the type name ``FAILURE``."""
     module: str
-    """That of the result's class."""
+    """The name of the module that defines the result's class."""
     parts: list[Payload] = []
 
 
 class Signal(Struct, frozen=True, array_like=True, gc=False):
-    """A value that was sent to a job."""
+    """A named value sent to a job, which the job receives with ``wait_for_signal``."""
 
     name: str
     id: str
@@ -79,11 +79,11 @@ class Signal(Struct, frozen=True, array_like=True, gc=False):
     sent_ms: int = 0
     user: User | None = None
     approval: str = ""
-    """The id of the request that it decides, if that was open when it came."""
+    """The id of the approval request that the signal decides; empty if none was open when the signal arrived."""
 
 
 class Guard(Struct, frozen=True, array_like=True, gc=False):
-    """Who may decide a request: a member of its group who has not made it."""
+    """The access rule of an approval request: any member of ``group`` except the requester may decide it."""
 
     id: str
     group: str
@@ -91,15 +91,19 @@ class Guard(Struct, frozen=True, array_like=True, gc=False):
     agent: AgentKey
 
     def admits(self, user: User | None) -> bool:
-        """Whether this user may. Nobody is no member, since a server of release 0.3.0 names no user."""
+        """Return whether the user may decide the request.
+
+        None is always refused, because servers of release 0.3.0 name no user, whoever is calling.
+        """
         if user is None or self.group not in user.groups:
             return False
-        if self.requester is None:  # if such a server has taken the request, only the agent's key shows whose it is
+        # A request made through a 0.3.0 server names no requester, so only the agent's key shows its owner.
+        if self.requester is None:
             return not self.agent.partition("/")[2].startswith(user_prefix(user.id))
         return user.id != self.requester.id
 
     def check(self, user: User | None) -> User:
-        """Returns the user. Raises NotApproverError."""
+        """Return the user if they may decide the request, and raise NotApproverError otherwise."""
         if user is None or not self.admits(user):
             who = "no user is named" if user is None else f"this is {user.id!r}"
             raise NotApproverError(
@@ -110,13 +114,13 @@ class Guard(Struct, frozen=True, array_like=True, gc=False):
 
 
 class GuardedWait(Wait, frozen=True, kw_only=True):
-    """A wait that has approvers. A job's header is read back with plain waits."""
+    """A wait for a signal that only approvers may send. The guard is dropped when a job's header is read back."""
 
     guard: Guard
 
 
 def ends_wait(signal: Signal, wait: Wait) -> bool:
-    """Whether a wait for a signal takes this one."""
+    """Return whether a signal satisfies a wait: it has the right name, came in time, and has a permitted sender."""
     if signal.name != wait.name or signal.sent_ms > wait.deadline_ms:
         return False
     if isinstance(wait, GuardedWait):
@@ -125,23 +129,23 @@ def ends_wait(signal: Signal, wait: Wait) -> bool:
 
 
 class Mailbox(NamedTuple):
-    """The signals that a job has received since it was last requeued, consumed or not."""
+    """The signals that a job has received since its submission or last ``retry()``, including consumed signals."""
 
     version: int
     signals: list[Signal]
 
 
 class Ownership(Struct):
-    """What the header of every record in the queue ``OWNED`` has."""
+    """The header field that names the owning job, common to all records in the queue ``OWNED``."""
 
     parent: JobReference
 
 
 class JobHistory(NamedTuple):
-    """What the store holds about a job besides its record, which has its attempts."""
+    """A job's journal entries and signals, for display. Its attempts are in the job's own record."""
 
     entries: list[tuple[Entry, Payload | None]]
-    """In the order of their start, each with a step's result or exception, or the value that a wait has received."""
+    """The journal entries by start time, each with its step's result or exception, or its signal's value."""
     signals: list[Signal]
 
 
@@ -152,7 +156,10 @@ _decode_mailbox = msgspec.msgpack.Decoder(tuple[int, int, list[Signal]]).decode
 
 
 def entry_write(prefix: str, entry: Entry, body: bytes | None) -> Write:
-    """Unconditional: it shares a transaction with the job's record. Without ``body``, only the entry is rewritten."""
+    """Return the write that stores a journal entry. If ``body`` is None, the stored body is kept.
+
+    The write is unconditional, so it must share a transaction with a conditional write of the job's record.
+    """
     is_plain_step = entry.kind == "step" and entry.outcome == "done"
     is_known_to_0_3_0 = (is_plain_step or entry.is_wait or entry.kind == "job") and not entry.released
     key = f"{prefix}{entry.index}"
@@ -161,13 +168,16 @@ def entry_write(prefix: str, entry: Entry, body: bytes | None) -> Write:
 
 
 def owned_write(key: str, job: DurableMessage, now_ms: int, expected: int | None, body: bytes | None = None) -> Write:
-    """A record that is first checked for expiry when the job could have expired."""
+    """Return the write that stores a record owned by a job, such as its mailbox.
+
+    A purge first checks the record at the earliest time at which the job could have expired.
+    """
     header = encode(Ownership(job.reference))
     return Write(key, expected, StoredRecord(key, new_version(), OWNED.name, now_ms + job.retention_ms, header, body))
 
 
 def mailbox_of(job: DurableMessage, record: StoredRecord | None) -> Mailbox:
-    """Signals from before the job was requeued, or to an earlier job with its id, are void."""
+    """Decode a job's mailbox, ignoring signals sent before its last ``retry()`` or to an earlier job with its id."""
     if record is None or not record.body:
         return Mailbox(ABSENT if record is None else record.version, [])
     created_us, epoch, signals = _decode_mailbox(record.body)
@@ -175,7 +185,7 @@ def mailbox_of(job: DurableMessage, record: StoredRecord | None) -> Mailbox:
 
 
 async def read_journal(store: RecordStore, job: DurableMessage) -> tuple[list[tuple[Entry, bytes]], Mailbox]:
-    """The entries that are in force, with their bodies, and the mailbox."""
+    """Read a job's journal entries with their bodies, and its mailbox. Superseded entries are omitted."""
     prefix = journal_of(job.key)
     keys = [prefix + MAILBOX, *(f"{prefix}{index}" for index in range(job.entries))]
     records: list[StoredRecord | None] = []
@@ -186,9 +196,11 @@ async def read_journal(store: RecordStore, job: DurableMessage) -> tuple[list[tu
         if record is None:
             continue
         entry = _decode_entry(record.header)
+        # An empty path marks an ``_Envelope``, which hides the real entry from release 0.3.0.
         if not entry.path:
             entry = _decode_envelope(record.header).entry or entry
         entry.index = index  # release 0.3.0 doesn't store it
+        # ``retry()`` starts a new epoch, in which only some of the earlier entries still count.
         if entry.epoch == job.planned_ms or outlasts_requeueing(entry):
             latest.pop((entry.kind, entry.path), None)
             latest[entry.kind, entry.path] = entry, record.body or b""
@@ -198,9 +210,10 @@ async def read_journal(store: RecordStore, job: DurableMessage) -> tuple[list[tu
 async def resumption_of(
     store: RecordStore, job: DurableMessage, rerun: Collection[str] = ()
 ) -> tuple[Resumed, list[Write]]:
-    """The event that resumes a job, and the writes that release its failures, which share a transaction with it.
+    """Return the event that resumes a failed job, and the journal writes that make its failed steps run again.
 
-    So a host of release 0.4.0 runs those steps too. Raises JobError; see ``released_by_resuming``.
+    Commit both in one transaction, so that a host of release 0.4.0 reruns those steps too. Raises JobError if the job
+    can't be resumed; see ``released_by_resuming``.
     """
     entries = [entry for entry, _ in (await read_journal(store, job))[0]]
     event = Resumed(released_by_resuming(job, entries, rerun))
@@ -216,6 +229,7 @@ async def resumption_of(
 
 
 async def _read_named_children(store: RecordStore, job: DurableMessage) -> list[DurableMessage | None]:
+    """Read the jobs that this job's journal refers to before any cancellation, with None for each missing job."""
     entries = [entry for entry, _ in (await read_journal(store, job))[0]]
     cancelled_at = min((entry.index for entry in entries if entry.kind == "cancel"), default=job.entries)
     keys = [one.path[0][0] for one in entries if one.kind == "job" and max(one.seen[:1], default=-1) < cancelled_at]
@@ -223,19 +237,22 @@ async def _read_named_children(store: RecordStore, job: DurableMessage) -> list[
 
 
 async def lacks_a_child(store: RecordStore, job: DurableMessage) -> bool:
-    """Whether its journal names a child that isn't stored: one that is on its way, was cut off, or has expired."""
+    """Return whether the job's journal names a child job that isn't in the store.
+
+    The child's submission may be in flight or may have been interrupted, or the child may have expired.
+    """
     return any(child is None for child in await _read_named_children(store, job))
 
 
 async def read_children(store: RecordStore, job: DurableMessage) -> list[str]:
-    """The keys of the jobs that this one has submitted, except those that its clean-up has."""
+    """Return the keys of the jobs that this job has submitted, except during its clean-up after a cancellation."""
     children = await _read_named_children(store, job)
     # The journal also lists jobs that it has only awaited, or found submitted by someone else.
     return [child.key for child in children if child is not None and job.reference.matches(child.parent)]
 
 
 async def read_jobs(store: RecordStore, keys: list[str]) -> list[DurableMessage | None]:
-    """The jobs with these keys, with their bodies."""
+    """Read the jobs with these keys, including their bodies. A missing or unreadable job gives None."""
     jobs: list[DurableMessage | None] = []
     for start in range(0, len(keys), PAGE):
         jobs += (record and message_of(record) for record in await store.get_records(keys[start : start + PAGE]))
@@ -243,7 +260,7 @@ async def read_jobs(store: RecordStore, keys: list[str]) -> list[DurableMessage 
 
 
 async def read_history(store: RecordStore, job: DurableMessage) -> JobHistory:
-    """A job's steps, waits, children and signals."""
+    """Read a job's steps, waits, children and signals, for display."""
     entries, (_, signals) = await read_journal(store, job)
 
     def value_of(entry: Entry, body: bytes) -> Payload | None:
@@ -257,7 +274,7 @@ async def read_history(store: RecordStore, job: DurableMessage) -> JobHistory:
 
 
 async def load_job(store: RecordStore, key: str) -> DurableMessage:
-    """The job with its body. Raises JobNotFoundError, also if its record can't be read."""
+    """Read a job with its body. Raises JobNotFoundError if its record is missing or unreadable."""
     [record] = await store.get_records([key])
     return _job_in(record, key)
 
@@ -276,10 +293,10 @@ def _job_in(record: StoredRecord | None, key: str) -> DurableMessage:
 async def store_signal(
     records: MessageStore, key: str, signal: Signal, decision: Write | None = None
 ) -> DurableMessage:
-    """Store a signal for the job with this key, and make the job due if it waits for that. Returns the job.
+    """Store a signal for the job with this key, wake the job if it awaits the signal, and return the job.
 
-    Raises JobNotFoundError, JobFinishedError, or JobError if the mailbox is full. ``decision`` shares the transaction;
-    if its record has changed, this raises AlreadyDecidedError.
+    ``decision`` is a write of an approval record to commit in the same transaction; AlreadyDecidedError is raised if
+    that record has changed. Also raises JobNotFoundError, JobFinishedError, or JobError if the mailbox is full.
     """
     mailbox_key = journal_of(key) + MAILBOX
     loop = asyncio.get_running_loop()
@@ -289,6 +306,7 @@ async def store_signal(
         mailbox, record = await records.store.get_records([mailbox_key, key])
         job = _job_in(record, key)
         version, signals = mailbox_of(job, mailbox)
+        # A sender whose response was lost repeats the signal, possibly after the job has finished.
         if any(earlier.id == signal.id for earlier in signals):
             return job
         _check_accepted(job, [*signals, signal])
@@ -307,6 +325,7 @@ async def store_signal(
         if all(await records.store.transact([Transaction(writes)])):
             return after or job
         if decision is not None:
+            # A conflict on the mailbox or the job is retried, but losing the race for the request is final.
             [latest] = await records.store.get_records([decision.key])
             if latest is None or latest.version != decision.expected:
                 raise AlreadyDecidedError("the request is no longer open")
@@ -318,10 +337,14 @@ def _is_woken_by(job: DurableMessage, signal: Signal) -> bool:
 
 
 async def recheck(store: RecordStore, job: DurableMessage, now_ms: int) -> Transition | None:
-    """Postpones a waiting job, if it is due only for a look at other jobs, and those are unfinished."""
+    """Return a transition that postpones a suspended job if all jobs that it awaits are still unfinished.
+
+    Return None if the job's handler has to run, for example because a deadline has passed.
+    """
     if job.phase is not JobPhase.WAITING or min(wait.deadline_ms for wait in job.waits) <= now_ms:
         return None
     keys = [wait.name for wait in job.waits if wait.kind == "job"]
+    # The header's list of waits may be truncated, so only the journal names all awaited jobs.
     if len(job.waits) == MAX_LISTED_WAITS:
         entries, _ = await read_journal(store, job)
         keys = [entry.path[0][0] for entry, _ in entries if entry.kind == "result" and not entry.outcome]
@@ -332,7 +355,10 @@ async def recheck(store: RecordStore, job: DurableMessage, now_ms: int) -> Trans
 
 
 async def wake_parent(records: MessageStore, child: DurableMessage) -> DurableMessage | None:
-    """Make the parent of a finished job due if it waits for that. Returns the parent if it is due or running."""
+    """Make a finished job's parent due if the parent is waiting for that job.
+
+    Return the parent if it was woken, or is running with steps and so needs a notification; otherwise return None.
+    """
     while child.parent is not None:
         parent = await records.get(child.parent.key)
         if parent is None or not child.parent.matches(parent):
@@ -346,6 +372,7 @@ async def wake_parent(records: MessageStore, child: DurableMessage) -> DurableMe
 
 
 def _check_accepted(job: DurableMessage, signals: list[Signal]) -> None:
+    """Raise JobFinishedError if the job has finished, or JobError if the signals exceed the mailbox's limits."""
     refusal = f"the signal {signals[-1].name!r} was not stored"
     if job.has_outcome:
         raise JobFinishedError(f"{refusal}: {job.label} has finished ({job.status})")

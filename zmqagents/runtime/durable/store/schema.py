@@ -1,4 +1,4 @@
-"""What the runtime stores: for each kind of record its key, its queues, its owner, its expiry and its export.
+"""Defines each kind of stored record: its key format, queues, owner and expiry, and whether it is exported.
 
 Deletion, purging and export read ``KINDS``, so a new kind of record needs only a row there. Earlier releases read the
 same keys and queues, and none of them may change. This module imports nothing of the runtime, so every layer uses it.
@@ -23,35 +23,41 @@ from zmqagents.state.reads import INTERNAL
 
 
 class Expiry(Enum):
-    """What deletes the records of a queue."""
+    """The rule by which the records of a queue are eventually deleted."""
 
     NEVER = auto()
-    """Nothing: they are work that is still to be done."""
+    """The records never expire, because they represent outstanding work."""
     WHEN_DUE = auto()
-    """A purge, once ``RecordQueue.grace_ms`` has passed since their due time."""
+    """A record is purged once ``RecordQueue.grace_ms`` has passed since its due time."""
     UNLESS_PINNED = auto()
-    """A purge when they are due, unless a job may still publish their event again."""
+    """An event's receipt is purged when due, unless a job may still publish that event again."""
     WITH_JOB = auto()
-    """A purge when they are due and their job has ended; until then it postpones them."""
+    """A due record is purged if the job that owns it no longer needs it, and is postponed otherwise."""
     WITH_MAILBOX = auto()
-    """The purge of their job's mailbox."""
+    """The records are deleted when their job's mailbox (the record of its signals) is purged."""
     WITH_AGENT = auto()
-    """The deletion of an agent that was unused for its ``expire_s``, in one transaction with its state."""
+    """The records are deleted atomically with their agent's state, once the agent was unused for ``expire_s``."""
     BY_READER = auto()
-    """The module that reads them, which alone knows whether an old one is still needed."""
+    """The module that reads the records deletes them, because only it knows whether they are still needed."""
 
 
 class RecordQueue(NamedTuple):
-    """A queue or, if its name ends with a slash, one for each agent type or agent."""
+    """The name and expiry rule of a queue in the store.
+
+    A name that ends with a slash is the prefix of a family of queues, for example one per agent type.
+    """
 
     name: str
     expiry: Expiry
     grace_ms: int = 0
     by_sweep: bool = True
-    """If it is purged: whether by the hosts' sweeps, or else by one member about once a minute."""
+    """Whether the hosts' periodic sweeps purge the queue, rather than a single member about once a minute.
+
+    Ignored for queues that are not purged.
+    """
 
     def matches(self, name: str) -> bool:
-        """Whether the store's queue of this name is one of these."""
+        """Return whether ``name`` is this queue's name or, for a family of queues, starts with its prefix."""
         return name.startswith(self.name) if self.name.endswith("/") else name == self.name
 
 
@@ -87,27 +93,36 @@ TOTALS = RECEIPTS  # which every release purges
 
 
 def queue_of(agent_type: str) -> str:
-    """The queue of a type's pending messages."""
+    """Return the name of the queue of an agent type's pending messages."""
     return PENDING.name + agent_type
 
 
 def blocked_queue_of(agent_type: str) -> str:
-    """The queue of a type's blocked messages. Release 0.2.0 doesn't read it, and so can't give them up."""
+    """Return the name of the queue in which an agent type's messages wait for a suitable host.
+
+    Release 0.2.0 doesn't read this queue, and so can't turn the messages into dead letters.
+    """
     return BLOCKED.name + agent_type
 
 
 def backlog_of(agent: AgentKey) -> str:
-    """The queue of an agent's backlog, and the key of its marker."""
+    """Return the name of the queue of an agent's backlog of unstarted jobs.
+
+    It is also the key of the backlog's ``MARKER`` record.
+    """
     return BACKLOG.name + agent
 
 
 def inbox_of(group: str) -> str:
-    """The queue of the requests that a group decides. Its name comes from outside, and may be any text."""
+    """Return the name of the queue of a group's approval requests.
+
+    The group's name is hashed, because it may be any text.
+    """
     return TURN_INBOXES.name + hashlib.blake2b(group.encode(errors="surrogatepass"), digest_size=16).hexdigest()
 
 
 def markers_of(agent_type: str) -> str:
-    """The queue of the markers of a type's backlogs."""
+    """Return the name of the queue whose ``MARKER`` records list the agents of this type that have a backlog."""
     return MARKERS.name + agent_type
 
 
@@ -115,43 +130,43 @@ def markers_of(agent_type: str) -> str:
 
 
 class Owner(Enum):
-    """What a record belongs to."""
+    """The kind of entity that a record belongs to, which determines what deletes the record."""
 
     AGENT = auto()
-    """Forgetting the agent deletes the record. Its key names the agent."""
+    """The record belongs to the agent named in its key, and is deleted when that agent is forgotten."""
     JOB = auto()
-    """Only its header names the job. It holds no data of the application, and is purged after the job."""
+    """The record belongs to the job named in its header, and is purged after the job. It holds no application data."""
     ROW = auto()
-    """The store deletes it with an agent's state, as it does a chunk."""
+    """The record belongs to an agent's state row, and the store deletes the two together."""
     TYPE = auto()
     PROCESS = auto()
 
 
 class AgentInKey(Enum):
-    """How an agent's key follows the prefix of a record's key."""
+    """The ways in which an agent's key is encoded in a record's key, after the prefix of the record's kind."""
 
     ESCAPED = auto()
-    """With U+001E and U+001F escaped, and ended by U+001F."""
+    """The agent's key has U+001E and U+001F escaped, and is terminated by U+001F."""
     COUNTED = auto()
-    """After its length and a slash, and ended by a slash."""
+    """The agent's key is prefixed with its length, as in ``LENGTH/AGENT/``."""
     ALONE = auto()
-    """As it is. Nothing follows, so an agent has one such record."""
+    """The agent's key is appended unchanged and ends the record's key, so an agent has at most one such record."""
 
 
 @dataclass(frozen=True, slots=True)
 class RecordKind:
-    """The records whose keys have one prefix."""
+    """Describes one kind of stored record, which is identified by the prefix of its keys."""
 
     prefix: str
     queues: tuple[RecordQueue, ...]
-    """Those that such a record may stand in. They determine its expiry."""
+    """The queues that can hold a record of this kind. They determine when it expires."""
     owner: Owner
     agent_in_key: AgentInKey | None = None
-    """Set if the owner is an agent."""
+    """The encoding of the owning agent in the record's key; None unless the owner is an agent."""
     is_exported: bool = True
 
     def of(self, agent: AgentKey) -> str:
-        """The prefix of the keys of this agent's records and of no others; for ``ALONE``, the whole key."""
+        """Return the key prefix of exactly this agent's records of this kind, or the whole key for ``ALONE``."""
         if self.agent_in_key is AgentInKey.ESCAPED:
             return f"{self.prefix}{_escaped(agent)}\x1f"
         if self.agent_in_key is AgentInKey.COUNTED:
@@ -159,13 +174,16 @@ class RecordKind:
         return self.prefix + agent
 
     def of_agents(self, start: str) -> str:
-        """A prefix of the keys of all agents whose ids have this start. For ``COUNTED``, it covers all others too."""
+        """Return a key prefix that covers the records of all agents whose ids begin with ``start``.
+
+        Length-prefixed (``COUNTED``) keys can't be narrowed down, so their prefix covers all other agents too.
+        """
         if self.agent_in_key is AgentInKey.COUNTED:
             return self.prefix
         return self.prefix + (_escaped(start) if self.agent_in_key is AgentInKey.ESCAPED else start)
 
     def agent_in(self, key: str) -> AgentKey:
-        """The agent that owns the record with this key."""
+        """Return the agent that owns the record with this key."""
         rest = key.removeprefix(self.prefix)
         if self.agent_in_key is AgentInKey.ESCAPED:
             return _unescaped(rest.partition("\x1f")[0])
@@ -176,45 +194,66 @@ class RecordKind:
 
 
 MESSAGE = RecordKind("message/", (PENDING, BLOCKED, BACKLOG, FINISHED, DEAD, OWNED), Owner.AGENT, AgentInKey.ESCAPED)
-"""A job, a reminder or a stored event; see ``key_of``."""
+"""Records that hold a job, a reminder or a stored event; see ``key_of``."""
 POSITION = RecordKind("position/", (POSITIONS,), Owner.AGENT, AgentInKey.ESCAPED, is_exported=False)
-"""A job's entry in the index of its agent's jobs; see ``position_of``. An import writes it anew."""
+"""Index records that list an agent's jobs by submission time; see ``position_of``. An import recreates them."""
 TALLY = RecordKind("tally/", (POSITIONS,), Owner.AGENT, AgentInKey.ESCAPED, is_exported=False)
-"""Lists a user's job until it has finished and a ``TOTAL`` includes it; see ``jobs/tally.py``."""
+"""Index records that list a user's jobs, for quotas; see ``jobs/tally.py``.
+
+A tally is deleted once its job has finished and the job's size is included in the user's ``TOTAL``.
+"""
 JOURNAL = RecordKind("journal/", (ENTRIES, OWNED), Owner.AGENT, AgentInKey.ESCAPED)
-"""An entry of a job's journal, or the job's mailbox; see ``journal_of``."""
+"""Records that hold an entry of a job's journal, or the job's mailbox of signals; see ``journal_of``."""
 TURN_APPROVAL = RecordKind("approval/turn/", (TURN_INBOXES, COLLECTED, DECIDED), Owner.AGENT, AgentInKey.ESCAPED)
-"""A conversation's request that has approvers, with its decision; see ``approvals.py``."""
+"""Records that hold a conversation's approval request and its decision; see ``approvals.py``."""
 WAIT_APPROVAL = RecordKind("approval/wait/", (WAIT_INBOXES, DECIDED), Owner.AGENT, AgentInKey.ESCAPED)
-"""The same for a job's wait; see ``approvals_of``."""
+"""Records that hold the approval request of a job's ``wait_for_signal``; see ``approvals_of``."""
 APPROVALS = (TURN_APPROVAL, WAIT_APPROVAL)
 RECEIPT = RecordKind("receipt/", (RECEIPTS,), Owner.AGENT, AgentInKey.COUNTED)
-"""Shows that the agent has handled an event, or that a repeated REMIND was applied. The key ends with its token."""
+"""Deduplication records that show that an agent has handled an event, or that a resent REMIND was applied.
+
+The key ends with the token of the event or the request.
+"""
 USAGE = RecordKind("@expire/", (LAST_USES,), Owner.AGENT, AgentInKey.ALONE)
-"""When an agent with ``expire_s`` was last used."""
+"""Records that hold the time at which an agent with ``expire_s`` was last used."""
 PIN = RecordKind("pin/", (OWNED,), Owner.JOB)
-"""Retains the receipts of an event that a job has published. The key ends with the event's token."""
+"""Records that keep an event's receipts from expiring while the job that published it may publish it again.
+
+The key ends with the event's token.
+"""
 MARKER = RecordKind("backlog/", (MARKERS,), Owner.TYPE, is_exported=False)
-"""Lists an agent's backlog for its type. Forgetting the agent deletes it once no home adds jobs behind it."""
+"""Records that tell schedulers that an agent has a separate backlog queue of jobs.
+
+Forgetting the agent deletes its marker, once the agent's home can no longer be adding jobs to that backlog.
+"""
 USAGE_SCAN = RecordKind("@expire-scan/", (USAGE_SCANS,), Owner.TYPE)
-"""When a type's states were last checked for a missing ``USAGE``."""
+"""Records that hold the time at which an agent type was last scanned for states that lack a ``USAGE`` record."""
 RATE = RecordKind("rate/", (RECEIPTS,), Owner.TYPE)
-"""The schedule of a type's ``per_minute``. It shares the queue of receipts, which every release purges."""
+"""Records that hold the schedule of an agent type's ``per_minute`` rate limit.
+
+They are kept in the queue of receipts, because every release purges that queue.
+"""
 ANNOUNCEMENT = RecordKind("announced/", (ANNOUNCED,), Owner.TYPE)
-"""A message class that a host of the type has handled."""
+"""Records that name a message class that some host of an agent type handles, or used to handle."""
 SUBSCRIPTIONS = RecordKind("subscriptions/", (SUBSCRIBED,), Owner.TYPE)
-"""A type's subscriptions, for the time without a host."""
+"""Records that hold an agent type's subscriptions, so that these are known while the type has no host."""
 HEARTBEAT = RecordKind("heartbeat/", (HEARTBEATS,), Owner.PROCESS)
-"""Shows that a process is alive, also beyond a split. One record names the store's owner; see ``ownership.py``."""
+"""Records that show through the store that a process is alive, even across a network partition.
+
+One record with this prefix names the store's owner instead; see ``ownership.py``.
+"""
 NOTICE = RecordKind("notice/", (NOTICES,), Owner.PROCESS, is_exported=False)
-"""Tells the hosts that a tool has changed a message. The key ends with that of the message."""
+"""Records that tell hosts that a message was changed directly in the store, for example by the command line.
+
+The key ends with the message's key.
+"""
 # The keys of these are internal, so that no release exports them.
 SUMMARY = RecordKind(CHUNKS, (CHANGED_SUMMARIES, COUNTED_SUMMARIES), Owner.ROW, is_exported=False)
-"""A conversation's entry in a listing; see ``summary_keys_of``."""
+"""Index records that summarize a conversation for listings; see ``summary_keys_of``."""
 BACKFILL = RecordKind(f"{INTERNAL}backfill/", (BACKFILLS,), Owner.TYPE, is_exported=False)
-"""How complete a type's tallies or summaries are; see ``hosts/backfill.py``."""
+"""Records that track the progress of indexing an agent type's older jobs or conversations; see ``hosts/backfill.py``."""
 TOTAL = RecordKind(f"{INTERNAL}total/", (TOTALS,), Owner.TYPE, is_exported=False)
-"""The bytes of a user's jobs or conversations. It holds nothing but that number."""
+"""Records that hold only the total size in bytes of a user's jobs or conversations."""
 
 KINDS = (
     POSITION,
@@ -237,22 +276,25 @@ KINDS = (
     BACKFILL,
     TOTAL,
 )
-"""An agent's records are deleted in this order. Messages precede what their attempts write, and follow their positions
-and tallies, so that a job which is submitted meanwhile doesn't lose its own."""
+"""All kinds of records, in the order in which an agent's records are deleted.
+
+Messages are deleted before the records that their attempts write. They are deleted after their index records, so that a
+job submitted during the deletion stays indexed.
+"""
 
 
 def kind_of(key: str) -> RecordKind | None:
-    """The kind of the record with this key; None if it is one of a later release."""
+    """Return the kind of the record with this key, or None for an unknown prefix, such as a later release's."""
     return next((kind for kind in KINDS if key.startswith(kind.prefix)), None)
 
 
 def owned_by_agents() -> list[RecordKind]:
-    """The kinds of records that belong to an agent."""
+    """Return the kinds of records that belong to an agent, in deletion order."""
     return [kind for kind in KINDS if kind.owner is Owner.AGENT]
 
 
 def purged_queues(*, by_sweep: bool) -> list[RecordQueue]:
-    """The queues that ``retention.purge`` serves."""
+    """Return the queues that ``retention.purge`` cleans, filtered by their ``RecordQueue.by_sweep``."""
     queues = dict.fromkeys(queue for kind in KINDS for queue in kind.queues)
     purges = Expiry.WHEN_DUE, Expiry.UNLESS_PINNED, Expiry.WITH_JOB
     return [queue for queue in queues if queue.expiry in purges and queue.by_sweep == by_sweep]
@@ -261,57 +303,67 @@ def purged_queues(*, by_sweep: bool) -> list[RecordQueue]:
 # -- keys ----------------------------------------------------------------------------------------------------------
 
 MAILBOX = "mailbox"
-"""Follows ``journal_of`` in the key of a job's mailbox. An entry has its index there."""
+"""The key suffix of the record of a job's signals.
+
+It follows the prefix from ``journal_of``, as an entry's index does.
+"""
 _LAST_US = 16**14 - 1  # in the year 4253
 REMINDER_ROWS = "@reminder/"
 """The prefix of the rows that hold reminders; see ``legacy/reminders.py``."""
 SUMMARY_INDEX = "summaries/"
-"""Followed by an agent type, it names the ``BACKFILL`` of that type's summaries."""
+"""The name prefix of the index of conversation summaries. Adding an agent type gives its ``BACKFILL`` record's name."""
 _USER_SCOPE = re.compile(r"[^/]*/[0-9a-f]{32}\.")  # see ``user_prefix``
 
 
 @lru_cache(maxsize=1_024)  # a job's key is needed a dozen times within moments
 def key_of(agent: AgentKey, kind: Enum, message_id: str) -> str:
-    """The key of a message's record. ``kind`` is a ``message.Kind``."""
+    """Return the key of a durable message's record. ``kind`` is a ``message.Kind``."""
     return f"{MESSAGE.prefix}{_escaped(agent)}\x1f{kind.value}\x1f{message_id}"
 
 
 def split_key(key: str) -> tuple[AgentKey, str, str]:
-    """The agent, the name of the kind, and the id in the key of a message's record."""
+    """Split the key of a message's record into the agent, the name of the message's kind, and the message's id."""
     agent, kind, message_id = key.removeprefix(MESSAGE.prefix).split("\x1f", 2)
     return _unescaped(agent), kind, message_id
 
 
 def position_of(agent: AgentKey, created_us: int, job_id: str) -> str:
-    """The key of a job's position. The keys of an agent's jobs sort from the newest to the oldest."""
+    """Return the key of a job's index record. These keys sort an agent's jobs from newest to oldest."""
     return f"{POSITION.prefix}{_escaped(agent)}\x1f{max(_LAST_US - created_us, 0):014x}{job_id}"
 
 
 def split_position(key: str) -> tuple[str, int]:
-    """The key of the job that has this position, and its ``created_us``."""
+    """Return the job's key and creation time in microseconds, given an index key from ``position_of``."""
     agent, _, rest = key.removeprefix(POSITION.prefix).partition("\x1f")
     return f"{MESSAGE.prefix}{agent}\x1fjob\x1f{rest[14:]}", _LAST_US - int(rest[:14], 16)
 
 
 def user_scope_of(agent: AgentKey) -> str | None:
-    """The start of the ids of its user's agents of its type: ``type/`` and the user's prefix. None if it has none."""
+    """Return the ``TYPE/USER_PREFIX`` at the start of an agent's id, or None if the agent belongs to no user.
+
+    All of a user's agents of one type share this prefix.
+    """
     match = _USER_SCOPE.match(agent)
     return None if match is None else match[0]
 
 
 def tally_of(agent: AgentKey, job_id: str) -> str:
-    """The key of a job's tally."""
+    """Return the key of the index record that counts a job towards its user's quotas."""
     return TALLY.of(agent) + job_id
 
 
 def job_key_of_tally(key: str) -> str:
-    """The key of the job that has this tally."""
+    """Return the key of a job's record, given the key of the job's ``TALLY`` index record."""
     agent, _, job_id = key.removeprefix(TALLY.prefix).partition("\x1f")
     return f"{MESSAGE.prefix}{agent}\x1fjob\x1f{job_id}"
 
 
 def summary_keys_of(agent: AgentKey) -> dict[str, str]:
-    """The keys of a conversation's summaries, by scope: an app without authentication lists the whole type."""
+    """Return the keys of a conversation's summary records, by the agent id prefix under which each is listed.
+
+    One summary is listed under the agent type, for apps without authentication. A user's conversation has a second
+    summary, listed under that user.
+    """
     prefix = chunk_prefix(agent)
     keys = {f"{agent_type_of(agent)}/": f"{prefix}summary/type"}
     if (scope := user_scope_of(agent)) is not None:
@@ -320,18 +372,21 @@ def summary_keys_of(agent: AgentKey) -> dict[str, str]:
 
 
 def journal_of(key: str) -> str:
-    """The prefix of the keys of the journal and the mailbox of the job with this key."""
+    """Return the key prefix of a job's journal entries and mailbox, given the job's key."""
     agent, _, job_id = split_key(key)
     return f"{JOURNAL.of(agent)}{hashlib.blake2b(job_id.encode(), digest_size=16).hexdigest()}/"
 
 
 def approvals_of(key: str) -> str:
-    """The prefix of the keys of the requests of the job with this key."""
+    """Return the key prefix of a job's approval requests, given the job's key."""
     return WAIT_APPROVAL.prefix + journal_of(key).removeprefix(JOURNAL.prefix)
 
 
 def reminder_row_of(agent: AgentKey, name: str) -> str:
-    """The key of a reminder's row; with an empty name, a prefix of the agent's rows. Nothing is escaped."""
+    """Return the key of a reminder in the legacy row format.
+
+    An empty name gives a prefix of all the agent's reminder rows. Nothing is escaped.
+    """
     return f"{REMINDER_ROWS}{agent}\x1f{name}"
 
 

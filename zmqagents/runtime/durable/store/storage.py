@@ -63,7 +63,7 @@ USUAL_RUN_MS = 600_000
 MAX_TIED = 10_000  # records of one due time on one page, about 5 MiB; beyond that, their order is that of their keys
 
 Position: TypeAlias = tuple[int, str]
-"""A place in a queue: due time and key."""
+"""A pagination cursor in a queue: the due time and the key of the last record read."""
 START: Position = (0, "")
 
 KeyedT = TypeVar("KeyedT", Row, StoredRecord)
@@ -76,7 +76,7 @@ async def by_prefix(
     *,
     ends_at_short_page: bool = False,
 ) -> AsyncIterator[list[KeyedT]]:
-    """The rows or records whose keys have this prefix, a page at a time. The caller may delete those it has seen.
+    """Yield pages of the rows or records with this key prefix. The caller may delete them while iterating.
 
     Args:
         read: ``Store.rows`` or ``RecordStore.list_records``.
@@ -96,7 +96,7 @@ async def by_prefix(
 async def by_due_time(
     store: RecordStore, queue: str, until_ms: int = MAX_NUMBER, size: int | None = None
 ) -> AsyncIterator[list[StoredRecord]]:
-    """The records of a queue that are due by ``until_ms``, a page at a time. The caller may delete or move them."""
+    """Yield pages of a queue's records that are due by ``until_ms``. The caller may delete or move them."""
     size = size or PAGE
     after = START
     while due := [record for record in await store.queued_records(queue, after, size) if record.due_ms <= until_ms]:
@@ -107,13 +107,13 @@ async def by_due_time(
 
 
 class Clock(Protocol):
-    """The time for everything that is stored, since 1970."""
+    """The source of all stored timestamps."""
 
     def now_us(self) -> int:
-        """The time in microseconds."""
+        """Return the current Unix time in microseconds."""
 
     def now_ms(self) -> int:
-        """The time in milliseconds."""
+        """Return the current Unix time in milliseconds."""
 
 
 class _HostClock:
@@ -125,62 +125,71 @@ class _HostClock:
 
 
 def clock_of(store: object) -> Clock:
-    """The store's clock; the host's if there is no store, or if it has none."""
+    """Return the store's clock, or this machine's clock if there is no store or the store has no clock."""
     if not isinstance(store, GroupCommit):
         return _HostClock()
     return store if store.engine is None else store.engine.clock
 
 
 class Page(NamedTuple):
-    """A part of a queue, without bodies."""
+    """One page of messages read from a queue, without their bodies."""
 
     messages: list[DurableMessage]
     end: Position | None
-    """Where the next page begins; None if this is the last."""
+    """The cursor from which to read the next page; None if this is the last page."""
 
 
 class Swap(NamedTuple):
-    """The outcome of a compare-and-set."""
+    """The result of a compare-and-set of a message: whether it was applied, and the message that is now stored."""
 
     applied: bool
     latest: DurableMessage | None
-    """What the store holds now."""
+    """The message that the store holds after the compare-and-set; None if it is missing or unreadable."""
 
 
 class MessageStore:
-    """Durable messages in a store that has records."""
+    """Reads and writes durable messages in a ``RecordStore``."""
 
     name = "records"
-    """Identifies it to another process."""
+    """The name by which requests to other processes distinguish this storage from the legacy reminder rows."""
     is_legacy = False
-    """True for the rows of ``legacy/reminders.py``, which can neither be blocked nor be looked up by agent."""
+    """Whether this storage holds the rows of ``legacy/reminders.py``, which can't be blocked or looked up by agent."""
     has_rejected = False
-    """Whether this stands for the insertion of a new job, which has failed or was refused; see ``Insertion``."""
+    """Whether storing a new job has failed or was refused. Only the subclass ``Insertion`` sets this."""
 
     def __init__(self, store: RecordStore) -> None:
         self.store = store
         self.clock = clock_of(store)
         self.has_index = isinstance(store, GroupCommit) and store.engine is not None
-        """Whether jobs get a ``POSITION``. Only a built-in store can tell whether an earlier release has left gaps."""
+        """Whether index records (``POSITION`` and ``TALLY``) are written with each job.
+
+        This needs a built-in store, which can tell whether an earlier release has stored jobs without indexing them.
+        """
 
     async def await_insertion(self) -> None:
-        """Return once ``has_rejected`` is final."""
+        """Wait until a new job's insertion has succeeded or failed. Does nothing except in ``Insertion``."""
 
     def note_return(self) -> None:
-        """The handler has returned, and the attempt is about to commit."""
+        """Record that the job's handler has returned and is about to commit. Does nothing except in ``Insertion``."""
 
     async def get(self, key: str) -> DurableMessage | None:
-        """The message with its body."""
+        """Read a message with its body. Return None if it is missing or unreadable."""
         [record] = await self.store.get_records([key])
         return None if record is None else message_of(record)
 
     async def headers(self, keys: Sequence[str]) -> list[DurableMessage]:
-        """Of those that exist. Unlike ``get_records``, a listing reads no body, and the store batches it as well."""
+        """Read the messages with these keys without their bodies, omitting missing messages.
+
+        This uses listings, which the store also batches, because ``get_records`` would read the bodies.
+        """
         pages = await asyncio.gather(*(self.store.list_records(key, "", 1) for key in keys))
         return messages_in([page[0] for key, page in zip(keys, pages, strict=True) if page and page[0].key == key])
 
     async def get_despite_outage(self, key: str, is_needed: Callable[[], bool]) -> DurableMessage | None:
-        """As ``get``, for a message that holds up later ones. It is retried for as long as it ``is_needed``."""
+        """Read a message with its body, retrying after store errors for as long as ``is_needed()`` is true.
+
+        Use this for a message that later messages must not overtake.
+        """
         read = partial(self.get, key)
         return await retrying(read, lambda _: is_needed(), pause_s=FIRST_PAUSE_S, max_pause_s=MAX_PAUSE_S)
 
@@ -190,17 +199,26 @@ class MessageStore:
         return await self._write(Write(message.key, ABSENT, record_of(message)), message)
 
     def insert_job(self, job: DurableMessage, queue: str | None = None) -> asyncio.Future[Sequence[bool]]:
-        """Start the transaction of ``insertion_of``."""
+        """Start storing a new job.
+
+        The future yields ``[True]`` if it was stored, or ``[False]`` if its key is taken.
+        """
         return self.submit(self.insertion_of(job, queue))
 
     def insertion_of(self, job: DurableMessage, queue: str | None = None) -> list[Write]:
-        """What stores a new job, which is ``versioned``; with ``queue``, there instead of in its own."""
+        """Return the writes that store and index a new job, provided that its key is free.
+
+        The job must already have a version. ``queue`` overrides the queue in which it is stored.
+        """
         record = record_of(job) if queue is None else record_of(job)._replace(queue=queue)
         insertion = Write(record.key, ABSENT, record)
         return [insertion, position_write(job, ABSENT), *tally_writes(job)] if self.has_index else [insertion]
 
     def submit(self, writes: Sequence[Write]) -> asyncio.Future[Sequence[bool]]:
-        """Start a transaction after which an attempt continues, without a task. The future has any StoreError."""
+        """Start a transaction that a running attempt waits for, and return a future of ``[was_applied]``.
+
+        Any StoreError is raised by the future. With ``GroupCommit``, no task is created.
+        """
         if not isinstance(self.store, GroupCommit):
             return create_task(self.store.transact([Transaction(writes)]))
         try:
@@ -211,21 +229,25 @@ class MessageStore:
             return refused
 
     async def put(self, message: DurableMessage) -> DurableMessage:
-        """Store a message in place of any other with its key."""
+        """Store a message, overwriting any message with the same key, and return it with its new version."""
         message = versioned(message)
         await self._write(Write(message.key, None, record_of(message)), message)
         return message
 
     async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
-        """Replace or delete ``old``, unless it has changed since it was read."""
+        """Replace ``old`` with ``new``, or delete it if ``new`` is None, unless it has changed since it was read."""
         return await self._write(*replacement(old, new))
 
     async def apply(self, message: DurableMessage, event: JobEvent, others: Sequence[Write] = ()) -> Swap:
-        """As ``swap``, with what the event makes of the message now. ``others`` share its transaction."""
+        """Apply a life-cycle event and store the result, unless the message has changed since it was read.
+
+        The writes in ``others`` are part of the same transaction.
+        """
         new = apply(message, event, now_ms=self.clock.now_ms()).message
         return await self._write(*replacement(message, new), [*others, *self._tally_if_retried(message, new)])
 
     def _tally_if_retried(self, old: DurableMessage, new: DurableMessage | None) -> list[Write]:
+        """Return the writes that count a job towards its user's quotas again, if it was finished and is requeued."""
         if new is None or old.is_pending or not new.is_pending:
             return []
         return tally_writes(new) if self.has_index else []
@@ -239,19 +261,23 @@ class MessageStore:
         await self.store.transact([Transaction([Write(key, None, None)]) for key in keys])
 
     async def pending(self, agent_type: str, after: Position, size: int) -> Page:
-        """The next pending messages of a type, as in ``page``."""
+        """Read the next page of an agent type's pending messages."""
         return await self.page(queue_of(agent_type), after, size)
 
     async def oldest(self, queues: Sequence[str], until_ms: int) -> list[int | None]:
-        """For each queue, the earliest due time, if it is not after ``until_ms``. A built-in store doesn't count."""
+        """Return each queue's earliest due time, or None for a queue with nothing due by ``until_ms``.
+
+        A built-in store answers this without counting the queue's records.
+        """
         store = self.store
         measuring = partial(store.queue_sizes, limit=1) if isinstance(store, GroupCommit) else store.queue_sizes
         return [size.oldest_due_ms for size in await measuring(queues, until_ms)]
 
     async def page(self, queue: str, after: Position, size: int) -> Page:
-        """The next messages of a queue: about ``size``, and always all of one millisecond or none.
+        """Read about ``size`` messages of a queue, starting after the cursor ``after``.
 
-        The store orders a millisecond's records by key. They can be sorted by submission only once all have been read.
+        Messages with the same due time stay on one page, up to ``MAX_TIED``. The store orders them by key, so they can
+        be sorted by submission time only once all of them have been read.
         """
         records: list[StoredRecord] = []
         while True:
@@ -269,26 +295,29 @@ class MessageStore:
         return Page(messages_in(records), (records[-1].due_ms, records[-1].key))
 
     async def in_queue(self, queue: str) -> AsyncIterator[list[DurableMessage]]:
-        """All messages of a queue, a page at a time, without bodies."""
+        """Yield all messages of a queue, a page at a time, without their bodies."""
         after: Position | None = START
         while after is not None:
             messages, after = await self.page(queue, after, PAGE)
             yield messages
 
     async def with_prefix(self, prefix: str) -> AsyncIterator[list[DurableMessage]]:
-        """All messages whose keys have this prefix, a page at a time, without bodies."""
+        """Yield all messages whose keys have this prefix, a page at a time, without their bodies."""
         async for records in by_prefix(self.store.list_records, prefix):
             yield messages_in(records)
 
     async def swap_with_notice(
         self, old: DurableMessage, new: DurableMessage | None, others: Sequence[Write] = ()
     ) -> bool:
-        """As ``swap``, for a tool outside the cluster: hosts learn of the change with their next sweep."""
+        """Replace or delete ``old`` by compare-and-set, and return whether the change was applied.
+
+        This is for tools outside the cluster: it also stores a notice, which the hosts find in their next sweep.
+        """
         writes = [replacement(old, new)[0], self._notice_of(old), *others, *self._tally_if_retried(old, new)]
         return all(await self.store.transact([Transaction(writes)]))
 
     async def notify_hosts(self, outdated: Iterable[DurableMessage]) -> None:
-        """As ``swap_with_notice``, for messages that the tool has changed already."""
+        """Store notices that these versions of messages are outdated. The hosts find them in their next sweep."""
         await self.store.transact([Transaction([self._notice_of(message)]) for message in outdated])
 
     def _notice_of(self, old: DurableMessage) -> Write:
@@ -297,29 +326,32 @@ class MessageStore:
 
 
 def new_version() -> int:
-    """A random version, so that a message that was deleted and submitted again has another one."""
+    """Return a random record version.
+
+    A counter would repeat its values if a message were deleted and submitted again.
+    """
     return environment.current.random.getrandbits(52) + 1
 
 
 def versioned(message: DurableMessage) -> DurableMessage:
-    """The message with a new version."""
+    """Return a copy of the message with a new random version."""
     return replace(message, version=new_version())
 
 
 def record_of(message: DurableMessage, *, with_body: bool = True) -> StoredRecord:
-    """The record of a message that is ``versioned``."""
+    """Convert a message to a store record. The message must already have its version from ``versioned``."""
     body = message.body if with_body else None
     return StoredRecord(message.key, message.version, message.queue, message.due_ms, encode_header(message), body)
 
 
 def position_write(job: DurableMessage, expected: int | None) -> Write:
-    """Indexes a job. The record is first checked by a purge when most jobs have expired, so that one check suffices."""
+    """Return the write that adds a job to its agent's index by submission time."""
     key = position_of(job.agent, job.created_us, job.id)
     return Write(key, expected, StoredRecord(key, 1, POSITIONS.name, _first_check_ms(job), b"", b""))
 
 
 def tally_writes(message: DurableMessage) -> list[Write]:
-    """Lists a job for its user's quotas, if its agent is a user's. It is purged as a position is."""
+    """Return the writes that index a job for its user's quotas, or an empty list if it isn't a user's job."""
     if message.kind is not Kind.JOB or user_scope_of(message.agent) is None:
         return []
     key = tally_of(message.agent, message.id)
@@ -328,11 +360,15 @@ def tally_writes(message: DurableMessage) -> list[Write]:
 
 
 def _first_check_ms(job: DurableMessage) -> int:
+    """Return when a purge first checks a job's index records: late enough that most jobs have expired by then."""
     return min(job.due_ms + job.retention_ms + min(job.retention_ms, USUAL_RUN_MS), MAX_NUMBER)
 
 
 def replacement(old: DurableMessage, new: DurableMessage | None) -> tuple[Write, DurableMessage | None]:
-    """The write that replaces or deletes ``old``, and ``new`` with its version. An unchanged body is not rewritten."""
+    """Return the conditional write that replaces ``old``, together with a newly versioned copy of ``new``.
+
+    If ``new`` is None, the write deletes the record. An unchanged body is not rewritten.
+    """
     if new is None:
         return Write(old.key, old.version, None), None
     new = versioned(new)
@@ -341,7 +377,7 @@ def replacement(old: DurableMessage, new: DurableMessage | None) -> tuple[Write,
 
 
 def message_of(record: StoredRecord) -> DurableMessage | None:
-    """The message in a record; None, with a warning, if it can't be read."""
+    """Decode the message in a record. If it is unreadable, log a warning and return None."""
     try:
         return replace(decode_header(record.header), version=record.version, due_ms=record.due_ms, body=record.body)
     except msgspec.DecodeError as error:
@@ -350,16 +386,19 @@ def message_of(record: StoredRecord) -> DurableMessage | None:
 
 
 def messages_in(records: list[StoredRecord]) -> list[DurableMessage]:
-    """The messages in those of the records that can be read."""
+    """Decode the messages in these records, skipping unreadable records."""
     return [message for message in map(message_of, records) if message is not None]
 
 
 # -- codec ---------------------------------------------------------------------------------------------------------
 
 STATE_VALUE = "@value"
-"""The type name of a step's result that is no message. It is encoded as the member ``value`` of an agent's state."""
+"""The type name for a step result that can't be serialized as a message, and is encoded like agent state instead.
+
+The result is stored as ``{"value": result}``.
+"""
 ITEM_VALUE = "@item"
-"""The same for one that a state can't hold either. It is encoded as the only item of a list."""
+"""The type name for a step result that can only be serialized by wrapping it in a one-item list."""
 
 
 class Codec:
@@ -375,13 +414,19 @@ class Codec:
         self.max_bytes = max_message_bytes // 2
 
     def encode(self, message: Any, reader: Record | None = None) -> Payload:
-        """The stored form of a message for ``reader``. Raises SerializationError or MessageTooLargeError."""
+        """Serialize a message for storage, in a format that the peer ``reader`` understands.
+
+        Raises SerializationError or MessageTooLargeError.
+        """
         type_name, content_type, payload = self._payloads.encode(message, {} if reader is None else reader.readable)
         _check_size(len(payload), limit_bytes(self._max_message_bytes, reader) // 2)
         return type_name, content_type, bytes(payload)
 
     def encode_own(self, value: Any) -> Payload:
-        """As ``encode``, for what only hosts read. It may also be anything that a state can hold, such as a date."""
+        """Serialize a value that only the job's hosts need to read back, such as a step's result.
+
+        Besides messages, this accepts anything that agent state can hold, such as a date.
+        """
         try:
             payload = self.encode(value)
             if type(value) is not str:  # any text that can be written can be read
@@ -395,7 +440,10 @@ class Codec:
         return payload
 
     def _encode_as_item(self, value: Any, error: SerializationError) -> Payload:
-        """A named tuple or a set that holds messages is neither a message nor a state, but a list can hold it."""
+        """Serialize a value as a one-item list, and raise ``error`` if that fails too.
+
+        This covers named tuples and sets of messages, which are valid neither as messages nor as agent state.
+        """
         try:
             payload = self.encode([value])
             self.decode(payload)
@@ -404,7 +452,7 @@ class Codec:
         return ITEM_VALUE, *payload[1:]
 
     def decode(self, payload: Payload, *, response: bool = False) -> Any:
-        """The message in a payload. Raises SerializationError, also if its class is unknown."""
+        """Deserialize a message. Raises SerializationError if the payload is invalid or its class is unknown."""
         message = self._payloads.decode_response(*payload) if response else self._payloads.decode(*payload)
         if type(message) is UnknownPayload:
             raise SerializationError(
@@ -414,7 +462,7 @@ class Codec:
         return message
 
     def decode_own(self, payload: Payload, module: str) -> Any:
-        """The inverse of ``encode_own``. No handler need name the class, if its module is loaded."""
+        """Deserialize a value from ``encode_own``. Its class needn't be registered if ``module`` is imported."""
         if payload[0] == STATE_VALUE:
             return decode_state(payload[2])["value"]
         if payload[0] == ITEM_VALUE:
@@ -426,7 +474,10 @@ class Codec:
             return self.decode(payload, response=True)
 
     def _moved_class(self, name: str, module: str) -> type[Any] | None:
-        """The class that a deploy has moved to a module in which the registry doesn't look."""
+        """Find an unregistered class that a deploy has moved out of ``module``.
+
+        Return None unless exactly one loaded class fits.
+        """
         if name in VALUE_NAMES.values() or name in self._payloads.readable():
             return None
         namesakes = [cls for cls in subclasses(object) if cls.__name__ == name and is_message_class(cls)]
@@ -434,7 +485,7 @@ class Codec:
         return moved[0] if len(moved) == 1 else None
 
     def decode_or_unknown(self, payload: Payload) -> Any:
-        """As ``decode``, for a process that only displays it: an unknown class gives an ``UnknownPayload``."""
+        """Deserialize a payload for display, returning an ``UnknownPayload`` if its class is unknown here."""
         if payload[0] == STATE_VALUE:
             return decode_state(payload[2], lenient=True)["value"]
         if payload[0] == ITEM_VALUE:
@@ -443,20 +494,20 @@ class Codec:
         return self._payloads.decode_response(*payload)
 
     def are_equal(self, one: Payload, other: Payload) -> bool:
-        """Whether they hold equal messages. The bytes may still differ, for example in the order of a set."""
+        """Return whether two payloads hold equal messages, even if their bytes differ, as in the order of a set."""
         try:
             return one == other or (one[0] == other[0] and bool(self.decode(one) == self.decode(other)))
         except ValueError:  # one is unreadable, or has arrays, whose comparison has no truth value
             return False
 
     def encode_error(self, error: BaseException) -> tuple[str, str, bytes]:
-        """The stored form of an exception: class name, text and detail, without the secrets of HTTP errors."""
+        """Serialize an exception as its class name, text and detail, masking the secrets in HTTP errors."""
         frame = self._exceptions.encode(0, ErrorCode.RAISED, error, self.max_bytes // 2)
         mask = masker_of(error)
         return frame.exception, mask(frame.text)[: self.max_bytes // 16], mask(frame.payload.decode()).encode()
 
     def decode_error(self, stored: tuple[str, str, bytes]) -> BaseException:
-        """The exception, or a RemoteCallError if its class is not registered."""
+        """Rebuild a stored exception, or return a RemoteCallError if its class is not registered."""
         return self._exceptions.decode(Error(0, ErrorCode.RAISED, *stored), "the process that ran the job")
 
 
