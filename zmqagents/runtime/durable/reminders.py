@@ -296,7 +296,10 @@ def _cron_unsupported(view: ClusterView, host: NodeId, agent: AgentKey) -> Unsup
 
 
 class LegacyReminders(Protocol):
-    """The interface to reminders stored as rows, for old hosts and stores without records; see ``legacy/reminders.py``."""
+    """The interface to reminders stored as rows, for old hosts and stores without records.
+
+    See ``legacy/reminders.py``.
+    """
 
     @property
     def scheduler(self) -> Scheduler:

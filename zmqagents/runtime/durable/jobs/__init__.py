@@ -1,1 +1,1 @@
-"""What a caller sees of a job: its handle, and the operations behind that handle."""
+"""The caller's view of a job: the ``Job`` handle, and the client and server that implement its methods."""

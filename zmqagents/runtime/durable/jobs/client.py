@@ -1,4 +1,4 @@
-"""Sends the operations on jobs to their agents' homes. All of them are idempotent, and follow a home that changes."""
+"""Sends job requests to their agents' homes. All requests are idempotent, and are resent if the home changes."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ _NO_RETRY = RetryPolicy()
 
 @dataclass(frozen=True, slots=True)
 class Retry:
-    """When a job is retried after its handler has raised. Raises TypeError or ValueError for an invalid argument."""
+    """The policy for retrying a job whose handler has raised. Invalid arguments raise TypeError or ValueError."""
 
     attempts: int = 3
     """How often the handler may raise before the job fails."""
@@ -94,7 +94,7 @@ class Retry:
 
 
 def policy_of(retry: Retry | None) -> RetryPolicy:
-    """The stored form of the argument ``retry``."""
+    """Validate a ``Retry`` and convert it to its stored form. None means no retries."""
     if retry is None:
         return _NO_RETRY
     validation.check("retry", retry, Retry, "Retry(attempts=3), or leave it out")
@@ -106,12 +106,13 @@ def policy_of(retry: Retry | None) -> RetryPolicy:
         raise validation.wrong("on", retry.on, "an exception class, or a tuple of them")
     backoff_ms = validation.as_milliseconds("backoff_s", retry.backoff_s)
     max_backoff_ms = max(validation.as_milliseconds("max_backoff_s", retry.max_backoff_s), backoff_ms)
+    # Classes are stored by name, because the host that applies the policy may not have imported them.
     names = tuple(name for cls in classes for name in qualified_names(cls))
     return RetryPolicy(retry.attempts, names, backoff_ms, max_backoff_ms)
 
 
 class JobOptions(NamedTuple):
-    """The validated options of one job. Every ``submit`` method ends in ``of``."""
+    """The validated options of one job. Every ``submit`` method builds them with ``JobOptions.of``."""
 
     in_ms: int
     retry: RetryPolicy
@@ -122,7 +123,7 @@ class JobOptions(NamedTuple):
     def of(
         cls, *, in_s: float, retry: Retry | None, retention_s: float, attempt_timeout_s: float | None = None
     ) -> JobOptions:
-        """Raises TypeError or ValueError for an invalid argument."""
+        """Validate the options of ``submit`` and convert them to stored units. Raises TypeError or ValueError."""
         if isinstance(attempt_timeout_s, (int, float)) and attempt_timeout_s <= 0:
             raise ValueError(f"attempt_timeout_s={attempt_timeout_s}: write more than 0 seconds, or leave it out")
         return cls(
@@ -147,7 +148,7 @@ _NEED_REPLAY = {Operation.RESUME_JOB: "resume()", Operation.JOB_CHILDREN: "cance
 
 
 def until(deadline_s: float | None, waiting: Awaitable[T]) -> Awaitable[T]:
-    """``waiting``, which raises ``asyncio.TimeoutError`` at the deadline."""
+    """Wrap ``waiting`` so that it raises ``asyncio.TimeoutError`` at the event loop time ``deadline_s``, if given."""
     return waiting if deadline_s is None else _until(deadline_s, waiting)
 
 
@@ -173,7 +174,10 @@ async def _ready(value: T) -> T:
 
 
 class JobClient:
-    """The caller's end of jobs. ``has_store`` says whether this process can stand in for a home."""
+    """Submits jobs and sends requests about them to their agents' homes.
+
+    With ``has_store``, this process can serve a request itself if the home is missing, unresponsive or too old.
+    """
 
     def __init__(
         self,
@@ -216,7 +220,7 @@ class JobClient:
         options: JobOptions,
         user: User | None,
     ) -> str:
-        """Return the job's id once it is stored."""
+        """Submit a job, and return its id once it is stored. Inside another job, journal the submission as a child."""
         steps = current_steps()
         if steps is None:
             job_id = job_id or new_id()
@@ -235,7 +239,7 @@ class JobClient:
         return await JobOperations(steps).submit(str(recipient), job_id, digest, request)
 
     def digest_of(self, message: Any) -> bytes:
-        """Equal messages have the same one in every process."""
+        """Return a hash of a message that is the same for equal messages in every process."""
         try:
             return digest_of_message(message, self.codec.encode)
         except (SerializationError, MessageTooLargeError):  # the request reports it, unless an intervention replaces it
@@ -269,15 +273,17 @@ class JobClient:
             self._latest.accepted(agent, job_id, await self.ask(SUBMIT_JOB, submission))
 
     def _may_hold(self) -> bool:
-        """Whether a response that is later and larger can't fail a submission."""
+        """Return whether the deadline and size limit allow a submission's response to wait for the job's result."""
         now_s = self._now_s()
         deadline_s = current_deadline_s(None, self._timeout_s, now_s)
         has_time = deadline_s is None or deadline_s - now_s >= MIN_TIMEOUT_S
         return has_time and self.codec.max_bytes >= MIN_PAYLOAD_BYTES
 
     def _check_hosts(self, agent: AgentKey, options: JobOptions) -> None:
+        """Raise if a host of the agent's type is too old for this job, and warn once if the type has no host."""
         agent_type = agent_type_of(agent)
         hosts = self.view.hosts(agent_type)
+        # During a rolling upgrade the agent may move to any host, so checking only its home is not enough.
         for host in filter(self.view.lacks_steps, hosts):
             if not self.view.is_quiet(host) and self.view.lacks_jobs(host):
                 raise self.view.unsupported(host, agent)
@@ -301,7 +307,10 @@ class JobClient:
             ) from error
 
     async def ask_any_store(self, operation: OperationSpec[RequestT, T], request: RequestT) -> T:
-        """Perform an operation on the inbox, which any process with the store serves. It must be idempotent."""
+        """Perform an approval operation at any process that has the store, preferring this process.
+
+        The operation must be idempotent, because it is resent to another process if the first is unreachable.
+        """
         view = self.view
         if self._has_store:
             candidates = [view.own]
@@ -322,9 +331,9 @@ class JobClient:
         raise failure
 
     def follow(self, request: JobRequest) -> Awaitable[JobReport]:
-        """As ``ask`` for a report, but waits while the type has no host or the store is down.
+        """Fetch a job's status report, retrying while its agent type has no host or the store is down.
 
-        Raises UndeliverableException if neither its home nor a stand-in could be reached for ``send_timeout_s``.
+        Raises UndeliverableException if neither the home nor a substitute could be reached for ``send_timeout_s``.
         """
         is_for_result = request.wait and request.seen is None
         if is_for_result and (report := self._latest.result_of(request.agent, request.id)) is not None:
@@ -352,20 +361,24 @@ class JobClient:
         return self._ask(request.agent, JOB_STATUS, request, awaits_connection=False)
 
     async def _ask_stand_in_first(self, stand_in: NodeId, request: JobRequest) -> JobReport:
-        """A finished job needs no home."""
+        """Fetch a job's report from ``stand_in`` if the job has finished, and otherwise from its unresponsive home."""
         report = await self.operations.ask(stand_in, JOB_STATUS, replace(request, wait=False))
         if not report.job.is_pending:
             return await self.operations.ask(stand_in, JOB_STATUS, request)
         return await self._ask(request.agent, JOB_STATUS, request, awaits_connection=False)
 
     def _check_connection(self, home: NodeId, request: JobRequest, began_s: float) -> None:
+        """Raise UndeliverableException if the job's home has been unreachable for too long."""
         node = self._node
         if node.is_out_of_patience(home, began_s, self._now_s()):
             outcome = f"Job {request.id!r} is not affected, and may be running"
             raise unreachable(request.agent, node.label(home), node.why_cut_off(home), in_doubt=outcome)
 
     async def locate(self, request: JobRequest, seen: DurableMessage | None) -> tuple[DurableMessage, NodeId]:
-        """The job, and the process that has its parts. Waits while it is at no host and still as ``seen``."""
+        """Return the job's current header and the id of the process that buffers its streamed parts.
+
+        This long-polls while the job is unchanged from ``seen`` and has not been dispatched to a host.
+        """
         home = self.view.known_home(request.agent)
         if home is not None and self.view.lacks_long_polls(home):
             job = (await self.follow(request)).job
@@ -381,7 +394,11 @@ class JobClient:
         return asking if deadline_s is None else _within_deadline(deadline_s, agent, asking)
 
     async def _ask_anyone(self, agent: AgentKey, operation: OperationSpec[RequestT, T], request: RequestT) -> T:
-        """The home's event loop may be blocked for good. Only a submission has to wait for it, to stay in order."""
+        """Perform an operation at the agent's home or, if that is unresponsive, at another process with the store.
+
+        The home's event loop may be blocked for good. Submissions can't use this fallback, since they must stay in
+        order.
+        """
         asking = create_task(self._ask(agent, operation, request))
         try:
             while not (await asyncio.wait([asking], timeout=SILENT_HOME_S))[0]:
@@ -393,7 +410,10 @@ class JobClient:
                 asking.exception()  # else asyncio would report it as never retrieved
 
     def _stand_in(self, agent: AgentKey) -> NodeId | None:
-        """A responsive process with the store, if the home is silent."""
+        """Return a process with the store that can answer for the agent's unresponsive home.
+
+        Return None if there is no such process, or no unresponsive home to replace.
+        """
         node, now_s = self._node, self._now_s()
         home = self.view.home(agent)
         has_just_responded = home == self._last_home and now_s - self._last_response_s < JUST_NOW_S
@@ -415,11 +435,16 @@ class JobClient:
         *,
         awaits_connection: bool = True,
     ) -> T:
+        """Perform an operation at the agent's home, resending it if the home is lost.
+
+        With ``awaits_connection=False``, raise instead of waiting for a disconnected home to reconnect.
+        """
         began_s, rerouting = self._now_s(), None
         while True:
             current = self._current_home(agent)
             home = current or await self._home_of(agent)
             try:
+                # A home older than 0.5.0 would ignore ``rerun``, and resume the job without repeating those steps.
                 if isinstance(request, JobRequest) and request.rerun and self.view.lacks(home, RERUNS):
                     current, home = None, self._newer_host(home, agent, "resume(rerun=...)", RERUNS, "0.5.0")
                 if current is not None:
@@ -427,6 +452,7 @@ class JobClient:
                     self._last_home = home
                     self._last_response_s = self._now_s()
                     return result
+                # During a rolling upgrade the home may not know the operation, so a newer process serves it.
                 if operation.code in _NEED_REPLAY and self.view.lacks_replay(home):
                     home = self._newer_host(home, agent, _NEED_REPLAY[operation.code], REPLAYS, "0.4.0")
                 if self.view.lacks_steps(home):
@@ -439,7 +465,7 @@ class JobClient:
                 await rerouting.failed(home, error)
 
     def _newer_host(self, home: NodeId, agent: AgentKey, wanted: str, feature: str, release: str) -> NodeId:
-        """A process with the store, to stand in for a home that lacks a feature."""
+        """Return a process that can replace a home that lacks ``feature``. Raises StateError if there is none."""
         hosts = (host for host in self.view.hosts(agent_type_of(agent)) if not self.view.lacks(host, feature))
         newer = self._node.node_id if self._has_store else next(hosts, None)
         if newer is None:
@@ -449,7 +475,10 @@ class JobClient:
     async def _ask_older_home(
         self, home: NodeId, agent: AgentKey, operation: OperationSpec[RequestT, T], request: RequestT
     ) -> T:
-        """Release 0.2.0 lacks some operations, and can't read a job that has steps. A newer process stands in."""
+        """Perform an operation for an agent whose home runs release 0.2.0, using a newer process where necessary.
+
+        That release lacks some operations, and can't read a job that has steps.
+        """
         hosts = self.view.hosts(agent_type_of(agent))
         own = self._node.node_id if self._has_store else None
         newer = next(
@@ -459,6 +488,7 @@ class JobClient:
             try:
                 return await self._send(home, operation, request)
             except (JobNotFoundError, StateError) as error:
+                # Release 0.2.0 reports a job with steps as missing or damaged, so ask a newer process.
                 if newer is None or (isinstance(error, StateError) and _UNREADABLE_RECORD not in str(error)):
                     raise
         if newer is None:
@@ -489,11 +519,12 @@ class JobClient:
         )
 
     def _current_home(self, agent: AgentKey) -> NodeId | None:
-        """The agent's home, if it has one of this release or a later one."""
+        """Return the agent's home if it is known and runs release 0.4.0 or later; otherwise return None."""
         home = self.view.known_home(agent)
         return None if home is None or self.view.lacks_replay(home) else home
 
     async def _home_of(self, agent: AgentKey) -> NodeId:
+        """Return the agent's home or, if none is known and this process has the store, this process."""
         home = self.view.known_home(agent)
         if home is None and self._has_store:
             return self._node.node_id

@@ -19,16 +19,16 @@ MAX_TYPES = 10_000  # then the one that was first used is forgotten; AgentChat's
 
 
 class _Accepted(Struct, eq=False):
-    """The submissions of one type."""
+    """Tracks where this process's latest jobs for one agent type were accepted."""
 
     placement: Hashable
-    """Under which the latest was accepted; None if that had changed by then."""
+    """A digest of the type's hosts when the latest job was accepted; None if they changed during that submission."""
     informed: set[NodeId] | None = None
-    """The homes that have read the queue since; None while all were accepted under one placement."""
+    """The homes that have reread the queue since the hosts last changed; None if no change has been seen."""
 
 
 class SubmissionMark(Struct, frozen=True, gc=False):
-    """One request to a home."""
+    """The routing state when a job submission was sent, kept to detect a change of hosts before its response."""
 
     agent: AgentKey
     home: NodeId
@@ -38,14 +38,17 @@ class SubmissionMark(Struct, frozen=True, gc=False):
 
 
 class Continuity:
-    """What one process remembers of its submissions."""
+    """Tracks this process's job submissions, to tell when a new home must reread the queue to keep them in order."""
 
     def __init__(self, view: ClusterView) -> None:
         self._view = view
         self._by_type: dict[str, _Accepted] = {}
 
     def begin(self, agent: AgentKey, home: NodeId) -> SubmissionMark:
-        """A submission is about to be sent."""
+        """Return a snapshot of the routing for a submission, which says whether ``home`` must reread its queue.
+
+        Pass the snapshot to ``accepted`` once the job is stored.
+        """
         placement = self._placement_of(agent)
         earlier = self._by_type.get(agent_type_of(agent))
         is_informed = earlier is None or (
@@ -54,10 +57,11 @@ class Continuity:
         return SubmissionMark(agent, home, placement, earlier, not is_informed and self._view.home(agent) is not None)
 
     def accepted(self, mark: SubmissionMark) -> None:
-        """Its job is stored."""
+        """Record that a submission was stored, and update which homes know about this process's earlier jobs."""
         agent_type = agent_type_of(mark.agent)
         latest = self._by_type.get(agent_type)
-        if mark.placement != self._placement_of(mark.agent):  # the new home may have read the queue before that
+        # The hosts changed during the request, so the new home may have read the queue before the job was stored.
+        if mark.placement != self._placement_of(mark.agent):
             self._by_type[agent_type] = _Accepted(None)
         elif latest is None:
             if len(self._by_type) >= MAX_TYPES:
@@ -67,10 +71,13 @@ class Continuity:
             if latest.placement != mark.placement:
                 latest.placement = mark.placement
                 latest.informed = set()
-            # Unless a former home has accepted another job meanwhile, which that read may have missed.
+            # The home is up to date, unless a former home has since accepted a job that the rescan may have missed.
             if mark.must_rescan and latest is mark.earlier and latest.informed is not None:
                 latest.informed.add(mark.home)
 
     def _placement_of(self, agent: AgentKey) -> Hashable:
-        """A registered instance is a home although its type has no hosts."""
+        """Return a value that changes when the hosts of the agent's type change, or the agent gains or loses a home.
+
+        The hosts alone don't suffice: an agent registered as an instance has a home although its type has no hosts.
+        """
         return self._view.hosts_digest(agent_type_of(agent)), self._view.home(agent) is None

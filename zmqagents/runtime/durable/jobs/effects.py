@@ -1,4 +1,4 @@
-"""What the runtime's own methods ask of the job whose handler calls them: calls, events and reminders."""
+"""Hooks that the runtime calls when a job's handler has a side effect: a call, an event or a reminder."""
 
 from __future__ import annotations
 
@@ -16,13 +16,19 @@ from zmqagents.runtime.durable.replay.scopes import CallInStep
 
 
 def refuse_while_suspending() -> None:
-    """Raises CancelledError, as a step does, if the caller may be taking a suspension for its job's cancellation."""
+    """Raise CancelledError if the current job's handler is being unwound but will run again, as in a suspension.
+
+    This prevents side effects from clean-up code that mistakes the suspension for a cancellation of the job.
+    """
     if (attempt := current_attempt.get()) is not None and attempt.will_continue():
         raise asyncio.CancelledError
 
 
 def warn_if_repeated(what: str) -> None:
-    """The caller is about to have an effect that no entry records."""
+    """Note a side effect that the job's journal doesn't record, and warn if a replay is repeating it.
+
+    ``what`` describes the effect in the warning. Outside a job, this does nothing.
+    """
     attempt = current_attempt.get()
     if attempt is None or attempt.steps is None or not attempt.runs_this_code():
         return
@@ -32,12 +38,17 @@ def warn_if_repeated(what: str) -> None:
 
 
 def as_call_of_job(call: Call, work: Coroutine[Any, Any, Any], *, needs_id: bool) -> Coroutine[Any, Any, Any]:
-    """What to await in place of ``work``, which sends the call. In a step, the call gets an id; see ``scopes.py``."""
+    """Register an outgoing call with the current job, if any, and return the coroutine to await for the response.
+
+    ``work`` sends the call. Inside a step and with ``needs_id``, the call gets a reproducible message id, so that the
+    recipient can deduplicate it if the step runs again; see ``replay/scopes.py``.
+    """
     attempt = current_attempt.get()
     if attempt is None or attempt.steps is None or not attempt.runs_this_code():
         return work
     steps = attempt.steps
     scope = steps.current_scope()
+    # Outside a step nothing records the call, so every replay sends it again.
     if scope.entry is None or scope.has_ended:
         if attempt.will_continue():
             attempt.warn(Doubt.EFFECT_OF_SUSPENSION, f"a call to {call.key}")
@@ -45,7 +56,9 @@ def as_call_of_job(call: Call, work: Coroutine[Any, Any, Any], *, needs_id: bool
             attempt.warn(Doubt.REPEATED_EFFECT, f"a call to {call.key}")
         steps.note_unrecorded_effect()
         return work
-    if scope.calls:  # this call may undo one of those, as in ``finally``
+    # This call may undo an earlier call of the step, as in ``finally``. That call's stored response would then be
+    # stale.
+    if scope.calls:
         scope.handled_at_call = sys.exc_info()[1] or scope.handled_at_call
         if attempt.is_interrupted():
             steps.audit.record_stale_calls(scope.entry)
@@ -61,6 +74,7 @@ def as_call_of_job(call: Call, work: Coroutine[Any, Any, Any], *, needs_id: bool
 
 
 async def _tracked(call: Call, work: Coroutine[Any, Any, Any], step_call: CallInStep, now_ms: int) -> Any:
+    """Await a call made inside a step, and record in ``step_call`` when it was sent and how it ended."""
     earlier = step_call.round
     step_call.round = replace(earlier, sent_ms=earlier.sent_ms or now_ms)
     try:

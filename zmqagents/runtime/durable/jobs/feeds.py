@@ -59,19 +59,19 @@ MAX_UPDATES_BYTES = LINGER_BYTES  # of one frame, which is as much as a fast job
 
 
 class SubscribeRequest(Struct):
-    """The argument of SUBSCRIBE_PARTS."""
+    """A request (SUBSCRIBE_PARTS) to start or stop streaming one job's parts over an open feed."""
 
     feed: str
     id: int
     parts: PartsRequest | None
-    """None ends the subscription."""
+    """The job to follow and the last part already received, or None to end the subscription."""
 
 
 _Update: TypeAlias = tuple[int, PartsBatch, bool]
-"""A subscription's id, its next batch, and whether that is its last."""
+"""One item on a feed: a subscription's id, its next batch of parts, and whether the subscription ends with it."""
 
 PARTS_FEED = OperationSpec[str, list[_Update]](Operation.PARTS_FEED, str, list[_Update], background=True, detached=True)
-"""Each part of its response is a list of updates. It lasts until its caller cancels it."""
+"""The operation that opens a feed: it streams lists of subscription updates until the caller cancels it."""
 SUBSCRIBE_PARTS = OperationSpec[SubscribeRequest, None](
     Operation.SUBSCRIBE_PARTS, SubscribeRequest, NoneType, background=True
 )
@@ -81,7 +81,7 @@ SUBSCRIBE_PARTS = OperationSpec[SubscribeRequest, None](
 
 
 class _Subscriber(Struct, eq=False):
-    """A subscription, where the parts are."""
+    """The sending side's state for one subscription to a job's parts."""
 
     feed: _OutgoingFeed
     id: int
@@ -95,12 +95,12 @@ class _Subscriber(Struct, eq=False):
 
 
 class _OutgoingFeed:
-    """The subscriptions of one peer."""
+    """The sending side of a feed: one peer's subscriptions to the parts of jobs in this process."""
 
     def __init__(self) -> None:
         self.subscribers: dict[int, _Subscriber] = {}
         self.due: dict[_Subscriber, None] = {}
-        """Those that have a batch to send, the longest waiting first."""
+        """The subscribers that have a batch ready to send, longest waiting first."""
         self.has_due = asyncio.Event()
 
     def add(self, number: int, buffer: PartBuffer, after: int) -> None:
@@ -113,7 +113,10 @@ class _OutgoingFeed:
             subscriber.buffer.forget_reader(subscriber.wake)
 
     def take(self, max_bytes: int) -> list[_Update]:
-        """The due batches. The last part may exceed ``max_bytes``."""
+        """Collect the batches that are ready, and advance or end their subscriptions.
+
+        The last part may exceed ``max_bytes``.
+        """
         updates: list[_Update] = []
         while self.due and max_bytes > 0:
             subscriber = next(iter(self.due))
@@ -122,6 +125,7 @@ class _OutgoingFeed:
             size_bytes = sum(map(size_of, batch.parts))
             max_bytes -= size_bytes
             subscriber.remaining_bytes -= size_bytes
+            # The feed never waits for a reader, so the byte limit bounds what a stalled reader accumulates.
             is_last = batch.ended or subscriber.remaining_bytes <= 0
             if batch.parts:
                 subscriber.after = batch.first + len(batch.parts) - 1
@@ -137,7 +141,7 @@ class _OutgoingFeed:
 
 
 class FeedServer:
-    """Serves the feeds of other processes. ``max_bytes`` is the size of the largest part."""
+    """Streams the parts of this process's jobs to subscribed peers. ``max_bytes`` is the size limit of a part."""
 
     def __init__(self, buffers: PartBuffers, driver: Driver, max_bytes: int) -> None:
         self._buffers = buffers
@@ -146,11 +150,11 @@ class FeedServer:
         self._feeds: dict[str, _OutgoingFeed] = {}
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
+        """Return the request handlers for opening a feed and subscribing to a job's parts."""
         return [PARTS_FEED.streamed_by(self._stream), SUBSCRIBE_PARTS.started_by(self._subscribe)]
 
     async def _stream(self, name: str, sender: PartSender) -> list[_Update]:
-        """It is cancelled when its caller has no subscription left, or is lost."""
+        """Send batches of parts to a peer, until the peer cancels the feed or is lost."""
         feed = self._feeds[name] = _OutgoingFeed()
         try:
             while True:
@@ -180,7 +184,7 @@ class FeedServer:
 
 
 class Subscription:
-    """The batches that have arrived for one reader."""
+    """A queue of the batches of a job's parts that a feed has delivered for one reader."""
 
     def __init__(self, operations: Operations) -> None:
         self._operations = operations
@@ -189,7 +193,7 @@ class Subscription:
         self._has_ended = False
 
     async def next_batch(self) -> PartsBatch | None:
-        """None once the subscription has ended, for whichever reason."""
+        """Wait for the next batch of parts. Return None once the subscription has ended and all batches are read."""
         if not self._batches and not self._has_ended:
             self._arrival = asyncio.get_running_loop().create_future()
             # The feed doesn't keep this process from being idle, but a reader does while it waits, as in a request.
@@ -201,7 +205,7 @@ class Subscription:
         return self._batches.popleft() if self._batches else None
 
     def add(self, batch: PartsBatch) -> None:
-        """A reader that is behind gets its parts in one batch, unless some between them are missing."""
+        """Queue a batch for the reader, merging it into the last unread batch if their parts are consecutive."""
         unread = self._batches[-1] if self._batches else None
         if unread is not None and batch.first == unread.first + len(unread.parts):
             unread.parts += batch.parts
@@ -211,19 +215,22 @@ class Subscription:
         try_set_result(self._arrival, None)
 
     def end(self) -> None:
-        """No more will arrive."""
+        """Mark the subscription as ended, and wake its reader."""
         self._has_ended = True
         try_set_result(self._arrival, None)
 
 
 class _IncomingFeed(PartQueue):
-    """This process's subscriptions at one peer. It passes each frame on as it arrives, so none is ever queued."""
+    """The receiving side of a feed, which routes the batches from one peer to this process's subscriptions.
+
+    Each frame is passed on as it arrives, so the inherited queue stays empty.
+    """
 
     def __init__(self, peer: Record, operations: Operations, tasks: Tasks) -> None:
         super().__init__()
         self.name = environment.current.token_hex(8)
         self.subscriptions: dict[int, Subscription] = {}
-        """It is over once this is empty again."""
+        """The active subscriptions by id. The feed closes when the last subscription is removed."""
         self._request = tasks.spawn(operations.send(peer, PARTS_FEED, self.name, parts=self), tasks.context)
         self._request.add_done_callback(self._request_ended)
 
@@ -249,7 +256,7 @@ class _IncomingFeed(PartQueue):
 
 
 class Feeds:
-    """The feeds that this process reads."""
+    """Subscribes this process to the parts of jobs that run elsewhere, sharing one streaming request per peer."""
 
     def __init__(self, view: ClusterView, operations: Operations, long_polls: LongPolls, tasks: Tasks) -> None:
         self._view = view
@@ -261,7 +268,10 @@ class Feeds:
 
     @contextmanager
     def subscription(self, node_id: NodeId, wanted: PartsRequest) -> Iterator[Subscription]:
-        """It has ended from the start if the parts are in this process, or in one of an earlier release."""
+        """Subscribe to a job's parts at the process ``node_id`` for the duration of the ``with`` block.
+
+        If that is this process, or a peer without feeds, the subscription is already ended and the reader must poll.
+        """
         subscription = Subscription(self._operations)
         peer = None if node_id == self._view.own else self._view.member(node_id)
         if peer is None or FEEDS not in peer.features or self._tasks.cut_off:
@@ -287,7 +297,10 @@ class Feeds:
         return feed
 
     def _request_soon(self, node_id: NodeId, feed: _IncomingFeed, request: SubscribeRequest) -> None:
-        """Tasks start in order, so the request follows the one that opens the feed."""
+        """Send a subscribe or unsubscribe request in the background, and end the subscription if it fails.
+
+        Tasks start in order, so the request is sent after the request that opens the feed.
+        """
 
         def end_if_failed(asking: asyncio.Task[None]) -> None:
             if asking.cancelled() or asking.exception() is not None:

@@ -1,4 +1,4 @@
-"""Jobs as applications see them."""
+"""The public API for a submitted job: the ``Job`` handle, its status types, and waiting for and listing jobs."""
 
 from __future__ import annotations
 
@@ -79,40 +79,43 @@ _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 
 @dataclass(frozen=True, slots=True)
 class JobWait:
-    """Something that a job waits for."""
+    """A signal, a sleep or another job that a job is waiting for."""
 
     kind: WaitKind
-    """``"signal"``, ``"sleep"`` or ``"job"``."""
+    """The kind of wait: ``"signal"``, ``"sleep"`` or ``"job"``."""
     name: str
-    """That of the signal or the sleep; for a job, its agent and its id, separated by a space."""
+    """The name of the signal or the sleep; for an awaited job, its agent and its id, separated by a space."""
     since: datetime
     deadline: datetime | None
 
 
 @dataclass(frozen=True, slots=True)
 class JobStatus:
-    """A job at one moment. Times are in UTC."""
+    """A snapshot of a job's state, attempts and timestamps. Times are in UTC."""
 
     state: JobState
-    """``"queued"``, ``"running"``, ``"waiting"``, ``"succeeded"``, ``"failed"`` or ``"cancelled"``."""
+    """The job's state: ``"queued"``, ``"running"``, ``"waiting"``, ``"succeeded"``, ``"failed"`` or ``"cancelled"``."""
     attempts: int
-    """Attempts that were started, without those that a wait, an outage or a graceful stop ended."""
+    """The number of attempts started, excluding attempts ended by a wait, an outage or a graceful stop."""
     last_error: str | None
     """Why the latest unsuccessful attempt ended."""
     submitted: datetime
     due: datetime | None
-    """When a queued job is started or retried at the earliest, or the first deadline of a waiting one."""
+    """The earliest time at which a queued job starts or is retried, or the first deadline of a waiting job."""
     started: datetime | None = None
     """The start of the latest attempt."""
     finished: datetime | None = None
     updated: datetime | None = None
     """When the state last changed."""
     host: str | None = None
-    """The instance id of the process of the latest attempt."""
+    """The instance id of the process that ran the latest attempt."""
     waiting_for: tuple[JobWait, ...] = ()
-    """Up to 16 waits of a waiting job, or of a running one that only awaits other jobs."""
+    """Up to 16 signals, sleeps or jobs that the job is waiting for.
+
+    Also set for a running job that only awaits other jobs.
+    """
     warnings: tuple[str, ...] = ()
-    """What a replay could not vouch for. Each names the step or the key, and what to change."""
+    """Warnings that a replay of the job may have been incorrect. Each names the step or key, and what to change."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,30 +123,34 @@ class JobStep:
     """A finished step of a job."""
 
     name: str
-    """With the names of the enclosing steps, and a number if it was repeated: ``"plan/model#2"``."""
+    """The step's name, with its enclosing steps' names and a number if it was repeated: ``"plan/model#2"``."""
     started: datetime
     finished: datetime
     result: Any
-    """An ``UnknownPayload`` if this process doesn't know its class."""
+    """The value that the step returned, or an ``UnknownPayload`` if this process doesn't know its class."""
 
 
 @dataclass(frozen=True, slots=True)
 class JobPart:
-    """One part of a job's response."""
+    """One item of a job's streamed response, as yielded by ``Job.parts``."""
 
     number: int
-    """Counts from 1, and jumps ahead with each new attempt. Pass it as ``after`` to resume."""
+    """The part's sequence number, which starts at 1 and jumps ahead with each new attempt.
+
+    Pass it to ``Job.parts`` as ``after`` to resume reading.
+    """
     message: Any
     """What the handler passed to ``send_part``."""
     restarted: bool
     """Whether a new attempt has started over since the previous part: discard the earlier parts."""
     missed: int
-    """How many parts just before this one had left the buffer."""
+    """The number of parts directly before this part that were dropped from the buffer before they could be read."""
 
 
 def status_of(job: DurableMessage) -> JobStatus:
-    """Release 0.2.0 stores no times but those of submission and expiry."""
+    """Convert a stored job to its public ``JobStatus``."""
     submitted = _EPOCH + timedelta(microseconds=job.created_us)
+    # Release 0.2.0 stores only the times of submission and expiry, so derive the finish time from the expiry.
     changed_ms = job.changed_ms or (0 if job.is_pending or job.dead else job.due_ms - job.retention_ms)
     updated = max(time_of(changed_ms), submitted)
     return JobStatus(
@@ -168,7 +175,10 @@ def _wait_of(wait: Wait) -> JobWait:
 
 
 def time_of(stored_ms: int) -> datetime:
-    """A stored time. ``fromtimestamp`` fails for distant years on Windows."""
+    """Convert Unix milliseconds to a UTC datetime.
+
+    This avoids ``fromtimestamp``, which fails for distant years on Windows.
+    """
     return _EPOCH + timedelta(milliseconds=stored_ms)
 
 
@@ -209,7 +219,10 @@ class Job:
         self.listed_status = None if listed is None else status_of(listed)
         """The status when ``runtime.jobs`` listed the job; None for other handles."""
         self.cursor = None if listed is None else f"{listed.created_us}-{listed.id}"
-        """Pass it to ``runtime.jobs`` as ``after`` to continue that listing."""
+        """The job's position in a listing, or None if it wasn't listed.
+
+        Pass it to ``runtime.jobs`` as ``after`` to continue the listing.
+        """
         self._listed_bytes = 0 if listed is None else listed.size_bytes
 
     def __repr__(self) -> str:
@@ -273,6 +286,7 @@ class Job:
             signal = Signal(name, identifier, payload, user=sender)
             return client.ask(SIGNAL_JOB, SignalRequest(self._key, self.id, signal))
 
+        # A replay would draw a new id and send the signal twice, so a calling job records it in its journal.
         if signal_id is None and (steps := current_steps()) is not None:
             subject = f"the signal {name!r} to job {self.id!r} of {self._key}"
             await JobOperations(steps).signal(subject, client.digest_of(value), request)
@@ -303,6 +317,7 @@ class Job:
         return is_cancelled
 
     async def _cancel_as_child(self) -> list[Job]:
+        """Cancel this job and return its children, or an empty list if the job no longer exists."""
         try:
             await self._ask(CANCEL_JOB)
             return await self._children()
@@ -376,7 +391,7 @@ class Job:
         )
 
     async def _fetch(self, client: JobClient, deadline_s: float | None = None, *, is_poll: bool = False) -> Payload:
-        """The job's result as it is stored. Raises as ``result`` does."""
+        """Wait for the job and return its serialized result. Raises the same exceptions as ``result``."""
         try:
             report = await self._poll(client) if is_poll else None
             if report is None or report.job.is_pending:
@@ -387,7 +402,10 @@ class Job:
         return self._result_in(client, report)
 
     async def _poll(self, client: JobClient) -> JobReport:
-        """The job, with its outcome if it has one. Once it is known to be finished, no timeout of ours hides that."""
+        """Fetch the job's report, with the outcome if it has finished, without waiting for it to finish.
+
+        ``LOOKUP_S`` limits only the status check, so that a slow download doesn't make a finished job look unfinished.
+        """
         now_s = asyncio.get_running_loop().time()
         request = JobRequest(self._key, self.id, nested=running_handler() is not None)
         report = await until(current_deadline_s(LOOKUP_S, None, now_s), client.follow(request))
@@ -396,9 +414,9 @@ class Job:
         return await until(current_deadline_s(None, None, now_s), client.follow(replace(request, wait=True)))
 
     async def _outcome(self) -> tuple[JobStatus, Any]:
-        """The status, with the result or the exception if the job has finished, and else None.
+        """Return the job's status together with its result, its exception, or None if it is unfinished.
 
-        It takes as long as ``status`` may. What it raises is a failure of the lookup, and never the job's own.
+        This has the same timeout as ``status``. It raises only if the lookup fails, and never the job's own exception.
         """
         client = await self._connect()
         report = await client.ask(JOB_STATUS, JobRequest(self._key, self.id))
@@ -413,6 +431,7 @@ class Job:
             return status, error
 
     def _result_in(self, client: JobClient, report: JobReport) -> Payload:
+        """Return the serialized result in a finished job's report, or raise the error with which the job ended."""
         if (steps := current_steps()) is not None:
             JobOperations(steps).child_finished(self._record_key, has_failed=report.job.phase is not JobPhase.SUCCEEDED)
         if report.job.phase is JobPhase.CANCELLED:
@@ -424,7 +443,7 @@ class Job:
         raise JobFailedError(f"{report.job.label} is a dead letter: {report.job.error}")
 
     async def _wait_suspended(self, timeout_s: float | None) -> Any:
-        """See ``wait_for_job``."""
+        """Wait for this job's result, suspending the calling job if there is one. Implements ``wait_for_job``."""
         client = await self._connect()
         timeout = TimeoutError(f"job {self.id!r} of {self._key!r} did not finish within timeout_s={timeout_s}")
 
@@ -474,7 +493,7 @@ class Job:
                     yield item
 
     async def _batches(self, after: int, *, with_status: bool) -> AsyncGenerator[Iterator[JobPart] | JobStatus, None]:
-        """As ``parts``, with those together that have arrived together."""
+        """Yield the job's streamed parts in the batches in which they arrive, and status updates if requested."""
         validation.check("after", after, int, "the number of the last part that you have, or 0")
         if after < 0:
             raise ValueError(f"after={after}: write the number of the last part that you have, or 0")
@@ -500,6 +519,7 @@ class Job:
             has_attempt_ended = batch.ended
             if has_attempt_ended or batch.is_worth_a_request:
                 continue
+            # The reader has caught up, so let the runner push parts. If the feed fails, the loop polls again.
             with client.feeds.subscription(runner, PartsRequest(self._record_key, after)) as subscription:
                 while (pushed := await self._as_reader(client, subscription.next_batch)) is not None:
                     if pushed.parts:
@@ -508,7 +528,7 @@ class Job:
                     has_attempt_ended = pushed.ended and pushed.first + len(pushed.parts) == after + 1
 
     def _as_reader(self, client: JobClient, read: Callable[[], Awaitable[T]]) -> Awaitable[T]:
-        """As ``_as_child``, for a wait for parts."""
+        """Await ``read()`` for this job's parts, and register the wait with the calling handler or job, if any."""
         steps = current_steps()
         return self._as_child(client, read) if steps is None else self._read_in_job(client, WaitRunner(steps), read)
 
@@ -528,10 +548,11 @@ class Job:
     async def _next_parts(
         self, client: JobClient, runner: bytes, after: int, reported_starts: int | None, *, has_attempt_ended: bool
     ) -> tuple[bytes, PartsBatch | DurableMessage]:
-        """Parts and the process that has them, first asking ``runner``. There are none if the job has succeeded.
+        """Wait for the parts that follow the number ``after``, asking ``runner`` first and then locating the job.
 
-        Or else the job, if it has failed, or is queued again after more than ``reported_starts`` attempts.
-        ``has_attempt_ended`` says that ``after`` is the last part of its attempt.
+        Return the process that was asked last, and a batch, which is empty if the job has succeeded and has no more
+        parts. The job's header replaces the batch if the job has failed, was cancelled, or is queued again after more
+        than ``reported_starts`` attempts. ``has_attempt_ended`` says that ``after`` is the last part of its attempt.
         """
         request = JobRequest(self._key, self.id, nested=running_handler() is not None)
         wanted, pause_s = PartsRequest(request.key, after), 0.0
@@ -562,7 +583,7 @@ class Job:
         return report
 
     def _as_child(self, client: JobClient, wait: Callable[[], Awaitable[T]]) -> Awaitable[T]:
-        """A handler that waits for this job gives up what the job may need in order to start."""
+        """Await ``wait()``. Meanwhile, a calling handler gives up the capacity that this job may need to start."""
         return wait() if running_handler() is None else self._wait_in_handler(client, wait)
 
     async def _wait_in_handler(self, client: JobClient, wait: Callable[[], Awaitable[T]]) -> T:
@@ -577,12 +598,12 @@ class Job:
 
 @must_be_awaited
 async def wait_for_job(job: Job, timeout_s: float | None = None) -> Any:
-    """As ``job.result()``, but the calling job is suspended meanwhile, and then runs from the top.
+    """Wait for another job and return its result, suspending the calling job, which later replays from the top.
 
     Outside a job, it only waits.
 
     Args:
-        job: Usually a child.
+        job: The job to wait for, usually a child of the calling job.
         timeout_s: Counts from when the calling job first reached this wait. The other job is not cancelled.
 
     Raises:
@@ -601,7 +622,7 @@ async def list_jobs(
     *,
     prefix: bool,
 ) -> AsyncIterator[Job]:
-    """See ``ZmqAgentRuntime.jobs``."""
+    """Yield handles to an agent's jobs, newest first, fetching them in pages. Implements ``ZmqAgentRuntime.jobs``."""
     key = check_text("the agent id", agent_key(agent))
     request = JobsRequest(key, FIRST_LISTED, _states_of(state), None if after is None else _rank_of(after), prefix)
     client = await connect()

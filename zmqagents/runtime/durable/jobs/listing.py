@@ -1,4 +1,4 @@
-"""Finds the newest jobs of an agent, at a cost that doesn't grow with its other jobs.
+"""Lists an agent's newest jobs, using indexes so that the cost doesn't grow with its total number of jobs.
 
 A job's key has its id, which says nothing of its age. So its insertion also writes a *position*, a small record whose
 key sorts by the time of submission. A page reads positions, and then the headers that they name.
@@ -45,18 +45,18 @@ _UNFINISHED = frozenset({"queued", "running", "waiting"})
 
 
 class JobsRequest(Struct, omit_defaults=True):
-    """The argument of LIST_JOBS."""
+    """A request (LIST_JOBS) for one page of an agent's jobs, newest first, optionally filtered by state."""
 
     agent: AgentKey
     limit: int
     states: tuple[JobState, ...] | None = None
     before: tuple[int, str] | None = None
-    """The ``created_us`` and the id of the last job that the caller has."""
+    """The pagination cursor: the ``created_us`` and the id of the last job on the previous page."""
     prefix: bool = False
     """Whether to list the jobs of all agents whose ids start with ``agent``."""
 
     def select(self, messages: Iterable[DurableMessage]) -> list[DurableMessage]:
-        """Those that it asks for, as callers see them."""
+        """Return the headers of the jobs among ``messages`` that match this request's states and cursor."""
         return [
             job.reported()
             for job in messages
@@ -67,12 +67,15 @@ class JobsRequest(Struct, omit_defaults=True):
 
 
 def rank_of(job: DurableMessage) -> tuple[int, str]:
-    """Its place among its agent's jobs, the newest being the greatest."""
+    """Return a job's sort key for listings. Newer jobs have greater keys."""
     return job.created_us, job.id
 
 
 class JobFinder:
-    """Every coroutine raises StoreError if the store fails."""
+    """Finds the jobs for a listing in the cheapest complete source: memory, an index, or a scan of all headers.
+
+    Store failures raise StoreError.
+    """
 
     def __init__(self, scheduler: Scheduler) -> None:
         self._view = scheduler.view
@@ -87,7 +90,7 @@ class JobFinder:
             self._tally = JobTally(self._view, store, self._tasks)
 
     async def newest(self, request: JobsRequest, count: int) -> list[DurableMessage]:
-        """At most ``count`` jobs, newest first."""
+        """Return at most ``count`` jobs that match the request, newest first."""
         found = None
         if request.states is not None and _UNFINISHED.issuperset(request.states):
             found = await (self._unfinished_by_prefix(request) if request.prefix else self._unfinished(request))
@@ -98,6 +101,7 @@ class JobFinder:
         return heapq.nlargest(count, found, key=rank_of)
 
     async def _unfinished(self, request: JobsRequest) -> list[DurableMessage] | None:
+        """Return the agent's matching unfinished jobs as tracked by its home, or None if another source is needed."""
         scheduler, agent = self._scheduler, request.agent
         if not scheduler.is_home(agent):
             return None
@@ -109,7 +113,7 @@ class JobFinder:
         return request.select([*filter(None, known.values()), *stored])
 
     async def _from_index(self, request: JobsRequest, count: int) -> list[DurableMessage] | None:
-        """None if the index lacks some of the jobs, or if a search is faster."""
+        """Return the newest matching jobs from the index, or None if it is incomplete or a full scan is faster."""
         unindexed_until_us = await self._unindexed_until_ms() * 1_000
         prefix = POSITION.of(request.agent)
         after = "" if request.before is None else position_of(request.agent, request.before[0], "")
@@ -120,6 +124,7 @@ class JobFinder:
             records = await self._records.store.list_records(prefix, after, size)
             positions = [split_position(record.key) for record in records]
             is_last = len(records) < size
+            # The page reaches back to a time when an earlier release may have stored jobs without indexing them.
             if unindexed_until_us and (is_last or positions[-1][1] <= unindexed_until_us):
                 return None
             # A position outlasts its job, whose id may have been used again.
@@ -134,6 +139,7 @@ class JobFinder:
         return None
 
     async def _unindexed_until_ms(self) -> int:
+        """Return the time up to which jobs may be missing from the index, or ``MAX_NUMBER`` if any job may be."""
         store, view = self._records.store, self._view
         if not isinstance(store, GroupCommit):
             return MAX_NUMBER
@@ -145,7 +151,11 @@ class JobFinder:
         return until_ms
 
     def on_submission(self) -> None:
-        """After an upgrade, the index counts from when the last older process has left, not from the first listing."""
+        """Check in the background whether all members now index their jobs, if the membership has changed.
+
+        After an upgrade, the index is thus trusted soon after the last older process has left, rather than only from
+        the first listing on.
+        """
         if not self._has_seen_upgrade and self._members_version != self._view.members_version:
             self._members_version = self._view.members_version
             self._tasks.spawn(self._look_for_upgrade(), self._tasks.context)
@@ -159,7 +169,10 @@ class JobFinder:
         return await self._queued(request) if jobs is None else request.select(jobs)
 
     async def _queued(self, request: JobsRequest) -> list[DurableMessage] | None:
-        """From the type's queues, since these agents have many homes. None if those are long, or lack a backlog."""
+        """Return the matching unfinished jobs of all agents with the request's prefix, from their type's queues.
+
+        Return None if the queues are too long, or if one of the agents has jobs in a separate backlog queue.
+        """
         store = self._records.store
         agent_type = agent_type_of(request.agent)
         read_markers = partial(store.list_records, MARKER.prefix + request.agent, "", 1)
@@ -175,7 +188,7 @@ class JobFinder:
         return request.select(messages_in(list(records.values())))
 
     async def _search(self, request: JobsRequest, count: int) -> list[DurableMessage]:
-        """Reads the headers of all jobs of the agent, or of the agents with the prefix."""
+        """Scan all job headers of the requested agents, and return matches that include the newest ``count``."""
         found: list[DurableMessage] = []
         start = MESSAGE.of_agents(request.agent) if request.prefix else key_of(request.agent, Kind.JOB, "")
         async for page in self._records.with_prefix(start):

@@ -1,4 +1,4 @@
-"""Returns the result of a quick job with the response to its submission, which saves the request for it.
+"""Returns a quick job's result in the response to its submission, which saves a round trip.
 
 A job is *quick* if its handler returns without waiting for anything, so that only the commit of its outcome is left.
 The home then holds the response for that commit. It does so only for a submitter that awaits its results at once, and
@@ -23,7 +23,7 @@ from zmqagents.runtime.operations.requests import Responder
 
 T = TypeVar("T")
 _Held: TypeAlias = dict[Responder[Any], Watcher]
-"""The responses that share a timer."""
+"""The delayed submission responses that share one timeout, each with the watcher that awaits its job's outcome."""
 
 HOLD_S = 0.25  # the job is stored, so its submitter must not wait for a store that has stalled since
 MIN_TIMEOUT_S = 10 * HOLD_S  # a submission that has less time is not held
@@ -32,7 +32,10 @@ MIN_PAYLOAD_BYTES = 256 << 10  # under a lower limit, the report might not fit, 
 
 
 class HeldResponses(Generic[T]):
-    """The home's end. ``report_of`` makes the response for a job that has succeeded."""
+    """Briefly delays a submission's response at the agent's home, so that it can carry the job's result.
+
+    ``report_of`` builds the response for a job that has succeeded.
+    """
 
     def __init__(self, watchers: Watchers, report_of: Callable[[DurableMessage], T]) -> None:
         self._watchers = watchers
@@ -42,7 +45,7 @@ class HeldResponses(Generic[T]):
         self._inserted: list[tuple[Insertion, Responder[T | None]]] = []
 
     def add(self, insertion: Insertion, responder: Responder[T | None]) -> None:
-        """A job has just been stored. Respond with its report if it is quick, and otherwise with None."""
+        """Arrange the response for a newly stored job: its result if the handler returns at once, otherwise None."""
         if not self._inserted:  # the attempts resume in this iteration of the event loop
             self._loop.call_soon(self._hold_quick_jobs, context=self._context)
         self._inserted.append((insertion, responder))
@@ -69,12 +72,18 @@ class HeldResponses(Generic[T]):
 
 
 def _has_small_result(job: DurableMessage) -> bool:
-    """The commit may have failed after all, or the job may have been cancelled."""
+    """Return whether the job has succeeded with a result small enough for the submission's response.
+
+    Even after the handler has returned, the commit may fail or the job may be cancelled.
+    """
     return job.status == "succeeded" and job.body is not None and len(job.body) <= MAX_BODY_BYTES
 
 
 class LatestSubmission(Generic[T]):
-    """The caller's end. A report is valid until the caller yields: after that, the job may have been deleted."""
+    """Caches, in the submitting process, the job result that came with the latest submission's response.
+
+    The cache expires when the caller yields to the event loop, because the job may be deleted after that.
+    """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
@@ -84,11 +93,14 @@ class LatestSubmission(Generic[T]):
         self._awaited_type = ""
 
     def wants_result(self, agent: AgentKey) -> bool:
-        """Whether the latest submission was to this agent's type, and its caller has asked for the result at once."""
+        """Predict whether the caller will immediately await the result of a job that it submits to this agent.
+
+        This is assumed if the previous submission went to the same agent type and was awaited immediately.
+        """
         return agent_type_of(agent) == self._awaited_type
 
     def accepted(self, agent: AgentKey, job_id: str, report: T | None) -> None:
-        """A submission is about to return to its caller."""
+        """Remember a completed submission and its result, if any, until the next iteration of the event loop."""
         if self._job is None:
             self._loop.call_soon(self._expire, context=self._context)
         self._job = agent, job_id
@@ -96,7 +108,7 @@ class LatestSubmission(Generic[T]):
         self._awaited_type = ""
 
     def result_of(self, agent: AgentKey, job_id: str) -> T | None:
-        """A caller asks for a job's result. Returns the report that came with its submission, if that is valid."""
+        """Return the job's cached report, or None. If the job was just submitted, note that it was awaited at once."""
         if self._job != (agent, job_id):
             return None
         self._awaited_type = agent_type_of(agent)

@@ -67,7 +67,7 @@ MAX_LISTED = 10_000
 
 
 class SignalRequest(Struct):
-    """The argument of SIGNAL_JOB."""
+    """A request (SIGNAL_JOB) to store a signal for a job."""
 
     agent: AgentKey
     id: str
@@ -75,16 +75,16 @@ class SignalRequest(Struct):
 
 
 class DetailsRequest(Struct, omit_defaults=True):
-    """The argument of JOB_MESSAGE, JOB_STEPS and JOB_CHILDREN."""
+    """A request for a job's submitted message (JOB_MESSAGE), steps (JOB_STEPS) or children (JOB_CHILDREN)."""
 
     agent: AgentKey
     id: str
     skip: int = 0
-    """How many items the caller has."""
+    """The pagination offset: the number of items that the caller has already received."""
 
 
 class InboxRequest(Struct):
-    """The argument of LIST_APPROVALS."""
+    """A request (LIST_APPROVALS) for one page of the approval requests that a user may decide."""
 
     user: User
     after: str
@@ -92,14 +92,14 @@ class InboxRequest(Struct):
 
 
 class InboxPage(Struct):
-    """Its response."""
+    """One page of open approval requests, with the cursor of the next page, or None if this is the last."""
 
     requests: list[OpenRequest]
     next: str | None
 
 
 class StepReport(Struct):
-    """A finished step."""
+    """The name, times and serialized result of a job's finished step, in the response to JOB_STEPS."""
 
     name: str
     started_ms: int
@@ -108,7 +108,7 @@ class StepReport(Struct):
 
 
 class FittingItems(Struct, Generic[T]):
-    """As many items as fit into a response."""
+    """One page of a listing, cut to fit the size limit of a response."""
 
     items: list[T]
     has_more: bool
@@ -136,7 +136,7 @@ DECIDE = OperationSpec[Answer, None](Operation.DECIDE, Answer, NoneType, backgro
 
 
 class JobQueries:
-    """Serves these operations, as ``JobServer`` does the others."""
+    """Serves requests for signals, approvals, job listings and job details. ``JobServer`` serves the rest."""
 
     def __init__(self, operations: Operations, scheduler: Scheduler, codec: Codec) -> None:
         self._operations = operations
@@ -146,7 +146,7 @@ class JobQueries:
         self.finder = JobFinder(scheduler)
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
+        """Return the request handlers for signals, approvals, job listings and job details."""
         return [
             SIGNAL_JOB.served_by(self._signal),
             JOB_MESSAGE.served_by(self._message),
@@ -175,6 +175,7 @@ class JobQueries:
             await self._wake(job)
 
     async def _wake(self, job: DurableMessage) -> None:
+        """Tell a job's runner, or its scheduler if the job is queued, that a signal was stored."""
         if job.is_running:
             # A wait also polls, in case this is lost.
             await self._operations.try_ask(job.runner, CHECK_SIGNALS, job.key, timeout_s=NOTIFY_S)
@@ -206,13 +207,14 @@ class JobQueries:
         return self._fitting(sorted(keys)[request.skip :], MAX_LISTED)
 
     async def _is_submitting(self, job: DurableMessage) -> bool:
-        """Whether a child from before the job's cancellation is still on its way, as to a blocked home."""
+        """Return whether a cancelled job may still be submitting a child, for example to an unresponsive home."""
         if not await lacks_a_child(self._records.store, job):
             return False
         response = await self._operations.try_ask(job.runner, IS_SUBMITTING, job.key, timeout_s=NOTIFY_S)
         if not isinstance(response, NoResponse):
             return response
         view = self._scheduler.view
+        # A runner on the other side of a network partition can't answer, but may still store the child.
         is_apart = not view.is_member(job.runner) or view.node.is_cut_off(job.runner)
         return is_apart and await self._scheduler.liveness.status_of(job) is RunnerStatus.ALIVE
 
@@ -237,7 +239,7 @@ POLL_S = 0.25  # between the retries of a request
 
 
 class Submission(Struct, omit_defaults=True):
-    """The argument of SUBMIT_JOB."""
+    """A request (SUBMIT_JOB) to store and schedule a new job."""
 
     agent: AgentKey
     id: str
@@ -248,39 +250,45 @@ class Submission(Struct, omit_defaults=True):
     attempt_timeout_ms: int = 0
     parent: JobReference | None = None
     rescan: bool = False
-    """Whether the submitter's earlier jobs of the type may have been stored without the receiver's knowledge."""
+    """Whether the receiver must reread its queue, because it may have missed this submitter's earlier jobs."""
     wants_result: bool = False
-    """Whether the response may be the job's report; see ``quick_results.py``. Earlier releases ignore it."""
+    """Whether the response should carry the job's result if the job finishes at once.
+
+    See ``quick_results.py``. Earlier releases ignore this field.
+    """
 
 
 class JobRequest(Struct, omit_defaults=True):
-    """The argument of the operations on one job."""
+    """A request to report on, cancel, retry or resume one job."""
 
     agent: AgentKey
     id: str
     wait: bool = False
-    """Whether to wait a while for the outcome, and include it."""
+    """Whether to long-poll for the job's outcome, and include the outcome in the response."""
     nested: bool = False
-    """Whether a handler waits for the job."""
+    """Whether the request comes from a handler that is waiting for the job, which gives the job priority."""
     seen: int | None = None
-    """With ``wait``, for a reader of parts: also respond if the job is at a host, or no longer has this version."""
+    """The job version last seen by a reader of streamed parts; None for other callers.
+
+    With ``wait``, the long poll also ends once the job has another version or is dispatched to a host.
+    """
     rerun: tuple[str, ...] = ()
-    """For RESUME_JOB: the names of failed steps."""
+    """The names of the failed steps that RESUME_JOB should run again."""
 
     @property
     def key(self) -> str:
-        """Of the job's record."""
+        """The key under which the job is stored."""
         return key_of(self.agent, Kind.JOB, self.id)
 
 
 class JobReport(Struct, omit_defaults=True):
-    """The response to JOB_STATUS."""
+    """A job's header and, if requested and available, its result or exception; the response to JOB_STATUS."""
 
     job: DurableMessage
     result: Payload | None = None
     exception: tuple[str, str, bytes] | None = None
     host: NodeId = b""
-    """For a request with ``seen``: the process at which the job runs, or waits to start."""
+    """The process at which the job runs or waits to start. Set only if the request has ``seen``."""
 
 
 SUBMIT_JOB = OperationSpec[Submission, JobReport | None](
@@ -293,7 +301,7 @@ RESUME_JOB = OperationSpec[JobRequest, bool](Operation.RESUME_JOB, JobRequest, b
 
 
 def report_of(job: DurableMessage) -> JobReport:
-    """With its result or exception, if it has one. The job must have its body."""
+    """Build a job's report, including any result or exception. The job must have been read with its body."""
     if job.is_pending or job.dead:
         return JobReport(job.reported())
     body = decode_body(job.body or b"")
@@ -301,7 +309,7 @@ def report_of(job: DurableMessage) -> JobReport:
 
 
 class JobServer:
-    """Serves the operations on jobs."""
+    """Serves requests to submit, report on, cancel, retry and resume jobs."""
 
     def __init__(
         self,
@@ -321,7 +329,7 @@ class JobServer:
         self._queries = JobQueries(operations, scheduler, codec)
 
     def handlers(self) -> list[Handler]:
-        """The operations that it serves."""
+        """Return the handlers for all job requests, including the handlers of ``JobQueries``."""
         return [
             SUBMIT_JOB.started_by(self._submit),
             JOB_STATUS.started_by(self._status),
@@ -350,7 +358,10 @@ class JobServer:
         await SUBMIT_JOB.started_by(self._insert).perform(given)
 
     async def _check_expected(self, given: Submission, unreadable: SerializationError) -> None:
-        """The submitter gets the error, instead of an operator a dead letter, unless another release can read it."""
+        """Raise ``unreadable`` for a message that this process can't decode, unless another host is expected to.
+
+        The submitter thus gets the error at once, instead of the job becoming a dead letter later.
+        """
         announcements = self._announcements
         agent, type_name = given.agent, given.body.message[0]
         if not (announcements.is_unhandled(agent, type_name) and await announcements.is_expected(agent, type_name)):
@@ -390,7 +401,10 @@ class JobServer:
             responder.respond(None)
 
     async def _announce(self, given: Submission, insertion: Insertion) -> None:
-        """Also if the key was taken: an earlier submission may have been stored without reaching any scheduler."""
+        """Tell the scheduler about a submitted job, and raise JobConflictError if its id holds a different message.
+
+        An existing job is announced too, because its submission may have been stored without reaching any scheduler.
+        """
         job = insertion.job
         stored = job if insertion.is_applied else await self._records.get(job.key)
         if stored is None:
@@ -411,8 +425,10 @@ class JobServer:
         return job
 
     def _status(self, request: JobRequest, responder: Responder[JobReport]) -> None:
+        """Respond with a job's report, from memory if possible, and otherwise from the store."""
         scheduler, key = self._scheduler, request.key
         is_for_outcome = request.wait and request.seen is None
+        # This scheduler is delivering the job and will notify the watcher, so no read of the store is needed.
         if is_for_outcome and scheduler.queue(agent_type_of(request.agent)).is_delivering(key):
             if request.nested:
                 scheduler.router.let_overtake(key)
@@ -426,6 +442,7 @@ class JobServer:
             responder.defer(partial(self._wait if request.wait else self._read_report, request))
 
     def _changed(self, request: JobRequest, responder: Responder[JobReport], job: DurableMessage | None) -> None:
+        """Respond to a status request from this copy of the job, or from the store if the copy is insufficient."""
         needs_body = request.wait and request.seen is None
         if job is None or (needs_body and job.body is None):
             responder.defer(partial(self._read_report, request))
@@ -446,7 +463,9 @@ class JobServer:
         return self._report(request, await self._get(request))
 
     async def _wait(self, request: JobRequest) -> JobReport:
+        """Long-poll for a job's outcome, or for a change that a reader of parts needs, and return the job's report."""
         scheduler, key = self._scheduler, request.key
+        # Start watching before the read, so that a job that finishes during the read isn't missed.
         with scheduler.watchers.watch(request.agent, key, dispatch=request.seen is not None) as changed:
             job = await self._get(request)
             has_news = request.seen is not None and (job.version != request.seen or scheduler.router.host_of(key))
@@ -467,7 +486,10 @@ class JobServer:
         return job.status == "cancelled"
 
     async def _interrupt(self, job: DurableMessage) -> None:
-        """A runner that is blocked or cut off can't commit once the record has changed. A notice ends its attempt."""
+        """Ask the process that is running the job, if any, to cancel its handler.
+
+        If it doesn't respond, leave a notice in the store. It can't commit anyway once the job's record has changed.
+        """
         if not job.is_running:
             return
         response = await self._operations.try_ask(job.runner, INTERRUPT_JOB, job.key, timeout_s=CANCEL_S + 1)
@@ -495,17 +517,17 @@ class JobServer:
         return applied
 
     async def journal_of(self, agent: AgentKey, job_id: str) -> StoredJournal:
-        """What a job has stored, for a replay outside that job. Raises JobNotFoundError or StoreError."""
+        """Read a job's journal for a replay outside that job. Raises JobNotFoundError or StoreError."""
         entries, _ = await read_journal(self._records.store, await self._get(JobRequest(agent, job_id)))
         return StoredJournal(entries, OutcomeCodec(self._codec))
 
     async def interrupt_all(self, messages: list[DurableMessage]) -> None:
-        """Stop the handlers of those that are running."""
+        """Cancel the handlers of all running messages in the list, in whichever process they run."""
         await asyncio.gather(*map(self._interrupt, messages))
 
 
 def refuse_jobs(instance_id: str) -> list[Handler]:
-    """The handlers of a process that lacks a store with records, in place of ``JobServer``."""
+    """Return handlers that reject all job requests with StateError, for a process without a suitable store."""
 
     async def refuse(_request: object) -> NoReturn:
         raise StateError(
@@ -521,5 +543,8 @@ def refuse_jobs(instance_id: str) -> list[Handler]:
 
 
 def _is_resubmitted(first: JobReference | None, parent: JobReference | None) -> bool:
-    """Whether a later attempt of a job submits its own child again. The first message stands: prompts vary."""
+    """Return whether ``parent`` is a later attempt of ``first``, the job that originally submitted a child.
+
+    The child then keeps its first message without a conflict, because generated prompts may vary between attempts.
+    """
     return first is not None and parent is not None and first.matches(parent) and first.starts < parent.starts

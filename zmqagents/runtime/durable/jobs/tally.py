@@ -1,4 +1,4 @@
-"""Counts a user's unfinished jobs and the bytes of all of them, at a cost that grows with no other job.
+"""Counts a user's unfinished jobs and the size of all their jobs, without reading other users' jobs.
 
 Each transaction that queues a job of a user's agent also writes a *tally* record, whose key starts with that agent.
 Nothing is written when the job ends. A count reads the user's tallies and the headers of their jobs, and replaces the
@@ -33,7 +33,10 @@ _INDEX = "jobs/"
 
 
 class JobTally:
-    """``scope`` is as in ``user_scope_of``. Every coroutine raises StoreError if the store fails."""
+    """Finds a user's unfinished jobs and the total size of their jobs, using a per-user index.
+
+    ``scope`` is the id prefix of the user's agents of one type; see ``user_scope_of``. Store failures raise StoreError.
+    """
 
     def __init__(self, view: ClusterView, store: GroupCommit, tasks: Tasks) -> None:
         self._store = store
@@ -41,29 +44,34 @@ class JobTally:
         self._backfiller = Backfiller(view, store, tasks)
 
     async def unfinished(self, scope: str) -> list[DurableMessage] | None:
-        """The user's unfinished jobs, and a few finished ones. None if the index can't tell."""
+        """Return the user's unfinished jobs, possibly with a few finished jobs, or None if the index is unusable."""
         epoch = await self._epoch(scope)
         return None if epoch is None else await self._tallied(scope, epoch)
 
     async def size_bytes(self, scope: str, *, is_exact: bool) -> int | None:
-        """The size of the user's retained jobs, or else an upper bound of it. None if the index can't tell."""
+        """Return the total size of the user's stored jobs, or None if the index is unusable.
+
+        Unless ``is_exact`` is set, the result may be an upper bound, which is cheaper to compute.
+        """
         epoch = await self._epoch(scope)
         if epoch is None:
             return None
-        tallied = await self._tallied(scope, epoch)  # first: a job that is added to the total meanwhile counts twice
+        # Read the tallies first, so that a job that moves into the total meanwhile is counted twice rather than missed.
+        tallied = await self._tallied(scope, epoch)
         total = await Total.read(self._store, _INDEX, epoch, scope)
         if total.size_bytes is not None and not is_exact:
             return total.size_bytes + sum(job.size_bytes for job in tallied)
         return await self._recount(scope, total)
 
     async def _epoch(self, scope: str) -> str | None:
+        """Return the index's current generation, or None if it is incomplete or ``scope`` isn't a user's prefix."""
         if user_scope_of(scope) != scope:
             return None
         agent_type = agent_type_of(scope)
         return await self._backfiller.complete_epoch(_INDEX + agent_type, [partial(self._backfill, agent_type)])
 
     async def _tallied(self, scope: str, epoch: str) -> list[DurableMessage]:
-        """The jobs that still have a tally afterwards."""
+        """Return the jobs in the user's index, after moving batches of finished jobs into the stored size total."""
         remaining: list[DurableMessage] = []
         async for page in by_prefix(self._store.list_records, TALLY.of_agents(scope), ends_at_short_page=True):
             jobs = await self._records.headers([job_key_of_tally(tally.key) for tally in page])
@@ -78,7 +86,10 @@ class JobTally:
         return remaining
 
     async def _recount(self, scope: str, total: Total) -> int:
-        """Read the headers of all the user's jobs. ``total`` precedes the reads, so that a later addition wins."""
+        """Return the exact size of the user's jobs by reading all their headers, and correct the stored total.
+
+        ``total`` must have been read beforehand, so that the correction can't overwrite a concurrent addition.
+        """
         tallies = {
             one.key async for page in by_prefix(self._store.list_records, TALLY.of_agents(scope)) for one in page
         }
@@ -92,7 +103,10 @@ class JobTally:
         return size_bytes
 
     async def _backfill(self, agent_type: str, after: Position) -> Position | None:
-        """A ``Scan`` by key, since a job may move within the queues meanwhile. A recount finds the finished ones."""
+        """Index one page of an agent type's pending jobs, and return the next cursor, or None at the end.
+
+        The scan goes by key, because jobs may move within the queues meanwhile. ``_recount`` covers finished jobs.
+        """
         page = await self._store.list_records(MESSAGE.of_agents(f"{agent_type}/"), after[1], PAGE)
         writes = [write for message in messages_in(page) if message.is_pending for write in tally_writes(message)]
         await self._store.transact([Transaction([write]) for write in writes])

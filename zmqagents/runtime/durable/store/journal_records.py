@@ -51,7 +51,7 @@ MAX_SIGNAL_BYTES = 16 << 20  # of all of them together: each signal rewrites the
 
 
 class _Envelope(Struct, gc=False):
-    """Wraps a journal entry that release 0.3.0 can't decode, disguised as an obsolete sleep, which that release skips."""
+    """Disguises a journal entry that release 0.3.0 can't decode as an obsolete sleep, which that release skips."""
 
     entry: Entry | None = None
     kind: str = "sleep"

@@ -26,7 +26,7 @@ class Expiry(Enum):
     """The rule by which the records of a queue are eventually deleted."""
 
     NEVER = auto()
-    """The records never expire, because they represent outstanding work."""
+    """The records never expire, because they hold outstanding work or its progress."""
     WHEN_DUE = auto()
     """A record is purged once ``RecordQueue.grace_ms`` has passed since its due time."""
     UNLESS_PINNED = auto()
@@ -251,7 +251,7 @@ The key ends with the message's key.
 SUMMARY = RecordKind(CHUNKS, (CHANGED_SUMMARIES, COUNTED_SUMMARIES), Owner.ROW, is_exported=False)
 """Index records that summarize a conversation for listings; see ``summary_keys_of``."""
 BACKFILL = RecordKind(f"{INTERNAL}backfill/", (BACKFILLS,), Owner.TYPE, is_exported=False)
-"""Records that track the progress of indexing an agent type's older jobs or conversations; see ``hosts/backfill.py``."""
+"""Records that track the indexing of an agent type's older jobs or conversations; see ``hosts/backfill.py``."""
 TOTAL = RecordKind(f"{INTERNAL}total/", (TOTALS,), Owner.TYPE, is_exported=False)
 """Records that hold only the total size in bytes of a user's jobs or conversations."""
 

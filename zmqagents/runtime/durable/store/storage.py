@@ -155,7 +155,7 @@ class MessageStore:
     is_legacy = False
     """Whether this storage holds the rows of ``legacy/reminders.py``, which can't be blocked or looked up by agent."""
     has_rejected = False
-    """Whether storing a new job has failed or was refused. Only the subclass ``Insertion`` sets this."""
+    """Whether storing a new job has failed or was refused. Always False except in ``Insertion``."""
 
     def __init__(self, store: RecordStore) -> None:
         self.store = store
