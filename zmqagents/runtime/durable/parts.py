@@ -20,6 +20,7 @@ from msgspec import Struct
 
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime.durable.core.message import DAY_MS, DurableMessage, Payload
+from zmqagents.runtime.durable.store.storage import take_fitting
 from zmqagents.runtime.operations.requests import OperationSpec
 
 NUMBERS_PER_ATTEMPT = 1_000_000_000  # so that one number gives a reader's position, also across attempts
@@ -148,8 +149,8 @@ class PartBuffer:
     def call_when_due(self, after: int, wake: Callable[[], None]) -> None:
         """Call ``wake`` once, possibly right away, when a batch after the part numbered ``after`` is ready."""
         has_parts = self._index_after(after) < len(self._parts)
-        is_new_or_behind = after < self._first
-        if self._ended or (has_parts and is_new_or_behind):
+        must_catch_up = has_parts and after < self._first
+        if self._ended or must_catch_up:
             wake()
             return
         self._readers[wake] = None
@@ -167,12 +168,7 @@ class PartBuffer:
         """
         start = self._index_after(after)
         unread = list(islice(reversed(self._parts), len(self._parts) - start))  # most readers are near the end
-        parts: list[Payload] = []
-        for part in reversed(unread):
-            max_bytes -= size_of(part)
-            if parts and max_bytes < 0:
-                break
-            parts.append(part)
+        parts = take_fitting(reversed(unread), size_of, max_bytes)
         has_caught_up = len(parts) == len(unread)
         if parts:
             self._linger_until_s = asyncio.get_running_loop().time() + LINGER_S if has_caught_up else -math.inf

@@ -274,7 +274,8 @@ class ReminderClient:
         """
         view = self._view
         home = await view.home_of(agent)
-        if not view.lacks_replay(home) or view.lacks_jobs(home) or view.needs_reminder_rows(agent_type_of(agent)):
+        is_old_record_host = view.lacks_replay(home) and not view.lacks_jobs(home)
+        if not is_old_record_host or view.needs_reminder_rows(agent_type_of(agent)):
             return home
         return next((host for host in view.hosts(agent_type_of(agent)) if not view.lacks_replay(host)), home)
 
@@ -368,7 +369,8 @@ class ReminderServer:
             occurrence = detached(old) if old is not None and self._must_detach(old, given, now_us // 1_000) else None
             written = await replace_reminder(scheduler.storage, old, _reminder_for(given, now_us), occurrence, guards)
             # A receipt shows that a resent copy of this request was applied first, so this copy is obsolete.
-            if not written and guards and any(await scheduler.storage.store.get_records([guards[0].key])):
+            may_be_superseded = not written and guards
+            if may_be_superseded and any(await scheduler.storage.store.get_records([guards[0].key])):
                 return
         for reminder in written:
             await scheduler.announce(reminder)
@@ -392,13 +394,10 @@ class ReminderServer:
         old = await self._scheduler.storage.get(key_of(given.agent, Kind.REMINDER, given.name))
         if old is not None and _is_unchanged(old, given):
             return True
-        if older := self._older_hosts(given.agent):
+        hosts = [*self._view.claimants(agent_type_of(given.agent)), *filter(None, [self._view.pinned_at(given.agent)])]
+        if older := list(filter(self._view.lacks_replay, hosts)):
             raise _cron_unsupported(self._view, older[0], given.agent)
         return False
-
-    def _older_hosts(self, agent: AgentKey) -> list[NodeId]:
-        hosts = [*self._view.claimants(agent_type_of(agent)), *filter(None, [self._view.pinned_at(agent)])]
-        return [host for host in hosts if self._view.lacks_replay(host)]
 
     def _must_detach(self, old: DurableMessage, given: RemindRequest, now_ms: int) -> bool:
         """Return whether the replaced reminder has a due occurrence that must be preserved in a record of its own."""

@@ -99,9 +99,8 @@ async def delete_agent(
         The names of the deleted reminders that were stored as rows.
     """
     own = MESSAGE.of(agent)
-    has_messages = records is not None and bool(await records.store.list_records(own, "", 1))
     # Pins go before their jobs: a repeat after an interruption looks for pins only if it still finds messages.
-    if records is not None and has_messages:
+    if records is not None and await records.store.list_records(own, "", 1):
         await _delete_pins(records.store, lambda key: key.startswith(own))
     running: list[DurableMessage] = []
 
@@ -200,7 +199,7 @@ async def delete_unused_agent(store: GroupCommit, usage: StoredRecord) -> None:
     keys = [key for found in await gather_all(_keys_of(store, kind, agent) for kind in kinds) for key in found]
     if store.engine is not None:
         keys += summary_keys_of(agent).values()
-    writes = [Write(usage.key, usage.version, None), *(Write(key, None, None) for key in keys if key != usage.key)]
+    writes = [_deletion(usage), *(Write(key, None, None) for key in keys if key != usage.key)]
     [row] = await store.claim([agent])
     await store.transact([Transaction(writes, [Change(agent, row.version, b"")])])
 
@@ -338,7 +337,7 @@ class UserDeletion:
         deleted: list[DurableMessage] = []
         async for page in by_prefix(self._store.list_records, MESSAGE.prefix, BODIES_PAGE):
             stored = await self._store.get_records([record.key for record in page])
-            for message in filter(self._is_users, messages_in([record for record in stored if record is not None])):
+            for message in filter(self._is_users, messages_in(list(filter(None, stored)))):
                 # The journal goes first, so that a repeat finds its job, and again for what an attempt has added.
                 await _delete_all(records, journal_of(message.key))
                 await _delete_all(records, approvals_of(message.key))

@@ -287,7 +287,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     @property
     def queue(self) -> str:
         """The name of the store queue in which the message belongs, given its current state."""
-        if self.blocked is not None and self.is_blocked:
+        if self.is_blocked:
             return blocked_queue_of(agent_type_of(self.agent))
         if self.state in _PENDING:
             return queue_of(agent_type_of(self.agent))
@@ -493,9 +493,10 @@ def encode_header(message: DurableMessage) -> bytes:
     if message.cleanup is not None:  # release 0.3.0 would run it as if nobody had cancelled it
         return encode(replace(message, body=None, state="cancelled", cleanup=message.state))
     header = encode(replace(message, body=None))
-    if message.cron is not None:  # release 0.3.0 would deliver it once and delete it, so it skips this form
-        return _WRAPPER + _WRAPPER + header
-    if message.has_approvals and message.is_pending:  # release 0.3.0 would take anybody's signal, so it skips this form
+    # Release 0.3.0 would deliver a cron reminder only once, and take anybody's signal as an approval. It skips a header
+    # that is wrapped twice.
+    needs_release_0_4_0 = message.cron is not None or (message.has_approvals and message.is_pending)
+    if needs_release_0_4_0:
         return _WRAPPER + _WRAPPER + header
     # Release 0.2.0 would run a job's steps again, so it gets a header that it can't decode, and skips.
     return _WRAPPER + header if message.has_steps and message.is_pending else header

@@ -289,7 +289,8 @@ class JobClient:
                 raise self.view.unsupported(host, agent)
             if options.attempt_timeout_ms and not self.view.is_quiet(host):
                 raise self._too_old(host, agent, "attempt_timeout_s")
-        if not hosts and self.view.home(agent) is None and agent_type not in self._unhosted:
+        is_unhosted = not hosts and self.view.home(agent) is None
+        if is_unhosted and agent_type not in self._unhosted:
             self._unhosted.add(agent_type)
             logger.warning("no process hosts agent type %r: its jobs wait in the store until one does", agent_type)
 
@@ -335,12 +336,8 @@ class JobClient:
 
         Raises UndeliverableException if neither the home nor a substitute could be reached for ``send_timeout_s``.
         """
-        is_for_result = request.wait and request.seen is None
-        if is_for_result and (report := self._latest.result_of(request.agent, request.id)) is not None:
+        if request.wants_outcome and (report := self._latest.result_of(request.agent, request.id)) is not None:
             return _ready(report)
-        return self._follow(request)
-
-    def _follow(self, request: JobRequest) -> Awaitable[JobReport]:
         began_s, warned = self._now_s(), False
 
         def should_retry(error: Exception) -> bool:
@@ -445,7 +442,8 @@ class JobClient:
             home = current or await self._home_of(agent)
             try:
                 # A home older than 0.5.0 would ignore ``rerun``, and resume the job without repeating those steps.
-                if isinstance(request, JobRequest) and request.rerun and self.view.lacks(home, RERUNS):
+                wants_rerun = isinstance(request, JobRequest) and request.rerun
+                if wants_rerun and self.view.lacks(home, RERUNS):
                     current, home = None, self._newer_host(home, agent, "resume(rerun=...)", RERUNS, "0.5.0")
                 if current is not None:
                     result = await self._send(home, operation, request)
@@ -489,7 +487,8 @@ class JobClient:
                 return await self._send(home, operation, request)
             except (JobNotFoundError, StateError) as error:
                 # Release 0.2.0 reports a job with steps as missing or damaged, so ask a newer process.
-                if newer is None or (isinstance(error, StateError) and _UNREADABLE_RECORD not in str(error)):
+                is_other_error = isinstance(error, StateError) and _UNREADABLE_RECORD not in str(error)
+                if newer is None or is_other_error:
                     raise
         if newer is None:
             raise self._too_old(home, agent, "signals, steps and listings of jobs")

@@ -52,6 +52,7 @@ from zmqagents.runtime.durable.jobs.server import (
     RETRY_JOB,
     SIGNAL_JOB,
     DetailsRequest,
+    FittingItems,
     JobReport,
     JobRequest,
     SignalRequest,
@@ -184,9 +185,6 @@ def time_of(stored_ms: int) -> datetime:
 
 # -- handle --------------------------------------------------------------------------------------------------------
 
-__all__ = ["Job", "JobPart", "JobStatus", "list_jobs", "wait_for_job"]
-
-
 FIRST_POLL_S = 0.005  # of a reader of parts, until the job runs
 LOOKUP_S = 2.0  # to find out whether a job has finished, however short the caller's timeout is
 CANCELLED_AT_ONCE = 64  # descendants
@@ -243,15 +241,22 @@ class Job:
 
     async def steps(self) -> list[JobStep]:
         """Return the stored steps, in the order in which they finished."""
-        client, has_more = await self._connect(), True
-        steps: list[JobStep] = []
+        client = await self._connect()
+        decode = client.codec.decode_or_unknown
+        return [
+            JobStep(step.name, time_of(step.started_ms), time_of(step.ended_ms), decode(step.result))
+            for step in await self._all_items(client, JOB_STEPS)
+        ]
+
+    async def _all_items(self, client: JobClient, operation: OperationSpec[DetailsRequest, FittingItems[T]]) -> list[T]:
+        """Fetch every page of the job's steps or children, and return their items in one list."""
+        items: list[T] = []
+        has_more = True
         while has_more:
-            listing = await client.ask(JOB_STEPS, DetailsRequest(self._key, self.id, skip=len(steps)))
-            for one in listing.items:
-                result = client.codec.decode_or_unknown(one.result)
-                steps.append(JobStep(one.name, time_of(one.started_ms), time_of(one.ended_ms), result))
+            listing = await client.ask(operation, DetailsRequest(self._key, self.id, skip=len(items)))
+            items += listing.items
             has_more = listing.has_more
-        return steps
+        return items
 
     async def signal(
         self, name: str, value: Any = None, *, signal_id: str | None = None, user: User | str | None = None
@@ -325,12 +330,7 @@ class Job:
             return []
 
     async def _children(self) -> list[Job]:
-        client, has_more = await self._connect(), True
-        keys: list[str] = []
-        while has_more:
-            listing = await client.ask(JOB_CHILDREN, DetailsRequest(self._key, self.id, skip=len(keys)))
-            keys += listing.items
-            has_more = listing.has_more
+        keys = await self._all_items(await self._connect(), JOB_CHILDREN)
         return [Job(self._connect, agent_id(agent), job_id) for agent, _, job_id in map(split_key, keys)]
 
     async def retry(self) -> bool:
@@ -505,10 +505,10 @@ class Job:
                 self._next_parts, client, runner, after, reported_starts, has_attempt_ended=has_attempt_ended
             )
             runner, batch = await self._as_reader(client, read)
-            if isinstance(batch, DurableMessage) and not batch.is_pending:
-                await self.result()  # raises its exception, which a calling job stores
-                return
             if isinstance(batch, DurableMessage):
+                if not batch.is_pending:
+                    await self.result()  # raises its exception, which a calling job stores
+                    return
                 reported_starts = batch.starts
                 yield status_of(batch)
                 continue
@@ -568,10 +568,10 @@ class Job:
             if batch.parts or (job is not None and job.phase is JobPhase.SUCCEEDED):
                 return runner, batch
             has_attempt_ended |= batch.ended and batch.first == after + 1
-            if job is not None and not job.is_pending:
-                return runner, job
-            if job is not None and job.is_idle and reported_starts is not None and job.starts > reported_starts:
-                return runner, job
+            if job is not None:
+                is_queued_again = job.is_idle and reported_starts is not None and job.starts > reported_starts
+                if not job.is_pending or is_queued_again:
+                    return runner, job
             await asyncio.sleep(pause_s)
             pause_s = min(max(2 * pause_s, FIRST_POLL_S), POLL_S)
             job, runner = await client.locate(request, job)
@@ -648,6 +648,7 @@ def _states_of(state: Any) -> tuple[JobState, ...] | None:
 def _rank_of(cursor: str) -> tuple[int, str]:
     validation.check("after", cursor, str, "the cursor of a listed job")
     created_us, _, job_id = cursor.partition("-")
-    if not (created_us.isascii() and created_us.isdigit() and len(created_us) < 19 and job_id):
+    is_timestamp = created_us.isascii() and created_us.isdigit() and len(created_us) < 19
+    if not (is_timestamp and job_id):
         raise ValueError(f"after={cursor!r:.80}: write the cursor of a listed job")
     return int(created_us), check_text("the cursor", job_id)

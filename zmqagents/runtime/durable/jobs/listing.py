@@ -125,7 +125,8 @@ class JobFinder:
             positions = [split_position(record.key) for record in records]
             is_last = len(records) < size
             # The page reaches back to a time when an earlier release may have stored jobs without indexing them.
-            if unindexed_until_us and (is_last or positions[-1][1] <= unindexed_until_us):
+            may_have_gaps = unindexed_until_us and (is_last or positions[-1][1] <= unindexed_until_us)
+            if may_have_gaps:
                 return None
             # A position outlasts its job, whose id may have been used again.
             jobs = await self._records.headers(list(dict(positions)))

@@ -52,7 +52,7 @@ from zmqagents.runtime.durable.store.journal_records import (
     resumption_of,
 )
 from zmqagents.runtime.durable.store.schema import key_of
-from zmqagents.runtime.durable.store.storage import Codec
+from zmqagents.runtime.durable.store.storage import Codec, take_fitting
 from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec, Responder
 from zmqagents.state.records import Write
 
@@ -158,10 +158,9 @@ class JobQueries:
         ]
 
     async def _signal(self, request: SignalRequest) -> None:
-        records = self._records
         if self._scheduler.is_home(request.agent):
             self._codec.decode(request.signal.value, response=True)  # the sender gets the error, instead of the job
-        await self._wake(await send_signal(records, key_of(request.agent, Kind.JOB, request.id), request.signal))
+        await self._wake(await send_signal(self._records, key_of(request.agent, Kind.JOB, request.id), request.signal))
 
     async def _inbox(self, request: InboxRequest) -> InboxPage:
         max_bytes = self._codec.max_bytes
@@ -169,10 +168,8 @@ class JobQueries:
 
     async def _decide(self, answer: Answer) -> None:
         job = await decide(self._records, answer)
-        if job is not None and job.is_idle:
-            await self._scheduler.announce(job)
-        elif job is not None:
-            await self._wake(job)
+        if job is not None:
+            await (self._scheduler.announce(job) if job.is_idle else self._wake(job))
 
     async def _wake(self, job: DurableMessage) -> None:
         """Tell a job's runner, or its scheduler if the job is queued, that a signal was stored."""
@@ -223,13 +220,7 @@ class JobQueries:
         return self._fitting(await self.finder.newest(request, limit + 1), limit)
 
     def _fitting(self, items: Sequence[T], limit: int) -> FittingItems[T]:
-        fitting: list[T] = []
-        remaining_bytes = self._codec.max_bytes
-        for item in items[:limit]:
-            remaining_bytes -= len(msgspec.json.encode(item))
-            if fitting and remaining_bytes < 0:
-                break
-            fitting.append(item)
+        fitting = take_fitting(items[:limit], lambda item: len(msgspec.json.encode(item)), self._codec.max_bytes)
         return FittingItems(fitting, len(fitting) < len(items))
 
 
@@ -279,6 +270,11 @@ class JobRequest(Struct, omit_defaults=True):
     def key(self) -> str:
         """The key under which the job is stored."""
         return key_of(self.agent, Kind.JOB, self.id)
+
+    @property
+    def wants_outcome(self) -> bool:
+        """Whether the caller waits for the job's result or exception, rather than for its status or its parts."""
+        return self.wait and self.seen is None
 
 
 class JobReport(Struct, omit_defaults=True):
@@ -427,24 +423,22 @@ class JobServer:
     def _status(self, request: JobRequest, responder: Responder[JobReport]) -> None:
         """Respond with a job's report, from memory if possible, and otherwise from the store."""
         scheduler, key = self._scheduler, request.key
-        is_for_outcome = request.wait and request.seen is None
         # This scheduler is delivering the job and will notify the watcher, so no read of the store is needed.
-        if is_for_outcome and scheduler.queue(agent_type_of(request.agent)).is_delivering(key):
+        if request.wants_outcome and scheduler.queue(agent_type_of(request.agent)).is_delivering(key):
             if request.nested:
                 scheduler.router.let_overtake(key)
             watcher = scheduler.watchers.add(request.agent, key, partial(self._changed, request, responder))
             responder.on_cancel = partial(scheduler.watchers.remove, watcher)
             return
         known = scheduler.known(request.agent, key)
-        if known is not None and (not is_for_outcome or known.has_outcome):
+        if known is not None and (not request.wants_outcome or known.has_outcome):
             self._changed(request, responder, known)
         else:
             responder.defer(partial(self._wait if request.wait else self._read_report, request))
 
     def _changed(self, request: JobRequest, responder: Responder[JobReport], job: DurableMessage | None) -> None:
         """Respond to a status request from this copy of the job, or from the store if the copy is insufficient."""
-        needs_body = request.wait and request.seen is None
-        if job is None or (needs_body and job.body is None):
+        if job is None or (request.wants_outcome and job.body is None):
             responder.defer(partial(self._read_report, request))
             return
         try:

@@ -23,6 +23,7 @@ import hashlib
 import json
 import re
 from collections.abc import Iterable, Sequence
+from itertools import compress
 from typing import Any, Literal
 
 import msgspec
@@ -57,6 +58,7 @@ from zmqagents.runtime.durable.store.storage import (
     by_prefix,
     message_of,
     new_version,
+    take_fitting,
     versioned,
 )
 from zmqagents.state.records import ABSENT, RecordStore, StoredRecord, Transaction, Write
@@ -252,7 +254,8 @@ def check_approval(answer: Any, request_id: str, *, is_editable: bool) -> None:
     """Raise InvalidAnswerError unless ``answer`` is valid for a conversation's request of the kind ``approval``."""
     if isinstance(answer, bool):
         return
-    if not isinstance(answer, dict) or not isinstance(answer.get("approved"), bool) or answer.keys() - _DECISION_KEYS:
+    has_decision = isinstance(answer, dict) and isinstance(answer.get("approved"), bool)
+    if not has_decision or answer.keys() - _DECISION_KEYS:
         raise InvalidAnswerError(
             f"request {request_id!r} is an approval: answer True or False, or an object with 'approved' and optionally"
             f" 'reason' and 'arguments', not {answer!r:.80}"
@@ -305,13 +308,13 @@ async def is_open(records: MessageStore, approval: Approval) -> bool:
     if approval.stage != "inbox":
         return False
     job = await job_of(records.store, approval.job)
-    is_same_run = job is not None and JobRun.of(job) == approval.job
+    # Nothing updates a request when its job is deleted or retried. That ends a job's wait, but reopens a
+    # conversation's request, as does the failure of the turn that carried its decision.
+    if job is None or JobRun.of(job) != approval.job:
+        return approval.kind != "signal"
     if approval.kind == "signal":
-        # Nothing updates the request when its job times out, ends or is retried.
-        is_in_time = records.clock.now_ms() <= approval.deadline_ms
-        return job is not None and is_same_run and is_in_time and not job.has_outcome
-    # A conversation's request reopens if the turn that carried its decision failed, was cancelled or was retried.
-    return job is None or not is_same_run or job.status in ("failed", "cancelled")
+        return records.clock.now_ms() <= approval.deadline_ms and not job.has_outcome
+    return job.status in ("failed", "cancelled")
 
 
 async def _open_among(records: MessageStore, approvals: Sequence[Approval]) -> list[Approval]:
@@ -320,7 +323,7 @@ async def _open_among(records: MessageStore, approvals: Sequence[Approval]) -> l
     over = [one for one, is_it in zip(approvals, are_open, strict=True) if not is_it and one.kind == "signal"]
     if deletions := [Transaction([one.deletion()]) for one in over if one.stage == "inbox"]:
         await records.store.transact(deletions)
-    return [one for one, is_it in zip(approvals, are_open, strict=True) if is_it]
+    return list(compress(approvals, are_open))
 
 
 async def _with_contents(store: RecordStore, approvals: Sequence[Approval]) -> list[OpenRequest]:
@@ -339,12 +342,10 @@ async def read_inbox(
     """
     by_group = await asyncio.gather(*(_read_group(records, user, group, after, limit) for group in user.groups))
     found = sorted((one for group in by_group for one in group), key=lambda one: one.id)
-    page: list[OpenRequest] = []
-    for request in await _with_contents(records.store, found[:limit]):
-        max_bytes -= len(msgspec.json.encode(request))
-        if page and max_bytes < 0:
-            return page, page[-1].approval.id
-        page.append(request)
+    requests = await _with_contents(records.store, found[:limit])
+    page = take_fitting(requests, lambda request: len(msgspec.json.encode(request)), max_bytes)
+    if len(page) < len(requests):
+        return page, page[-1].approval.id
     return page, found[limit - 1].id if len(found) > limit else None
 
 

@@ -241,7 +241,7 @@ async def lacks_a_child(store: RecordStore, job: DurableMessage) -> bool:
 
     The child's submission may be in flight or may have been interrupted, or the child may have expired.
     """
-    return any(child is None for child in await _read_named_children(store, job))
+    return None in await _read_named_children(store, job)
 
 
 async def read_children(store: RecordStore, job: DurableMessage) -> list[str]:

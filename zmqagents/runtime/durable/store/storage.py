@@ -27,9 +27,7 @@ from zmqagents.runtime.durable.core.message import (
     encode,
     encode_header,
 )
-from zmqagents.runtime.durable.core.transitions import (
-    JobEvent,
-)
+from zmqagents.runtime.durable.core.transitions import JobEvent
 from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.schema import (
     NOTICE,
@@ -66,6 +64,7 @@ Position: TypeAlias = tuple[int, str]
 """A pagination cursor in a queue: the due time and the key of the last record read."""
 START: Position = (0, "")
 
+T = TypeVar("T")
 KeyedT = TypeVar("KeyedT", Row, StoredRecord)
 
 
@@ -104,6 +103,17 @@ async def by_due_time(
         if len(due) < size:
             return
         after = due[-1].due_ms, due[-1].key
+
+
+def take_fitting(items: Iterable[T], size_of: Callable[[T], int], max_bytes: int) -> list[T]:
+    """Return the leading items that fit into ``max_bytes``. The first is always included, so that paging advances."""
+    fitting: list[T] = []
+    for item in items:
+        max_bytes -= size_of(item)
+        if fitting and max_bytes < 0:
+            break
+        fitting.append(item)
+    return fitting
 
 
 class Clock(Protocol):
