@@ -418,6 +418,7 @@ class JobClient:
             return None
         if self._has_store:
             return node.node_id
+        # The partition or overload that silences the home may affect other hosts too.
         hosts = (host for host in self.view.hosts(agent_type_of(agent)) if not self.view.lacks_jobs(host))
         return next((host for host in hosts if not self._is_silent(host, now_s)), None)
 

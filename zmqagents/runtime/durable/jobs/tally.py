@@ -98,6 +98,7 @@ class JobTally:
             jobs = [message for message in page if message.kind is Kind.JOB]
             size_bytes += sum(job.size_bytes for job in jobs)
             untallied_bytes += sum(job.size_bytes for job in jobs if tally_of(job.agent, job.id) not in tallies)
+        # Purging a job doesn't reduce the total, so it drifts upwards. It excludes jobs that still have a tally.
         if untallied_bytes != (total.size_bytes or 0):
             await total.replace(self._store, untallied_bytes)
         return size_bytes
