@@ -17,9 +17,9 @@ from zmqagents.conversations.hosting.agent import ConversationAgent
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.durable.attempt.record import AttemptServices
-from zmqagents.runtime.durable.core.life_cycle import apply
+from zmqagents.runtime.durable.core.life_cycle import allows, apply
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind, decode_body
-from zmqagents.runtime.durable.core.transitions import Interrupted
+from zmqagents.runtime.durable.core.transitions import Interrupted, Woken
 from zmqagents.runtime.durable.store.journal_records import read_journal
 from zmqagents.runtime.durable.store.schema import BACKLOG, BLOCKED, MAILBOX, MESSAGE, PENDING, journal_of, split_key
 from zmqagents.runtime.durable.store.storage import PAGE, MessageStore, by_prefix, message_of
@@ -136,8 +136,10 @@ class JobChecker:
         if expected_of(entries):
             if job.is_running:
                 job = apply(job, Interrupted(), now_ms=self._copy.now_ms()).message
+            if job.waits and allows(job, Woken):
+                job = apply(job, Woken(), now_ms=self._copy.now_ms()).message
             # It starts at once and outside the quarantine, and has only the check's time limit.
-            job = await storage.put(replace(job, waits=(), crashes=0, attempt_timeout_ms=0))
+            job = await storage.put(replace(job, crashes=0, attempt_timeout_ms=0))
             run = DryRun(
                 self._services, storage, job, entries, timeout_s=self._timeout_s, lends_outcomes=lends_outcomes
             )
