@@ -234,7 +234,7 @@ class LangGraphAdapter(Adapter[Graph]):
     async def migrated(self, state: Any, convert: Callable[[Any], Awaitable[Any]]) -> Any:
         """Return the stored state after passing the graph's values through the migration ``convert``.
 
-        The values of ``DeltaChannel``s are not passed, and stay as they are.
+        The value of a ``DeltaChannel`` is not passed, and stays as it is.
         """
         if not state:
             return state
