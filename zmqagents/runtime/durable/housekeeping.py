@@ -214,8 +214,8 @@ class Sweeper:
     def _must_purge(self, oldest_ms: dict[str, int | None], now_ms: int) -> bool:
         """Return whether there are expired records that this process should delete now.
 
-        Only the leaders of agent types purge promptly, so that hosts don't compete. The others step in after
-        ``OVERDUE_MS``, in case the leaders are blocked or have lost the store.
+        ``oldest_ms`` has the earliest due time of each queue. So that hosts don't compete, only one host per agent type
+        (its leader) deletes promptly. The others wait ``OVERDUE_MS`` longer, and cover for a leader that is stuck.
         """
         is_leader = any(map(self._scheduler.is_leader, self._types))
         until_ms = now_ms if is_leader else now_ms - OVERDUE_MS
@@ -243,9 +243,9 @@ class Sweeper:
                 queue.reader.scan()
 
     async def _inspect(self, queue: DueQueue, backlogs: Backlogs | None) -> None:
-        """Pick up an agent type's per-agent overflow queues (backlogs), and count the type's due messages.
+        """Schedule the jobs in an agent type's per-agent overflow queues (backlogs), and count its due messages.
 
-        If some host can't read backlogs, they are merged back into the type's queue instead.
+        If some host is too old to read backlogs, they are merged back into the type's queue instead.
         """
         agent_type = queue.agent_type
         names = [queue_of(agent_type)]
@@ -360,9 +360,9 @@ class EventUpkeep:
         return [one for one in self._view.members() if one.node_id not in with_store] if self._is_first() else []
 
     def _own_types(self) -> set[str]:
-        """Return the agent types whose blocked messages this process is responsible for requeuing.
+        """Return the agent types for which this process requeues the messages that wait for a suitable host.
 
-        These are the types that it leads, and those whose leader lacks the store.
+        One host per type (its leader) does that. This process may also act for a leader that has no store.
         """
         others = self._events.members() - {self._view.own}
         hosts = [self._view.node.record, *self._represented()]
@@ -523,9 +523,10 @@ class AgentExpiry:
                 deleted.set()
 
     async def _unrecorded_use_ms(self, store: GroupCommit, agent: AgentKey) -> int:
-        """Return when the agent was last used, judging by its stored state and messages instead of its usage record.
+        """Estimate when the agent was last used, since some processes don't write last-use records.
 
-        This is now if the agent has a pending message, else the time when its state was last loaded, or 0.
+        Return the current time if the agent has a pending message, else the time when its state was last loaded, or 0
+        if it has no state.
         """
         # A row's version is the time of its last load, also by a process that records no usage.
         rows = await store.raw_rows(agent, "", 1)

@@ -64,7 +64,7 @@ def _is_application(frame: FrameType) -> bool:
 
 
 def stack_of(task: asyncio.Task[Any] | None) -> Stack:
-    """Return the calling code's stack, continued by that of ``task`` if another task is running."""
+    """Return the application's frames in the current task, followed by those in ``task`` if that is another task."""
     frames = [*own_frames(), *(() if task is asyncio.current_task() else suspended_frames(task))]
     return tuple((frame.f_code, frame.f_lineno) for frame in frames)
 
@@ -139,9 +139,10 @@ def closure_of(function: FunctionType) -> Iterator[tuple[str, Any]]:
 
 
 def job_variables(function: FunctionType, owner: asyncio.Task[Any] | None) -> set[str] | None:
-    """Return the names of the job's own variables that the function could have captured.
+    """Return the names of the running job's local variables that the closure ``function`` could have captured.
 
-    Returns None if the function was not defined by code that the current task or ``owner`` is running.
+    The job's code is whatever the current task and the task ``owner`` are running. Returns None if that code did not
+    define the function.
     """
     running = [frame.f_code for frame in (*own_frames(), *suspended_frames(owner))]
     nesting = next(filter(None, (_nesting(code, function.__code__) for code in running)), None)
@@ -180,7 +181,10 @@ def outermost_frame(task: asyncio.Task[Any] | None) -> FrameType | None:
 
 
 class TimedWait(NamedTuple):
-    """A call of ``asyncio.wait`` or ``asyncio.wait_for`` that has a timeout. It is found on any event loop."""
+    """A pending call of ``asyncio.wait`` or ``asyncio.wait_for`` with a timeout, found in a task's coroutine stack.
+
+    Unlike reading the loop's timers, that works with any implementation of the event loop.
+    """
 
     call: CoroutineType[Any, Any, Any]
     timeout_s: float
@@ -195,7 +199,10 @@ class TimedWait(NamedTuple):
         return None
 
     def wraps(self, task: asyncio.Task[Any] | None) -> bool:
-        """Return whether this is a ``wait_for`` on ``task``. Before Python 3.12, it wraps a coroutine in a new task."""
+        """Return whether this call is an ``asyncio.wait_for`` that is waiting for ``task``.
+
+        Before Python 3.12, ``wait_for`` runs the coroutine that it is given in a new task.
+        """
         return self.call.cr_frame is not None and self.call.cr_frame.f_locals.get("fut") is task
 
     @property
@@ -205,7 +212,11 @@ class TimedWait(NamedTuple):
 
 
 def acting_task(owner: asyncio.Task[Any] | None) -> asyncio.Task[Any] | None:
-    """Return the current task, or ``owner`` if the current task is only what ``owner`` awaits in ``wait_for``."""
+    """Return the task on whose behalf the calling code runs, which is normally the current task.
+
+    It is ``owner`` if that is awaiting the current task in ``asyncio.wait_for``, which before Python 3.12 runs its
+    coroutine in a helper task.
+    """
     task = asyncio.current_task()
     is_wrapped = task is not owner and (wait := TimedWait.of(owner)) is not None and wait.wraps(task)
     return owner if is_wrapped else task

@@ -93,7 +93,7 @@ class PartBuffer:
         await asyncio.sleep(0)  # lets readers and cancellation in
 
     async def pace(self) -> None:
-        """Yield to the event loop after a part was added, but only once per burst unless a reader is waiting.
+        """Let other tasks run after a part was added, if a reader needs to or the sender has not paused for a while.
 
         Whether this yields depends on timing, so use it only inside a step. Elsewhere a replay could reorder tasks.
         """
@@ -179,7 +179,10 @@ class PartBuffer:
         return min(max(after + 1 - self._first, 0), len(self._parts))
 
     def _wake_after_linger(self) -> None:
-        """Wake the readers once ``LINGER_S`` has passed since the last batch, or now if enough data is waiting."""
+        """Wake the readers after a short delay that batches fast parts, or now if enough data is waiting.
+
+        The delay ends ``LINGER_S`` seconds after the previous batch.
+        """
         loop = asyncio.get_running_loop()
         if self._unread_bytes >= LINGER_BYTES or loop.time() >= self._linger_until_s:
             self._wake_readers()
@@ -216,7 +219,7 @@ class PartBuffers:
         """An empty context for expiry timers. Inheriting an attempt's context would keep its handler in memory."""
 
     def expect(self, key: str) -> None:
-        """Note that the job is about to start here, so that readers wait for ``open`` or ``close`` and needn't poll."""
+        """Note that the job is about to start here, so that readers of its parts can wait for it instead of polling."""
         self._queued[key] = None
 
     def _wake(self, key: str) -> None:

@@ -307,9 +307,9 @@ class LegacyReminders(Protocol):
         """The scheduler that delivers the reminders stored as rows."""
 
     async def scheduler_for(self, agent: AgentKey, name: str) -> Scheduler:
-        """Return the scheduler whose storage, rows or records, should hold this reminder.
+        """Return the scheduler for this reminder: that of the legacy row format, or that of the current record format.
 
-        Afterwards, the other storage holds no copy of the reminder.
+        Afterwards, the store holds no copy of the reminder in the other format.
         """
 
     async def of(self, agent: AgentKey) -> list[DurableMessage]:
@@ -400,7 +400,10 @@ class ReminderServer:
         return False
 
     def _must_detach(self, old: DurableMessage, given: RemindRequest, now_ms: int) -> bool:
-        """Return whether the replaced reminder has a due occurrence that must be preserved in a record of its own."""
+        """Return whether the reminder ``old``, which ``given`` replaces, has an outstanding delivery to preserve.
+
+        The caller then stores that delivery as a separate one-time reminder.
+        """
         if given.is_from_agent and is_movable(old):  # it may have fallen due behind the very handler that postpones it
             return False
         # An earlier release finishes its attempt, and would then run the detached occurrence as well.
@@ -465,7 +468,10 @@ def _reminder_for(given: RemindRequest, now_us: int) -> DurableMessage:
 
 
 def _is_unchanged(old: DurableMessage, given: RemindRequest) -> bool:
-    """Return whether the request would change nothing: it already stored ``old``, or sets the same cron reminder."""
+    """Return whether the request ``given`` would leave the stored reminder ``old`` as it is.
+
+    That is so for a duplicate of the request that stored ``old``, and for an identical cron reminder.
+    """
     if not old.is_pending or (old.cron, old.every_ms) != (given.cron, given.every_ms):
         return False
     try:

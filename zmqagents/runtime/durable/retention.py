@@ -148,9 +148,10 @@ async def _delete_all(records: MessageStore, prefix: str) -> None:
 
 
 async def _delete_pins(store: RecordStore, is_own: Callable[[str], bool]) -> int:
-    """Delete the ``PIN`` records of the jobs whose keys satisfy ``is_own``, and return how many there were.
+    """Delete the pins of the jobs whose keys satisfy ``is_own``, and return how many there were.
 
-    Pins are not indexed by job, so this reads the headers of all pins.
+    A pin is a record that keeps the receipts of an event that a job has published from expiring. Pins are not indexed
+    by job, so this reads the headers of all pins.
     """
     count = 0
     async for page in by_prefix(store.list_records, PIN.prefix, LARGE_PURGE_PAGE):
@@ -190,9 +191,10 @@ async def owns_anything(store: GroupCommit, agent: AgentKey) -> bool:
 
 
 async def delete_unused_agent(store: GroupCommit, usage: StoredRecord) -> None:
-    """Delete an agent's state and what expires with it, unless it has been used since its ``usage`` was read.
+    """Delete an expired agent's state, unless its last-use record ``usage`` has changed since it was read.
 
-    Its other records have a retention of their own, which ``expire_s`` doesn't shorten.
+    That record is deleted too, as are a conversation's summaries and approval requests. Other records, such as the
+    agent's jobs, have a retention of their own, which ``expire_s`` doesn't shorten.
     """
     agent = USAGE.agent_in(usage.key)
     kinds = [kind for kind in owned_by_agents() if any(queue.expiry is Expiry.WITH_AGENT for queue in kind.queues)]
@@ -364,7 +366,10 @@ class UserDeletion:
         return belongs_to(body.trace, self._user_id) or self._is_own(body.sender) or is_own_topic
 
     async def _delete_references(self, records: MessageStore) -> int:
-        """Delete the pins, notices and backlog markers that name the user's agents or jobs, and return their count."""
+        """Delete the bookkeeping records that name the user's agents or jobs, and return their count.
+
+        These are the kinds ``PIN``, ``NOTICE`` and ``MARKER`` in ``store/schema.py``.
+        """
         count = await _delete_pins(self._store, self._is_own_message)
         async for page in by_prefix(self._store.list_records, NOTICE.prefix):
             notices = [one.key for one in page if self._is_own_message(one.key.removeprefix(NOTICE.prefix))]
@@ -420,11 +425,11 @@ async def _unless_pinned(store: RecordStore, receipts: list[StoredRecord], now_m
 
 
 async def _with_job(store: RecordStore, due: list[StoredRecord], now_ms: int) -> list[Write]:
-    """Return writes that delete due records, or postpone them if the job that owns them still needs them.
+    """Return writes that delete the ``due`` records, or postpone their expiry if their job still needs them.
 
-    Journals and index records last as long as their job's record, and pins while the job is pending. A finished child
-    lasts while its parent can run again, since the parent would otherwise submit it anew. Expired journals are deleted
-    directly rather than through the returned writes.
+    Journals and index records last as long as their job's record. Pins, which preserve event receipts, last while the
+    job is pending. A finished child job lasts while its parent can run again, since the parent would otherwise submit
+    it anew. Expired journals are deleted directly rather than through the returned writes.
     """
     owned = [(record, owner) for record in due if (owner := _owner_of(record)) is not None]
     jobs = await store.get_records([owner.key for _, owner in owned])

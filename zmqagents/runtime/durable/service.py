@@ -82,7 +82,7 @@ class StoreWork:
         self._placements: dict[str, object] = {}
         """A snapshot of each local agent type's hosts from when its queue was last read, used to detect changes."""
         self._stale: set[str] = set()
-        """The agent types whose hosts have changed, and that ``_take_over`` has yet to process."""
+        """The agent types whose hosts have changed, and whose durable work has yet to be reassigned."""
         self._taking_over: asyncio.Task[None] | None = None
         self._is_closed = False
 
@@ -132,7 +132,11 @@ class StoreWork:
             records.sweeper.start(list(self._placements))
 
     async def _take_over(self) -> None:
-        """Finish a change of hosts: redirect waiters, hand back misplaced messages, and load legacy reminders."""
+        """Reassign durable work after a change of hosts has given agents new homes.
+
+        This wakes requests that wait for jobs now scheduled elsewhere, hands back messages that should no longer run
+        here, and loads the legacy reminders that this process now schedules.
+        """
         while self._stale and not self._is_closed:
             if self.records is not None:
                 self.records.scheduler.watchers.homes_changed()
@@ -240,7 +244,10 @@ class DurableService:
     stored: StoreWork | None
     """The schedulers and deletion logic that need a store; None if this process has no store."""
     withdrawal: Withdrawal | None
-    """The monitor that hands work over if this process loses the store; None without a store, or in a guest."""
+    """The monitor that hands work to other hosts if this process can't reach the store.
+
+    It is None if the process has no store, or only observes the cluster, as the command line does.
+    """
     session_checks: SessionChecks | None
     """The component that asks peers to check for lost writes after a failover; None unless the store is a server."""
     served: list[Handler]

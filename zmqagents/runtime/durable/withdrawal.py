@@ -49,9 +49,10 @@ class StoreHealth:
         self._score = self._good_ticks = self._withdrawals = 0
 
     def record(self, *, failed: bool, is_needed: bool) -> None:
-        """Record whether the store failed during the last tick, and update ``is_lost``.
+        """Add one periodic sample of whether the store has ``failed``, and update the verdict ``is_lost``.
 
-        ``is_needed`` means that no other host can do this process's work, so it recovers early at the risk of flapping.
+        ``is_needed`` means that no other host can do this process's work. The store then counts as recovered after the
+        minimum number of good samples, however often it was lost before.
         """
         self._score = min(self._score + 1, FAILED_TICKS) if failed else max(self._score - 1, 0)
         self._good_ticks = 0 if failed else self._good_ticks + 1
@@ -64,7 +65,10 @@ class StoreHealth:
             self._withdrawals = 0
 
     def withdrew(self) -> None:
-        """Count a withdrawal from hosting. Each further one doubles the healthy time that recovery requires."""
+        """Count that this process has given up its work after losing the store.
+
+        To prevent flapping, each repeat doubles how long the store must stay healthy before it counts as recovered.
+        """
         self._withdrawals += 1
 
 
@@ -189,7 +193,7 @@ class Withdrawal:
             )
 
     def _announce(self) -> None:
-        """Publish this process's store access to the cluster, and move away the work that it has given up."""
+        """Tell the cluster whether this process can reach the store, and move away the work that it has given up."""
         hosted = self._node.record.types
         standing_in = frozenset(name for name, how in hosted.items() if how.weight <= 1 and self._needs_standby(name))
         access = StoreAccess(not self._health.is_lost, self._is_withdrawn, frozenset(self._types), standing_in)
@@ -205,7 +209,10 @@ class Withdrawal:
             self._driver.schedule_flush()
 
     def _needs_standby(self, agent_type: str) -> bool:
-        """Return whether standby hosts (weight 0) must announce weight 1, to outrank hosts that lost the store."""
+        """Return whether the type's standby hosts must raise their placement weight from 0 to 1 to take over.
+
+        A host that has lost the store announces weight 0, so it would otherwise tie with them.
+        """
         hosts = self._view.hosts(agent_type)
         has_withdrawn = any(self._view.supports(host, WITHDRAWN + agent_type) for host in hosts)
         return has_withdrawn and all(how.weight <= 1 for how in hosts.values())

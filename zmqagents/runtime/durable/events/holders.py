@@ -131,9 +131,10 @@ class HolderAudit:
             del self._unchecked[holder]
 
     async def _release_in_order(self, denied: list[DurableMessage]) -> None:
-        """Requeue events that their recorded holder isn't delivering. All must have the same agent and holder.
+        """Requeue stored events that the process named in their records has denied delivering, oldest first.
 
-        An event whose publisher's write landed late is skipped while that publisher still holds earlier events.
+        All must name the same recipient and process. If that process is an event's publisher and is still delivering
+        earlier events, the event is skipped, so that it doesn't overtake them.
         """
         first = denied[0]
         keys = {event.key for event in denied}

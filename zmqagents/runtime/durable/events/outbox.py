@@ -42,22 +42,25 @@ class HeldEvent:
     is_written: bool
     """Whether the event's record may exist in the store."""
     crashes: int
-    """The number of crashes during earlier deliveries.
+    """The number of times that a process has crashed while handling this event.
 
-    ``message.crashes`` may also count the current one in advance.
+    The stored ``message.crashes`` may be one higher, since it is raised in advance in case the handler crashes.
     """
     is_finished: bool = False
     is_deferred: bool = False
-    """Whether the event is unsent, and goes to the scheduler once its recipient's earlier events have ended."""
+    """Whether the event is held back unsent, to be left to the scheduler after its recipient's earlier events."""
     writing: asyncio.Task[None] | None = None
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     is_first: asyncio.Event | None = None
-    """A signal that the recipient's earlier events have been handed to the scheduler, so that this one may follow.
+    """A flag that is set once the recipient's earlier events have been handed to the scheduler, to keep their order.
 
-    It is None except while this event's own handover is being written.
+    It is None unless this event is itself being handed to the scheduler.
     """
     place: ExitStack | None = None
-    """The event's place in the line of handovers to its recipient's scheduler. Closing it leaves the line."""
+    """Keeps the event in the ordered list of events that are being handed to the scheduler, until it is closed.
+
+    It is None unless the event is being handed over.
+    """
 
     @property
     def is_released(self) -> bool:
@@ -80,7 +83,7 @@ class Outbox:
         self._tasks = tasks
         self._held: dict[tuple[str, AgentKey], HeldEvent] = {}
         self.get = self._held.get
-        """A function that returns the held event for a (token, recipient) pair, or None."""
+        """A function that looks up an event in the outbox by (event token, recipient); it returns None if absent."""
         self.keys: set[str] = set()
         """The store keys of all events in the outbox."""
         self._by_recipient: dict[AgentKey, OrderedDict[HeldEvent, None]] = {}
@@ -96,7 +99,7 @@ class Outbox:
         return held is not None and not (held.is_ending or held.is_deferred)
 
     def would_be_overtaken(self, recipient: AgentKey) -> bool:
-        """Return whether scheduling a new event now could overtake the recipient's events in the outbox."""
+        """Return whether the recipient has delayed events in the outbox, which a new event could overtake."""
         last = next(reversed(self._by_recipient.get(recipient, ())), None)
         if last is None:
             return False
@@ -138,9 +141,10 @@ class Outbox:
             self._forget(held)
 
     def withdraw(self, held: HeldEvent) -> None:
-        """Remove an event whose publication has failed.
+        """Stop delivering an event because the call that published it has failed.
 
-        If its record may be stored, the scheduler gets it: an earlier publication of the same event may rely on it.
+        If the event may be in the store already, it is left to the scheduler rather than deleted, because an earlier,
+        successful publication of the same event may share its record.
         """
         if held.is_written:
             self.release_in_order(held)
@@ -213,7 +217,10 @@ class Outbox:
             held.place = held.is_first = None
 
     async def _try_write(self, held: HeldEvent, written: EventRequest | None) -> EventRequest:
-        """Try once to bring the event's record up to date, and return the request that the store now reflects."""
+        """Try once to write or delete the event's stored record, and return the request that the store now reflects.
+
+        ``written`` is the last request that succeeded, if any. Nothing is sent if it still matches the event's state.
+        """
         agent = held.message.agent
         if written is not None and written == _request_for(held):  # it has changed back while a write was failing
             return written

@@ -108,7 +108,10 @@ class DurableEvents:
         self._tasks = tasks
         self._last_parked: OrderedDict[AgentKey, _Parked] = OrderedDict()
         self._last_certain: dict[AgentKey, _Parked | None] = {}
-        """Each agent's last event known to be stored, as a fallback in case a newer event's write fails."""
+        """The newest event confirmed to wait in the store, for each recipient with a newer event still being written.
+
+        If that write fails, the recipient's later events wait behind this event instead.
+        """
         self._unannounced: set[AgentKey] = set()
         """The agents whose latest event was stored for later delivery without notifying their scheduler."""
         self._absent: dict[str, list[str]] = {}
@@ -244,7 +247,11 @@ class DurableEvents:
     async def _park_behind_held(
         self, token: str, message: DurableMessage, publisher: AgentKey | None, added: list[HeldEvent]
     ) -> None:
-        """Put an event in the outbox unsent, to go to the scheduler after its recipient's earlier events there."""
+        """Queue an event behind its recipient's earlier events in the outbox, for the scheduler to deliver later.
+
+        It is stored with the next state commit of ``publisher``, or at once if that is None. If storing fails, its
+        outbox entry is left in ``added`` for the caller to remove.
+        """
         was_sent = self._outbox.is_delivering(token, message.agent)  # by an earlier publication, which then ends it
         held = self._outbox.hold(token, message, publisher)
         added += [] if was_sent else [held]
@@ -295,9 +302,10 @@ class DurableEvents:
     # -- how deliveries end ------------------------------------------------------------------------------------
 
     async def count_attempt(self, event: Event) -> None:
-        """Store an increased crash count before handling an event that was running during an earlier crash.
+        """Raise an event's stored crash count before it is handled again, in case its handler kills this process.
 
-        Only the records that this process holds are updated, and the wait is limited to ``COUNT_S``.
+        This is for events that were running during an earlier crash. It updates only those in this process's outbox,
+        and waits at most ``COUNT_S`` seconds for the store.
         """
         found = filter(None, (self._outbox.get((event.token or "", key)) for key in event.recipients))
         if writes := [self._outbox.count_attempt(held, event.crashes or 0) for held in found]:
@@ -310,7 +318,7 @@ class DurableEvents:
             self._outbox.finish(held)
 
     def is_stored(self, event: Event) -> bool:
-        """Return whether this single-recipient event can wait in the store if it can't be delivered now."""
+        """Return whether a single-recipient event is stored or could be, so that its delivery can be postponed."""
         return self._can_have_record(event, event.recipients[0])
 
     def _can_have_record(self, event: Event, recipient: AgentKey) -> bool:
@@ -391,9 +399,9 @@ class DurableEvents:
         await self._store_copy(event, message)
 
     def _next_copy(self, event: Event, history: EventHistory) -> DurableMessage:
-        """Return a new storable copy of the event for its next delivery, with ``history`` encoded in its token.
+        """Return a storable copy of an event for its next delivery, carrying the ``history`` of its failed deliveries.
 
-        The copy needs its own record, because the sender deletes the current record once the event is acknowledged.
+        The copy has a new key, because the sender deletes the current record once the event is acknowledged.
         """
         token = history.token(event.token or "")
         return self._records.message_of(replace(event, token=token), event.recipients[0], token)

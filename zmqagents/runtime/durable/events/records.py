@@ -26,7 +26,7 @@ from zmqagents.runtime.operations.flow_control import limit_bytes
 from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec
 
 UNAVAILABLE = (ZmqAgentsError, UndeliverableException)
-"""The exceptions from a store or a peer that are worth retrying: ``NO_RESPONSE`` without a plain ValueError."""
+"""The exceptions after which a request to the store or to a peer is worth retrying."""
 RETRY_S = 0.5
 SYNC_US = 60_000_000  # how long a process without a store relies on its offset from the store's clock
 SYNC_TIMEOUT_S = 5.0
@@ -34,13 +34,16 @@ MAX_DRIFT_US = 1_000_000  # a smaller change of the offset doesn't disturb the o
 
 
 class EventRequest(Struct, omit_defaults=True):
-    """A request to store, delete or query an event's record. Exactly one of the first three fields is set."""
+    """A request to store an event (``put``), delete it (``delete``), or ask if it awaits delivery (``is_parked``).
+
+    Exactly one of those fields is set. The last two hold the key of the event's record.
+    """
 
     put: DurableMessage | None = None
     delete: str | None = None
     is_parked: str | None = None
     rescan: bool = False
-    """Whether the receiver must re-read the type's queue, because it wasn't told of earlier stored events."""
+    """Whether the receiver must reread the agent type's stored queue, to find events that it wasn't told of."""
 
 
 STORE_EVENT = OperationSpec[EventRequest, bool](Operation.STORE_EVENT, EventRequest, bool, background=True)
@@ -120,9 +123,10 @@ class EventRecords:
         return min(filterfalse(is_cut_off, self.members()), default=node_id) if is_cut_off(node_id) else node_id
 
     async def ask(self, agent: AgentKey, request: EventRequest, at: NodeId | None = None) -> bool:
-        """Send a request about an event's record to the process ``at``, or to any process that has the store.
+        """Store, delete or query an event for ``agent``, through the process ``at`` or any process with the store.
 
-        Return the answer to an ``is_parked`` query, and True for a write. Raises one of ``UNAVAILABLE``.
+        A query returns whether the event is waiting in the store with no process delivering it; a write returns True.
+        Raises ZmqAgentsError or UndeliverableException on failure.
         """
         node_id = at or self.any_store(agent)
         limit = limit_bytes(self._max_message_bytes, self._view.member(node_id)) // 2  # it travels in JSON

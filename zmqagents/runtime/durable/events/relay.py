@@ -67,7 +67,7 @@ class EventRelay:
         self._dead_letters = dead_letters
         self._order = Lanes()
         self._claimed: set[asyncio.Event] = set()
-        """The wake-up signals of the claimed events that wait in line behind an earlier event."""
+        """The wake-up flags of deliveries that have claimed their stored event, and wait for earlier events to go."""
 
     def is_held(self, message: DurableMessage) -> bool:
         """Return whether a live process has claimed the stored event for delivery."""
@@ -133,19 +133,22 @@ class EventRelay:
             self._claimed.remove(is_first)
 
     def _let_claimed_pass(self, agent: AgentKey, place: asyncio.Event) -> None:
-        """Let the agent's already claimed events overtake the event at ``place``, which another process is delivering.
+        """Wake the agent's later deliveries that are ready to send, so that they overtake a stalled delivery.
 
-        This avoids a deadlock, since that process may need the agent that the claimed events have reserved. The event
-        at ``place`` stays in line, so that events read later don't overtake it too.
+        ``place`` is the wake-up flag of the stalled delivery, whose event another process is delivering. That process
+        may need the agent, which the later deliveries have reserved, so waiting could deadlock. Deliveries that have
+        not yet claimed their event in the store keep waiting.
         """
         for later in dropwhile(lambda other: other is not place, self._order.busy[agent]):
             if later in self._claimed:
                 later.set()
 
     async def _claim_patiently(self, message: DurableMessage, is_first: asyncio.Event, reservation: ExitStack) -> Swap:
-        """Claim a stored event for delivery, waiting out store outages and other processes that hold it or its agent.
+        """Record this process as the one that delivers a stored event, retrying while that is not possible yet.
 
-        The event keeps its place in line meanwhile. Return whether it was claimed, and its latest record.
+        This waits out store outages, and other processes that are working on the event or its agent. ``is_first`` is
+        set once no earlier event precedes this one. Return whether the write was applied, and the event's latest
+        record. On success, the agent stays reserved for this process until ``reservation`` is closed.
         """
 
         async def try_claim() -> Swap | None:
@@ -166,9 +169,11 @@ class EventRelay:
         return swap
 
     async def _try_claim(self, key: str, place: asyncio.Event, reservation: ExitStack) -> Swap | None:
-        """Try once to claim a stored event. Return the outcome, or None if the caller should try again later.
+        """Try once to record this process as the one that delivers the stored event with this key.
 
-        On success, the event's agent stays reserved until ``reservation`` is closed.
+        Return the result of the compare-and-set, or None if the caller should try again later. ``place`` identifies
+        this delivery in its agent's waiting line. On success, the agent stays reserved for this process until
+        ``reservation`` is closed.
         """
         latest = await self._store.get(key)
         if latest is None or not latest.is_pending or not self.is_ours(latest):

@@ -51,10 +51,7 @@ class RenewedRecords(Generic[ValueT]):
         """The values written in the current renewal period, by record name."""
 
     def begin_period_if_due(self) -> bool:
-        """Begin a new renewal period if the current one is over, and return whether it was.
-
-        Every record then has to be written again.
-        """
+        """Mark all records as needing a rewrite if their renewal interval has passed, and return whether it has."""
         now_ms = self._clock.now_ms()
         if abs(now_ms - self._period_started_ms) < self.period_ms:  # the store's clock may also be set back
             return False
@@ -125,7 +122,7 @@ class Announcements:
         self._clock = clock_of(None) if store is None else store.clock
         self.retention_ms = retention_ms
         self._unsaved: set[_Class] = set()
-        """The message classes that members have announced but that are not stored yet. Those members may be gone."""
+        """The (agent type, message class) pairs that members have said they handle, and that are yet to be stored."""
         self._records = RenewedRecords[None](ANNOUNCEMENT, lambda _: b"", self._clock, retention_ms)
         self._cache: dict[_Class, tuple[bool, int]] = {}
         """Recent lookups by (agent type, message class): whether a host announced a handler, and the lookup's time."""
@@ -215,9 +212,10 @@ class Announcements:
 
 
 def _classes_of(hosts: Iterable[Record]) -> Iterator[_Class]:
-    """Yield each (agent type, message class) that the hosts announce, plus ``THE_TYPE`` for each agent type.
+    """Yield each (agent type, message class) pair that the hosts say they handle.
 
-    Types with a UUID in their name are skipped, because they never come back.
+    Each agent type is also yielded with an empty class name, to record that the type had a host. Types with a UUID in
+    their name are skipped, because they never come back.
     """
     for host in hosts:
         for agent_type, hosted in host.types.items():
@@ -266,9 +264,9 @@ class Subscribers:
         self._records = RenewedRecords[Entries](SUBSCRIPTIONS, _encode, clock, retention_ms)
         self._saved_version = -1
         self.recipients: set[str] = set()
-        """The agent types for which events were stored, and that may still lack a subscription record.
+        """The agent types for which events were stored, but whose subscriptions may not be in the store yet.
 
-        Expiry finds a type's old events only through that record.
+        Each needs a subscription record, because the task that expires old events finds agent types by those records.
         """
         self._matches: dict[str, list[str]] = {}
         """A cache of the subscribing agent types that have no host, by topic type."""

@@ -61,9 +61,10 @@ class Backfiller:
         self._running: set[str] = set()
 
     async def complete_epoch(self, index: str, scans: Sequence[Scan]) -> str | None:
-        """Return the current epoch if the index is complete; otherwise start a backfill if possible, and return None.
+        """Return the index's generation (epoch) if it covers all stored data, or None if it can't be relied on.
 
-        The epoch is a token that changes whenever a release that doesn't maintain the index has used the store.
+        If possible, an incomplete index is filled in the background by running ``scans``. The epoch changes whenever a
+        release that doesn't maintain the index has used the store.
         """
         store = self._store
         if self._view.is_ceded:
@@ -93,7 +94,10 @@ class Backfiller:
     async def _backfill(
         self, index: str, scans: Sequence[Scan], progress: _Progress, stored: StoredRecord | None
     ) -> None:
-        """Run the remaining scans, storing a checkpoint after each page."""
+        """Add existing data to the index by running ``scans`` from ``progress`` on, with a checkpoint after each page.
+
+        ``stored`` is the record of the last checkpoint, if any. The work stops if another process writes that record.
+        """
         key = BACKFILL.prefix + index
         expected = ABSENT if stored is None else stored.version
         try:
@@ -131,7 +135,10 @@ class Total(NamedTuple):
 
     @classmethod
     async def read(cls, store: GroupCommit, *identity: str) -> Total:
-        """Read a user's total from the store. ``identity`` consists of the index, its epoch and the user."""
+        """Read a user's total of stored bytes.
+
+        ``identity`` is the index's name, the index's generation, and the id prefix of the user's agents.
+        """
         key = TOTAL.prefix + _digest_of(identity)
         [record] = await store.get_records([key])
         if record is None:

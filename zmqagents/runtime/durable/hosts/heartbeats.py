@@ -94,9 +94,9 @@ class StoreHeartbeat(Struct, frozen=True, omit_defaults=True):
     """The agents for which the process is running durable messages. They are listed only during a network split."""
     stopping: bool = False
     types: dict[str, int] = {}
-    """The agent types whose stored work the process's cluster runs, each with a timestamp.
+    """The agent types whose stored work the process's cluster runs, each with the time of its first heartbeat.
 
-    Release 0.4.0 leaves a type to the cluster with the earliest timestamp.
+    Release 0.4.0 leaves a type to the cluster with the earliest time, so a cluster that owns the store writes 0.
     """
     has_user_indexes: bool = False
     """Whether the process maintains the per-user indexes, as releases from 0.5.0 on do."""
@@ -173,9 +173,12 @@ class Liveness:
         self._busy: Counter[AgentKey] = Counter()
         """The number of durable messages in progress in this process, by agent."""
         self._reserved: set[AgentKey] = set()
-        """The agents that this process has reserved during a network split, by listing them first in its heartbeat."""
+        """The agents whose work this process may run during a network split, since its heartbeat listed them first."""
         self._legacy_waits_s: dict[int, float] = {}
-        """The deadlines until which processes that write no heartbeats count as alive, by their message's version."""
+        """The event-loop time until which to wait for a message that may be running in a process without heartbeats.
+
+        The keys are the versions of the messages' records. Only old releases write no heartbeats.
+        """
         self._cluster = view.node.record.cluster
         self.ownership = StoreOwnership(view)
         self._hosts_version = -1
@@ -191,7 +194,7 @@ class Liveness:
     # -- queries -----------------------------------------------------------------------------------------------
 
     def is_reachable(self, message: DurableMessage) -> bool:
-        """Return whether the process running the message is a cluster member that has not withdrawn from that work."""
+        """Return whether the message's process is a cluster member, and has not given it up after losing the store."""
         record = self._view.member(message.runner)
         return record is not None and not has_withdrawn(record, message.agent)
 
@@ -234,7 +237,8 @@ class Liveness:
     def _may_be_legacy(self, message: DurableMessage) -> bool:
         """Return whether the message may be running in a live process of release 0.2.0, which writes no heartbeats.
 
-        If the record lists this process as lost, its writer must be across a network split, and gets a limited time.
+        That is assumed for a limited time if the message's record says that this very process has died: its writer must
+        then be on the other side of a network split.
         """
         if self._view.own not in message.lost_runners:
             return False
@@ -323,7 +327,7 @@ class Liveness:
             await self._scan(max_age_s=0)
 
     def _publish_split(self) -> None:
-        """Update ``ClusterView.is_split``, and call the change callback if its value has changed."""
+        """Recompute whether the network is split, and if that has changed, update the cluster view and report it."""
         view = self._view
         cluster = self._cluster
         alive = (key for key, one in self._non_members.items() if one.is_alive and one.heartbeat.cluster == cluster)
@@ -381,8 +385,9 @@ class Liveness:
     def start(self, on_change: Callable[[], None], on_lapse: _OnLapse) -> None:
         """Start renewing the heartbeat and watching the other processes, once this process has joined the cluster.
 
-        ``on_change`` is called whenever ``ClusterView.is_ceded`` or ``is_split`` has changed. ``on_lapse`` is called
-        with the first few renewals after a gap, in which others may have taken this process's work over.
+        ``on_change`` is called when a network split starts or ends, or another cluster gains or loses ownership of the
+        store. ``on_lapse`` is called with the first few renewals after missed heartbeats, because other processes may
+        have taken over this process's work meanwhile.
         """
         self._on_change = on_change
         self._scanned_s = -math.inf  # a scan before the join can't show a split
@@ -408,7 +413,7 @@ class Liveness:
 
     @property
     def _is_unsettled(self) -> bool:
-        """Whether a process of this cluster has a heartbeat but is not a member, which calls for frequent scans."""
+        """Whether some process of this cluster has a heartbeat but is not a member, which may mean a network split."""
         return any(one.heartbeat.cluster == self._cluster for one in self._non_members.values())
 
     def announce_stop(self) -> None:

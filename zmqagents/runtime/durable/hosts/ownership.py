@@ -73,7 +73,10 @@ class StoreOwnership:
         self.hosted: frozenset[str] = frozenset()
         """The agent types that this cluster hosts, except those with a UUID in their name, which can't collide."""
         self.shares_with: dict[str, str] = {}
-        """The agent types that another live cluster also hosts on this unclaimed store, each with its name."""
+        """The agent types that another live cluster also hosts on this store, mapped to that cluster's name.
+
+        It is empty if some cluster owns the store.
+        """
 
     @property
     def is_owner(self) -> bool:
@@ -82,7 +85,10 @@ class StoreOwnership:
 
     @property
     def yields_to(self) -> dict[str, str]:
-        """This cluster's agent types, each mapped to the other cluster that owns the store, if there is one."""
+        """This cluster's agent types, each mapped to the name of the cluster that runs their stored work instead.
+
+        It is empty unless another cluster owns the store.
+        """
         return dict.fromkeys(sorted(self.hosted), self._owner) if self._owner and self._view.is_ceded else {}
 
     @property

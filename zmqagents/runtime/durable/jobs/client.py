@@ -273,7 +273,10 @@ class JobClient:
             self._latest.accepted(agent, job_id, await self.ask(SUBMIT_JOB, submission))
 
     def _may_hold(self) -> bool:
-        """Return whether the deadline and size limit allow a submission's response to wait for the job's result."""
+        """Return whether the caller's deadline and size limit leave room to get a job's result with its submission.
+
+        The home would then briefly hold back its response, in case the job finishes at once.
+        """
         now_s = self._now_s()
         deadline_s = current_deadline_s(None, self._timeout_s, now_s)
         has_time = deadline_s is None or deadline_s - now_s >= MIN_TIMEOUT_S
@@ -464,7 +467,10 @@ class JobClient:
                 await rerouting.failed(home, error)
 
     def _newer_host(self, home: NodeId, agent: AgentKey, wanted: str, feature: str, release: str) -> NodeId:
-        """Return a process that can replace a home that lacks ``feature``. Raises StateError if there is none."""
+        """Return a process that can serve the agent's request in place of a ``home`` that is too old for ``feature``.
+
+        If there is none, raise a StateError which says that the action ``wanted`` needs the version ``release``.
+        """
         hosts = (host for host in self.view.hosts(agent_type_of(agent)) if not self.view.lacks(host, feature))
         newer = self._node.node_id if self._has_store else next(hosts, None)
         if newer is None:

@@ -24,7 +24,10 @@ class _Accepted(Struct, eq=False):
     placement: Hashable
     """A digest of the type's hosts when the latest job was accepted; None if they changed during that submission."""
     informed: set[NodeId] | None = None
-    """The homes that have reread the queue since the hosts last changed; None if no change has been seen."""
+    """The homes that have reread the stored queue since the hosts changed, and so know this process's earlier jobs.
+
+    It is None until the hosts change.
+    """
 
 
 class SubmissionMark(Struct, frozen=True, gc=False):
@@ -45,9 +48,10 @@ class Continuity:
         self._by_type: dict[str, _Accepted] = {}
 
     def begin(self, agent: AgentKey, home: NodeId) -> SubmissionMark:
-        """Return a snapshot of the routing for a submission, which says whether ``home`` must reread its queue.
+        """Snapshot the hosts of the agent's type before a job is submitted to ``home``.
 
-        Pass the snapshot to ``accepted`` once the job is stored.
+        The result also says whether ``home`` must reread its stored queue, to find earlier jobs that this process
+        submitted elsewhere. Pass the result to ``accepted`` once the job is stored.
         """
         placement = self._placement_of(agent)
         earlier = self._by_type.get(agent_type_of(agent))

@@ -391,7 +391,11 @@ class Job:
         )
 
     async def _fetch(self, client: JobClient, deadline_s: float | None = None, *, is_poll: bool = False) -> Payload:
-        """Wait for the job and return its serialized result. Raises the same exceptions as ``result``."""
+        """Wait for the job until the event-loop time ``deadline_s``, and return its serialized result.
+
+        With ``is_poll``, a finished job's result is returned even after the deadline. Raises the same exceptions as
+        ``result``.
+        """
         try:
             report = await self._poll(client) if is_poll else None
             if report is None or report.job.is_pending:
@@ -528,7 +532,11 @@ class Job:
                     has_attempt_ended = pushed.ended and pushed.first + len(pushed.parts) == after + 1
 
     def _as_reader(self, client: JobClient, read: Callable[[], Awaitable[T]]) -> Awaitable[T]:
-        """Await ``read()`` for this job's parts, and register the wait with the calling handler or job, if any."""
+        """Return an awaitable for ``read()``, which waits for this job's next streamed parts.
+
+        A calling handler frees its concurrency slot meanwhile, and a calling job notes that it is reading from this
+        job.
+        """
         steps = current_steps()
         return self._as_child(client, read) if steps is None else self._read_in_job(client, WaitRunner(steps), read)
 
@@ -548,11 +556,15 @@ class Job:
     async def _next_parts(
         self, client: JobClient, runner: bytes, after: int, reported_starts: int | None, *, has_attempt_ended: bool
     ) -> tuple[bytes, PartsBatch | DurableMessage]:
-        """Wait for the parts that follow the number ``after``, asking ``runner`` first and then locating the job.
+        """Wait for the job's streamed parts after the part numbered ``after``, following the job between processes.
 
-        Return the process that was asked last, and a batch, which is empty if the job has succeeded and has no more
-        parts. The job's header replaces the batch if the job has failed, was cancelled, or is queued again after more
-        than ``reported_starts`` attempts. ``has_attempt_ended`` says that ``after`` is the last part of its attempt.
+        ``runner`` is the id of the process to ask first. ``reported_starts`` is the number of attempts that the reader
+        has been told of, or None if it wants no status updates. ``has_attempt_ended`` says that ``after`` is the last
+        part of its attempt.
+
+        Return the id of the process asked last, and a batch, which is empty if the job has succeeded and has no more
+        parts. The job's header replaces the batch if the job has failed, was cancelled, or is queued again after an
+        attempt that the reader has not been told of.
         """
         request = JobRequest(self._key, self.id, nested=running_handler() is not None)
         wanted, pause_s = PartsRequest(request.key, after), 0.0
@@ -583,7 +595,10 @@ class Job:
         return report
 
     def _as_child(self, client: JobClient, wait: Callable[[], Awaitable[T]]) -> Awaitable[T]:
-        """Await ``wait()``. Meanwhile, a calling handler gives up the capacity that this job may need to start."""
+        """Return an awaitable for ``wait()``, a function that waits for this job.
+
+        If the caller is a handler, it frees its concurrency slot meanwhile, since this job may need that slot to start.
+        """
         return wait() if running_handler() is None else self._wait_in_handler(client, wait)
 
     async def _wait_in_handler(self, client: JobClient, wait: Callable[[], Awaitable[T]]) -> T:

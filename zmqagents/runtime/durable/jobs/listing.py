@@ -101,7 +101,10 @@ class JobFinder:
         return heapq.nlargest(count, found, key=rank_of)
 
     async def _unfinished(self, request: JobsRequest) -> list[DurableMessage] | None:
-        """Return the agent's matching unfinished jobs as tracked by its home, or None if another source is needed."""
+        """Return the agent's unfinished jobs that match the request, using the scheduler's cache of their keys.
+
+        Return None if this process is not the agent's home, the cache is incomplete, or the jobs exceed one page.
+        """
         scheduler, agent = self._scheduler, request.agent
         if not scheduler.is_home(agent):
             return None

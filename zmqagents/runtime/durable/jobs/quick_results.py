@@ -23,7 +23,7 @@ from zmqagents.runtime.operations.requests import Responder
 
 T = TypeVar("T")
 _Held: TypeAlias = dict[Responder[Any], Watcher]
-"""The delayed submission responses that share one timeout, each with the watcher that awaits its job's outcome."""
+"""The responses to job submissions that are delayed to include the result, each with the watcher of its job."""
 
 HOLD_S = 0.25  # the job is stored, so its submitter must not wait for a store that has stalled since
 MIN_TIMEOUT_S = 10 * HOLD_S  # a submission that has less time is not held
@@ -45,7 +45,7 @@ class HeldResponses(Generic[T]):
         self._inserted: list[tuple[Insertion, Responder[T | None]]] = []
 
     def add(self, insertion: Insertion, responder: Responder[T | None]) -> None:
-        """Arrange the response for a newly stored job: its result if the handler returns at once, otherwise None."""
+        """Respond to a job's submission shortly: with the result if its handler returns at once, else with None."""
         if not self._inserted:  # the attempts resume in this iteration of the event loop
             self._loop.call_soon(self._hold_quick_jobs, context=self._context)
         self._inserted.append((insertion, responder))
@@ -108,7 +108,10 @@ class LatestSubmission(Generic[T]):
         self._awaited_type = ""
 
     def result_of(self, agent: AgentKey, job_id: str) -> T | None:
-        """Return the job's cached report, or None. If the job was just submitted, note that it was awaited at once."""
+        """Return the job's result if it came with the response to the latest submission, and otherwise None.
+
+        Asking about that latest job also makes the next submission to the same agent type request its result.
+        """
         if self._job != (agent, job_id):
             return None
         self._awaited_type = agent_type_of(agent)

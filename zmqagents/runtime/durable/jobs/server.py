@@ -172,7 +172,7 @@ class JobQueries:
             await (self._scheduler.announce(job) if job.is_idle else self._wake(job))
 
     async def _wake(self, job: DurableMessage) -> None:
-        """Tell a job's runner, or its scheduler if the job is queued, that a signal was stored."""
+        """Tell the process that runs a job, or its scheduler if the job is queued, that the job has a new signal."""
         if job.is_running:
             # A wait also polls, in case this is lost.
             await self._operations.try_ask(job.runner, CHECK_SIGNALS, job.key, timeout_s=NOTIFY_S)
@@ -354,9 +354,10 @@ class JobServer:
         await SUBMIT_JOB.started_by(self._insert).perform(given)
 
     async def _check_expected(self, given: Submission, unreadable: SerializationError) -> None:
-        """Raise ``unreadable`` for a message that this process can't decode, unless another host is expected to.
+        """Reject a job whose message this process can't decode, by raising ``unreadable``, unless another host may.
 
-        The submitter thus gets the error at once, instead of the job becoming a dead letter later.
+        The job is accepted if this process has no handler for its message class, but a current or recent host has.
+        Otherwise the submitter gets the error at once, instead of a dead letter later.
         """
         announcements = self._announcements
         agent, type_name = given.agent, given.body.message[0]
@@ -437,7 +438,10 @@ class JobServer:
             responder.defer(partial(self._wait if request.wait else self._read_report, request))
 
     def _changed(self, request: JobRequest, responder: Responder[JobReport], job: DurableMessage | None) -> None:
-        """Respond to a status request from this copy of the job, or from the store if the copy is insufficient."""
+        """Answer a status request with a report of ``job``, the job's latest state in memory.
+
+        The store is read instead if ``job`` is None, or lacks the result that the request asks for.
+        """
         if job is None or (request.wants_outcome and job.body is None):
             responder.defer(partial(self._read_report, request))
             return
@@ -511,7 +515,7 @@ class JobServer:
         return applied
 
     async def journal_of(self, agent: AgentKey, job_id: str) -> StoredJournal:
-        """Read a job's journal for a replay outside that job. Raises JobNotFoundError or StoreError."""
+        """Read a job's journal, so that other code can use its stored steps. Raises JobNotFoundError or StoreError."""
         entries, _ = await read_journal(self._records.store, await self._get(JobRequest(agent, job_id)))
         return StoredJournal(entries, OutcomeCodec(self._codec))
 
@@ -537,8 +541,9 @@ def refuse_jobs(instance_id: str) -> list[Handler]:
 
 
 def _is_resubmitted(first: JobReference | None, parent: JobReference | None) -> bool:
-    """Return whether ``parent`` is a later attempt of ``first``, the job that originally submitted a child.
+    """Return whether a child job is being submitted again by a later attempt of the same parent job.
 
-    The child then keeps its first message without a conflict, because generated prompts may vary between attempts.
+    ``first`` is the parent attempt that stored the child, and ``parent`` is the one submitting now. A different message
+    is then no conflict, because generated prompts may vary between attempts.
     """
     return first is not None and parent is not None and first.matches(parent) and first.starts < parent.starts

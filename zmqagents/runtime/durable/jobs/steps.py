@@ -162,7 +162,10 @@ async def wait_for_signal(
 
 
 def _asked(group: str, name: str, text: str, arguments: Any) -> ApprovalAsked:
-    """Build the approval request for a wait. Raises UnsupportedError if a host is too old to enforce approvers."""
+    """Build the request that asks ``group`` for approval, from the arguments of ``wait_for_signal``.
+
+    Raises UnsupportedError if a host is too old to check who approves.
+    """
     validation.check("text", text, str, "a string; pass data as arguments=")
     attempt, handler = current_attempt.get(), running_handler()
     shown = given = to_json(arguments)
@@ -232,7 +235,8 @@ async def patched(name: str) -> bool:
 def deadline_after(argument: str, timeout_s: float | None) -> Callable[[int], int]:
     """Return a function that computes a wait's deadline from its start time, both in milliseconds.
 
-    ``timeout_s`` is validated, under the name ``argument``, only when that function is called, which a replay skips.
+    That function also validates ``timeout_s``, which error messages call ``argument``. A replay uses the stored
+    deadline, and so skips the validation.
     """
     return (lambda _: NEVER_MS) if timeout_s is None else partial(_deadline_after, argument, timeout_s)
 
@@ -271,9 +275,9 @@ def is_recording() -> bool:
 
 
 def all_hosts_read_notes() -> bool:
-    """Return whether the caller is in a job, and every host of its agent's type replays notes and failures.
+    """Return whether the caller is in a job, and all hosts of its agent type can replay data from ``add_note``.
 
-    Release 0.3.0 ignores both.
+    Hosts of release 0.3.0 ignore that data, as well as the stored failures of steps.
     """
     attempt = current_job_handler()
     return attempt is not None and attempt.all_hosts_replay()
@@ -300,7 +304,10 @@ async def commit_change(function: Callable[[], None]) -> None:
 
 
 def warn_of_tool_change(text: str) -> None:
-    """Warn that a replay has lost a tool's state change, or may repeat it. Outside a job, only log the text."""
+    """Add ``text`` to the calling job's warnings, to say that a replay may lose or repeat a tool's change of state.
+
+    Outside a job, the text is only logged.
+    """
     if (attempt := current_job_handler()) is not None:
         attempt.warn(Doubt.LOST_TOOL_CHANGE, text)
     else:
@@ -320,9 +327,10 @@ def current_run() -> JobRun | None:
 
 
 async def stand_back(delay_s: float) -> None:
-    """End the attempt without a failure or a journal entry. The job stays queued, and runs from the top.
+    """Postpone the calling job: cancel its handler, and run it again from the start after ``delay_s``.
 
-    It is due after the delay, or once it gets the signal ``GO_AHEAD``. Its handler must have its agent to itself.
+    This counts as no failure and adds no journal entry. Sending the job the signal named ``GO_AHEAD`` ends the delay
+    early. No other handler of the agent may be running.
     """
     if (attempt := current_job_handler()) is None:
         raise RuntimeError("stand_back was called outside the handler of a job")
@@ -331,7 +339,10 @@ async def stand_back(delay_s: float) -> None:
 
 
 async def start_from(other: StoredJournal) -> None:
-    """If the job's journal is empty, fill it with another job's steps and notes, and run from the top."""
+    """Copy another job's stored steps and notes to the calling job, and restart its handler so that it replays them.
+
+    This does nothing if the calling job's journal already has entries.
+    """
     steps = current_steps()
     if steps is not None and not steps.journal.entries.count:
         steps.notes.copy(other.entries)
@@ -340,9 +351,10 @@ async def start_from(other: StoredJournal) -> None:
 
 
 async def adapter_step(name: str, function: Callable[[], Any], *, is_ordered: bool) -> Any:
-    """Run a step for a framework adapter, which a replay matches by name and not by arguments.
+    """Run ``function`` as a durable step for a framework adapter, and return its result.
 
-    With ``is_ordered=False``, no other outcome waits for this step's, and its cancellation is not stored.
+    A replay finds the stored result by ``name``, not by arguments. With ``is_ordered=False``, a replay doesn't
+    reproduce when the step ended relative to other steps, and a cancellation of the step is not stored.
     """
     return await _run_step(StepPolicy(is_ordered=is_ordered, is_of_adapter=True), name, function)
 
@@ -354,7 +366,10 @@ def discard_step() -> None:
 
 
 def allow_waits(on_wait: Callable[[], None]) -> None:
-    """Let the calling step contain durable waits. A wait calls ``on_wait``, and discards the step's outcome."""
+    """Permit durable waits, such as ``wait_for_signal``, inside the calling step, where they normally raise.
+
+    Each such wait calls ``on_wait``. The step's outcome is then not stored, so a replay runs the step again.
+    """
     if (steps := current_steps()) is not None:
         steps.current_scope().on_wait = on_wait
 

@@ -44,14 +44,18 @@ class JobTally:
         self._backfiller = Backfiller(view, store, tasks)
 
     async def unfinished(self, scope: str) -> list[DurableMessage] | None:
-        """Return the user's unfinished jobs, possibly with a few finished jobs, or None if the index is unusable."""
+        """Return the unfinished jobs of a user's agents, whose ids start with ``scope``; None if the index is unusable.
+
+        The list may include a few finished jobs.
+        """
         epoch = await self._epoch(scope)
         return None if epoch is None else await self._tallied(scope, epoch)
 
     async def size_bytes(self, scope: str, *, is_exact: bool) -> int | None:
-        """Return the total size of the user's stored jobs, or None if the index is unusable.
+        """Return the total size of the stored jobs of a user's agents, whose ids start with ``scope``.
 
-        Unless ``is_exact`` is set, the result may be an upper bound, which is cheaper to compute.
+        Unless ``is_exact`` is set, the result may be an upper bound, which is cheaper to compute. It is None if the
+        per-user index is unusable.
         """
         epoch = await self._epoch(scope)
         if epoch is None:
@@ -64,14 +68,21 @@ class JobTally:
         return await self._recount(scope, total)
 
     async def _epoch(self, scope: str) -> str | None:
-        """Return the index's current generation, or None if it is incomplete or ``scope`` isn't a user's prefix."""
+        """Return the generation of the per-user job index, which changes whenever the index has to be rebuilt.
+
+        Return None if the index is incomplete, or if ``scope`` is not the id prefix of one user's agents.
+        """
         if user_scope_of(scope) != scope:
             return None
         agent_type = agent_type_of(scope)
         return await self._backfiller.complete_epoch(_INDEX + agent_type, [partial(self._backfill, agent_type)])
 
     async def _tallied(self, scope: str, epoch: str) -> list[DurableMessage]:
-        """Return the jobs in the user's index, after moving batches of finished jobs into the stored size total."""
+        """Return the jobs that the index lists for a user's agents, whose ids start with ``scope``.
+
+        Once enough of them have finished, those are removed from the index and the result. Their sizes are added to the
+        user's stored total for the index generation ``epoch``.
+        """
         remaining: list[DurableMessage] = []
         async for page in by_prefix(self._store.list_records, TALLY.of_agents(scope), ends_at_short_page=True):
             jobs = await self._records.headers([job_key_of_tally(tally.key) for tally in page])
@@ -86,9 +97,10 @@ class JobTally:
         return remaining
 
     async def _recount(self, scope: str, total: Total) -> int:
-        """Return the exact size of the user's jobs by reading all their headers, and correct the stored total.
+        """Return the exact size of a user's jobs by reading all their headers, and correct the stored ``total``.
 
-        ``total`` must have been read beforehand, so that the correction can't overwrite a concurrent addition.
+        ``scope`` is the id prefix of the user's agents. ``total`` must have been read beforehand, so that the
+        correction can't overwrite a concurrent addition.
         """
         tallies = {
             one.key async for page in by_prefix(self._store.list_records, TALLY.of_agents(scope)) for one in page
@@ -104,9 +116,9 @@ class JobTally:
         return size_bytes
 
     async def _backfill(self, agent_type: str, after: Position) -> Position | None:
-        """Index one page of an agent type's pending jobs, and return the next cursor, or None at the end.
+        """Add one page of an agent type's unfinished jobs to the per-user index, starting after the cursor ``after``.
 
-        The scan goes by key, because jobs may move within the queues meanwhile. ``_recount`` covers finished jobs.
+        Return the next cursor, or None at the end. The scan goes by key, because jobs may move within their queues.
         """
         page = await self._store.list_records(MESSAGE.of_agents(f"{agent_type}/"), after[1], PAGE)
         writes = [write for message in messages_in(page) if message.is_pending for write in tally_writes(message)]

@@ -105,7 +105,10 @@ class DueQueue:
         self._timer_ms = 0
         self._waiting: set[str] = set()
         self._excused: dict[str, int] = {}
-        """The capacity that each running but waiting job has given back to its agent, by the job's key."""
+        """The started jobs that are only waiting, and so don't count against their agent's limit on work in flight.
+
+        Each job's key maps to the amount that was subtracted from the agent's load.
+        """
         self._in_flight: dict[str, bool] = {}
         """The keys of started messages, each mapped to whether another writer has changed the record since."""
         self._shares = FairShares(owner.limits, owner.group_of)
@@ -113,9 +116,10 @@ class DueQueue:
         self._failed_reads = Lanes()
         self._is_ramping_up = False
         self._lookups: dict[AgentKey, Rank | None] = {}
-        """The agents whose records ``_read_agent`` is reading, each with the highest rank to enqueue on its next read.
+        """The agents whose messages are being read directly, because the scan of the type's queue is far behind.
 
-        None means that no further read is needed.
+        Each maps to the (due time, creation time) up to which its next read enqueues messages, or to None if no further
+        read is needed.
         """
 
     # -- for the scheduler -------------------------------------------------------------------------------------
@@ -354,7 +358,11 @@ class DueQueue:
             self._tasks.spawn(self._read_agent(key), self._tasks.context)
 
     async def _read_agent(self, key: AgentKey) -> None:
-        """Read all stored messages of one agent, and enqueue those up to the rank requested in ``_lookups``."""
+        """Read one agent's stored messages and enqueue the due ones, without waiting for the scan of the type's queue.
+
+        ``_lookups[key]`` gives the last (due time, creation time) to enqueue. After a store error, or if the agent has
+        too many messages, they are left to the scan.
+        """
         try:
             while (last := self._lookups[key]) is not None:
                 self._lookups[key] = None
@@ -413,9 +421,10 @@ class DueQueue:
             self._ramp_up()
 
     def _mark_unread(self, agent: AgentQueue, rank: Rank, unspilled: DurableMessage | None = None) -> None:
-        """Note that the agent's backlog has an unread job at ``rank``, so that a later read starts early enough.
+        """Note that a job was added to the agent's overflow queue (backlog), and move the read cursor back to cover it.
 
-        Pass the job as ``unspilled`` if it has yet to be moved to the backlog.
+        ``rank`` is the job's (due time, creation time). Pass the job as ``unspilled`` if it has yet to be written
+        there.
         """
         position = rank[0], ""
         agent.backlog = min(agent.backlog or position, position)
@@ -430,9 +439,10 @@ class DueQueue:
         return agent.backlog is not None and len(agent.waiting) <= self._limits.max_waiting_per_agent // 4
 
     def _synchronize(self, agent: AgentQueue) -> list[DurableMessage]:
-        """Start the task that writes and reads the agent's backlog, if needed, and return its list of jobs to write.
+        """Ensure that a task is moving the agent's jobs between memory and its overflow queue (backlog) in the store.
 
-        A single task per agent does both, so that each read sees all earlier writes.
+        Return the list of jobs that the task has yet to write, to which the caller may append. A single task per agent
+        both writes and reads, so that each read sees all earlier writes.
         """
         if agent.unspilled is None:
             agent.unspilled = []
@@ -601,9 +611,10 @@ class DueQueue:
 
 
 def _first_unknown(agent: AgentQueue, page: Page, complete_ms: int) -> Rank:
-    """Return the lowest rank (place in the start order) that a not yet loaded job of the agent could have.
+    """Return the earliest (due time, creation time) that a job of the agent could have without being loaded yet.
 
-    Jobs on this backlog ``page`` with a lower rank can start without overtaking another job.
+    Earlier jobs can start without overtaking another. ``page`` was just read from the agent's backlog, and the type's
+    queue has been read up to the due time ``complete_ms``.
     """
     ranks = [(complete_ms + 1, 0)]  # in the part of the type's queue that is yet to be read
     if agent.added is not None:  # on its way to the backlog, or written there during the read

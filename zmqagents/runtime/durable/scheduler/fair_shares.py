@@ -55,10 +55,10 @@ class AgentQueue(Struct, eq=False):
     added: Rank | None = None
     """The rank (place in the start order) of the earliest job added to the backlog since its last read started."""
     adopted: Sequence[DurableMessage] = ()
-    """The first jobs of the agent's backlog, as read when this process took the agent over.
+    """The first jobs of the agent's backlog, as read when this process became the agent's home.
 
-    The previous scheduler's attempts may still move jobs from the backlog to the type's queue, so later reads could
-    miss a job in both.
+    They are kept because attempts that the previous home began may still move them from the backlog to the type's
+    queue, so that later reads of both queues could miss them.
     """
     unspilled: list[DurableMessage] | None = None
     """The jobs waiting to be written to the agent's backlog; None unless a task is writing or reading the backlog."""
@@ -134,7 +134,7 @@ class FairShares:
         return min(1 + message.size_bytes // WEIGHT_BYTES, self._limits.max_in_flight_per_agent)
 
     def account(self, agent: AgentQueue, count: int, weight: int) -> None:
-        """Add to the agent's count and weight of messages in flight.
+        """Add ``count`` to the agent's messages in flight, and ``weight`` to the units of capacity that they use.
 
         Pass negative numbers when a message ends. Call ``requeue`` afterwards.
         """

@@ -12,13 +12,14 @@ from zmqagents.runtime.durable.store.storage import MessageStore, Swap, versione
 
 
 class Insertion(MessageStore):
-    """A ``MessageStore`` for one job that is not stored yet (version 0), whose first write inserts that job.
+    """A ``MessageStore`` that lets a new job's first attempt begin before the job is stored, which saves a write.
 
-    If the attempt gets to its first write without waiting for anything, that write inserts the job. Otherwise the
-    scheduler inserts it as queued. ``on_written`` is called when the write has ended, before the attempt continues.
+    If the attempt records its start without waiting for anything, that write inserts the job. Otherwise the scheduler
+    inserts the job as queued. Until then, the job has version 0. ``on_written`` is called when the write has ended,
+    before the attempt continues.
 
-    If the insertion fails, the attempt ends at once, or never begins. The job may be submitted again, and would
-    otherwise start only after this attempt, behind later ones. If it is in the store, the stored job takes its place.
+    If the insertion fails, the attempt ends at once or never begins, so that it can't delay a resubmission of the job
+    behind later jobs. If the store already has a job with this key, that job takes the new job's place.
     """
 
     def __init__(self, records: MessageStore, job: DurableMessage, on_written: Callable[[Insertion], None]) -> None:
@@ -32,7 +33,7 @@ class Insertion(MessageStore):
         self._write_ended: asyncio.Future[Sequence[bool]] | None = None
         self.is_applied = False
         self.is_scheduled = False
-        """Whether the local scheduler has taken on the job. If not, the caller must announce a successful insertion."""
+        """Whether this process has scheduled the job. If not, the caller must tell the home once the job is stored."""
         self.error: StoreError | None = None
         self.has_returned = False
         """Whether the job's handler has returned."""

@@ -181,7 +181,7 @@ class QueueReader:
         self._pass_began_ms = 0
         self._next_pass_ms = 0
         self._passed: dict[AgentKey, dict[NodeId, str]] = {}
-        """The key of the last event that this scan skipped because a process is delivering it, by agent and process."""
+        """The key of the last event that this scan skipped, by recipient and by the process already delivering it."""
 
     def rescan(self) -> None:
         """Scan the queue again from its start, because this host may have become responsible for other agents."""
@@ -315,9 +315,9 @@ class QueueReader:
         return has_more
 
     def _advance(self, page: Page, after_ms: int, horizon_ms: int) -> bool:
-        """Give the sink the page's messages that are due by ``horizon_ms``, and move the cursor past them.
+        """Pass the page's messages that are due by ``horizon_ms`` on for scheduling, and move the cursor past them.
 
-        Return whether another page has to be read now.
+        The page covers the due times after ``after_ms``. Return whether another page has to be read now.
         """
         end = page.end if page.end is not None and page.end[0] <= horizon_ms else None
         messages = [message for message in page.messages if message.due_ms <= horizon_ms]
@@ -352,17 +352,17 @@ class QueueReader:
                 self._passed.setdefault(message.agent, {})[message.runner] = message.key
 
     def _passed_before(self, messages: Sequence[DurableMessage]) -> list[str]:
-        """Return the keys of previously skipped events that this host's events among ``messages`` might overtake.
+        """Return the keys of events that this scan skipped earlier, and that events in ``messages`` might overtake.
 
-        An event is skipped while a process holds it for delivery. Each holder releases its events in order, so one key
-        per agent and holder is enough.
+        The scan skips an event while some process is delivering it, but that process may since have given it up. It
+        gives events up in order, so only the last key per recipient and process is returned.
         """
         later = [one for one in messages if one.kind is Kind.EVENT and one.agent in self._passed]
         agents = dict.fromkeys(one.agent for one in later if self._sink.is_ours(one))
         return [key for agent in agents for key in self._passed[agent].values()]
 
     def _lag(self) -> None:
-        """Mark the scan as slow, and tell the sink, so that it can look up due messages directly."""
+        """Mark the scan as lagging, and prompt the scheduler to read due messages by agent instead of waiting."""
         if not self.is_lagging:
             self.is_lagging = True
             self._sink.release()
@@ -392,14 +392,17 @@ class Backlogs:
         self._renewed_ms: dict[AgentKey, int] = {}
 
     def queue_for(self, agent: AgentKey) -> str | None:
-        """Return the name of the agent's backlog queue, or None if its marker record must be renewed before use."""
+        """Return the name of the agent's backlog queue, or None if jobs can't safely be written directly to it.
+
+        They can only if this process has recently renewed the marker record by which schedulers find that queue.
+        """
         is_fresh = self._records.clock.now_ms() - self._renewed_ms.get(agent, 0) < MARKER_RENEWAL_MS
         return backlog_of(agent) if is_fresh else None
 
     def release(self, agent: AgentKey) -> None:
-        """Forget that the agent's backlog has a marker record, which is about to be deleted.
+        """Make the next ``add`` rewrite the marker record by which schedulers find the agent's backlog.
 
-        ``add`` will rewrite it.
+        Call this before that record is deleted.
         """
         self._renewed_ms.pop(agent, None)
 

@@ -179,7 +179,7 @@ class Scheduler:
     # -- the other hosts of a type ------------------------------------------------------------------------------
 
     def is_leader(self, agent_type: str) -> bool:
-        """Return whether this process must read the agent type's stored queue, because no other host does so."""
+        """Return whether this process must read the type's stored queue, because no other host reads it for all."""
         leader = self.view.leader(agent_type)
         return leader is None or leader == self.view.own or not self.view.reads_backlogs(leader)
 
@@ -227,15 +227,18 @@ class Scheduler:
         self._starting.append(insertion)
 
     def _await_first_steps(self) -> None:
-        """Give the tasks of new jobs one turn of the event loop to insert their jobs as running.
+        """Schedule the newly started jobs to be stored as queued in the next iteration of the event loop.
 
-        Jobs whose tasks have to wait for something are then inserted as queued.
+        The delay lets each job's task run first, and store the job as already running, which saves a write.
         """
         self._loop.call_soon(_begin_all, self._starting)
         self._starting = []
 
     def _inserted_started(self, then: Callable[[Insertion], None], queue: DueQueue, insertion: Insertion) -> None:
-        """Handle the end of the write that inserted an already started job, and call ``then``."""
+        """Finish submitting a job whose attempt began before it was stored, and call ``then`` with the insertion.
+
+        If the job could not be inserted, its attempt is cancelled.
+        """
         job = insertion.job
         if not insertion.is_applied:
             self._executor.cancel_outdated(replace(job, version=0))  # the attempt may be waiting to start

@@ -63,7 +63,7 @@ class Watchers:
         self._recent: OrderedDict[str, tuple[DurableMessage, float]] = OrderedDict()
         self._timer: asyncio.TimerHandle | None = None
         self.stand_ins = 0
-        """The number of watchers whose job is not scheduled by this process."""
+        """The number of requests that wait here for a job whose agent has its home elsewhere, or has none."""
 
     def add(self, agent: AgentKey, key: str, on_change: OnChange, *, dispatch: bool = False) -> Watcher:
         """Register and return a watcher that calls ``on_change`` once the job has stopped running or must be re-read.
@@ -114,7 +114,7 @@ class Watchers:
             watcher.on_change(message)
 
     def _recheck(self) -> None:
-        """Make the oldest watcher read the store if it has waited long enough, in case a notification was lost."""
+        """Make the longest-waiting request reread its job from the store when due, in case a notification was lost."""
         self._timer = None
         if self._all:
             oldest = next(iter(self._all))
@@ -233,9 +233,9 @@ class UnfinishedJobs:
         return None if known is None or agent in known.unknown else list(known.keys.get(agent, ()))
 
     def _reads_of(self, agent_type: str) -> list[_Unfinished]:
-        """Return the agent type's snapshots taken since the hosts last changed.
+        """Return the snapshots of the agent type's unfinished jobs that were taken since the hosts last changed.
 
-        Older ones may lack other hosts' writes.
+        Older snapshots may lack jobs that other hosts have written.
         """
         return [one for one in self._by_type.get(agent_type, ()) if one.hosts_version == self._view.version]
 

@@ -105,9 +105,10 @@ class Approval(Struct, frozen=True, omit_defaults=True, gc=False):
     job: JobRun | None = None
     verdict: Verdict | None = None
     stage: Literal["inbox", "collected", "closed"] = "inbox"
-    """The request's processing stage, which selects its queue.
+    """The request's processing stage, which selects the store queue that holds it.
 
-    A "collected" request is decided, waits for the conversation's other answers, and no longer depends on ``job``.
+    "inbox" is the approvers' queue. A "collected" request is decided for good, but its conversation still awaits
+    answers to other requests. A "closed" request is only kept until it expires.
     """
     version: int = ABSENT
 
@@ -138,11 +139,11 @@ class Approval(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Precedent(Struct, frozen=True):
-    """An earlier decision on a request, under which tools may already have run.
+    """An earlier decision on an approval request, kept because the agent may already have run tools based on it.
 
-    The request then accepts only the same decision, and needs the earlier turn's steps to avoid repeating those tools.
-    The precedent is stored before the agent runs, so that it survives a crash. It is removed if the run fails before
-    any tool has finished.
+    If the request reopens, it accepts only the same decision, and the new turn needs the earlier turn's steps to avoid
+    repeating those tools. The precedent is stored before the agent runs, so that it survives a crash. It is removed if
+    the run fails before any tool has finished.
     """
 
     verdict: Verdict
@@ -350,9 +351,10 @@ async def read_inbox(
 
 
 async def _read_group(records: MessageStore, user: User, group: str, after: str, limit: int) -> list[Approval]:
-    """Read one group's open requests that the user may decide, until more than ``limit`` are found or none remain.
+    """Read a group's open approval requests that the user may decide, starting after the id ``after``.
 
-    The last millisecond is read completely, because the queue orders ties by key while the caller sorts by id.
+    Reading stops once more than ``limit`` are found, but never among requests created in the same millisecond: the
+    store orders those by key, whereas the caller sorts them by id.
     """
     found: list[Approval] = []
     position: Position = (opened_ms(after) if after else 0, "")

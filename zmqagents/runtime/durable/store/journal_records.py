@@ -114,7 +114,10 @@ class Guard(Struct, frozen=True, array_like=True, gc=False):
 
 
 class GuardedWait(Wait, frozen=True, kw_only=True):
-    """A wait for a signal that only approvers may send. The guard is dropped when a job's header is read back."""
+    """A job's wait for a signal that only approvers may send; ``guard`` says who they are.
+
+    When the job is read back from the store, this decodes as a plain ``Wait`` without ``guard``.
+    """
 
     guard: Guard
 
@@ -136,7 +139,7 @@ class Mailbox(NamedTuple):
 
 
 class Ownership(Struct):
-    """The header field that names the owning job, common to all records in the queue ``OWNED``."""
+    """The header of a record that expires with a job, such as the record of its signals. ``parent`` names the job."""
 
     parent: JobReference
 
@@ -168,9 +171,10 @@ def entry_write(prefix: str, entry: Entry, body: bytes | None) -> Write:
 
 
 def owned_write(key: str, job: DurableMessage, now_ms: int, expected: int | None, body: bytes | None = None) -> Write:
-    """Return the write that stores a record owned by a job, such as its mailbox.
+    """Return the write that stores a record which expires with ``job``, such as the record of its signals.
 
-    A purge first checks the record at the earliest time at which the job could have expired.
+    ``expected`` is the version that the record must have, or None for any. The record is first checked for expiry after
+    the job's retention time.
     """
     header = encode(Ownership(job.reference))
     return Write(key, expected, StoredRecord(key, new_version(), OWNED.name, now_ms + job.retention_ms, header, body))
@@ -229,7 +233,10 @@ async def resumption_of(
 
 
 async def _read_named_children(store: RecordStore, job: DurableMessage) -> list[DurableMessage | None]:
-    """Read the jobs that this job's journal refers to before any cancellation, with None for each missing job."""
+    """Read the child jobs listed in a job's journal, with None for each that is missing.
+
+    Children that the job submitted while cleaning up after its cancellation are left out.
+    """
     entries = [entry for entry, _ in (await read_journal(store, job))[0]]
     cancelled_at = min((entry.index for entry in entries if entry.kind == "cancel"), default=job.entries)
     keys = [one.path[0][0] for one in entries if one.kind == "job" and max(one.seen[:1], default=-1) < cancelled_at]
@@ -355,9 +362,10 @@ async def recheck(store: RecordStore, job: DurableMessage, now_ms: int) -> Trans
 
 
 async def wake_parent(records: MessageStore, child: DurableMessage) -> DurableMessage | None:
-    """Make a finished job's parent due if the parent is waiting for that job.
+    """Make a finished job's parent due if the parent is suspended and waiting for that job.
 
-    Return the parent if it was woken, or is running with steps and so needs a notification; otherwise return None.
+    Return the parent if the caller should notify it: it was made due, or it is running, has a journal, and so may be
+    waiting in memory. Otherwise return None.
     """
     while child.parent is not None:
         parent = await records.get(child.parent.key)

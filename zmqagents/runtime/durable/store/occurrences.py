@@ -34,7 +34,7 @@ def has_open_occurrence(reminder: DurableMessage, now_ms: int) -> bool:
 
 
 def is_movable(reminder: DurableMessage) -> bool:
-    """Return whether this is a one-time reminder for which no attempt has started or failed."""
+    """Return whether the reminder can simply be moved to another time: it is one-time, and has never been attempted."""
     return not (reminder.repeats or reminder.starts or reminder.failures)
 
 
@@ -50,9 +50,10 @@ async def replace_reminder(
     occurrence: DurableMessage | None,
     guards: Sequence[Write] = (),
 ) -> list[DurableMessage]:
-    """Replace the reminder ``old`` with ``new``, store the detached ``occurrence``, and return the stored messages.
+    """Replace the reminder ``old`` with ``new``, and return the messages that were stored.
 
-    Returns an empty list if ``old`` has changed meanwhile, or the condition of one of the ``guards`` fails.
+    ``occurrence`` is an outstanding delivery of ``old``, to be stored as a separate reminder. ``guards`` are
+    conditional writes for the same transaction. The result is empty if one of them fails, or ``old`` has changed.
     """
     if storage.is_legacy:
         return await _replace_row(storage, old, new, occurrence)
@@ -98,7 +99,10 @@ def dead_letter_of(given_up: DurableMessage) -> DurableMessage:
 
 
 async def give_up(storage: MessageStore, old: DurableMessage, following: DurableMessage, dead: DurableMessage) -> Swap:
-    """Replace ``old`` with its following occurrence and store the dead letter, unless ``old`` has changed."""
+    """Give up a repeating reminder's failed delivery: store it as the dead letter ``dead``, and schedule the next.
+
+    ``following`` replaces ``old`` by compare-and-set, and the result says whether that was applied.
+    """
     write, latest = replacement(old, following)
     [applied] = await storage.submit([write, Write(dead.key, None, record_of(versioned(dead)))])
     if not applied:
@@ -119,9 +123,11 @@ async def _delete_oldest_dead(storage: MessageStore, reminder: DurableMessage) -
 async def end_detached(
     storage: MessageStore, running: DurableMessage, after: DurableMessage | None
 ) -> DurableMessage | None:
-    """Store an attempt's outcome in a reminder occurrence that was detached while the attempt ran.
+    """Store the outcome of an attempt whose reminder was replaced while the attempt ran.
 
-    Returns the stored occurrence, or None if it has ended and was deleted, doesn't exist, or has changed meanwhile.
+    The replacement moved the delivery to a separate record, which is updated or deleted here. ``running`` and ``after``
+    are the reminder during and after the attempt. Returns the updated record, or None if it was deleted, doesn't exist,
+    or has changed meanwhile.
     """
     occurrence = await storage.get(detached(running).key)
     if occurrence is None or (occurrence.starts, occurrence.state) != (running.starts, running.state):

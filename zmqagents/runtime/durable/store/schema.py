@@ -51,9 +51,9 @@ class RecordQueue(NamedTuple):
     expiry: Expiry
     grace_ms: int = 0
     by_sweep: bool = True
-    """Whether the hosts' periodic sweeps purge the queue, rather than a single member about once a minute.
+    """Whether hosts delete the queue's expired records when they poll the store for due messages.
 
-    Ignored for queues that are not purged.
+    If False, a single member does so about once a minute. Ignored for queues that are not purged.
     """
 
     def matches(self, name: str) -> bool:
@@ -166,7 +166,7 @@ class RecordKind:
     is_exported: bool = True
 
     def of(self, agent: AgentKey) -> str:
-        """Return the key prefix of exactly this agent's records of this kind, or the whole key for ``ALONE``."""
+        """Return the key prefix of this agent's records of this kind; the whole key if an agent can have only one."""
         if self.agent_in_key is AgentInKey.ESCAPED:
             return f"{self.prefix}{_escaped(agent)}\x1f"
         if self.agent_in_key is AgentInKey.COUNTED:
@@ -200,7 +200,7 @@ POSITION = RecordKind("position/", (POSITIONS,), Owner.AGENT, AgentInKey.ESCAPED
 TALLY = RecordKind("tally/", (POSITIONS,), Owner.AGENT, AgentInKey.ESCAPED, is_exported=False)
 """Index records that list a user's jobs, for quotas; see ``jobs/tally.py``.
 
-A tally is deleted once its job has finished and the job's size is included in the user's ``TOTAL``.
+Each is deleted once its job has finished, and the job's size has been added to the user's total of stored bytes.
 """
 JOURNAL = RecordKind("journal/", (ENTRIES, OWNED), Owner.AGENT, AgentInKey.ESCAPED)
 """Records that hold an entry of a job's journal, or the job's mailbox of signals; see ``journal_of``."""
@@ -210,9 +210,9 @@ WAIT_APPROVAL = RecordKind("approval/wait/", (WAIT_INBOXES, DECIDED), Owner.AGEN
 """Records that hold the approval request of a job's ``wait_for_signal``; see ``approvals_of``."""
 APPROVALS = (TURN_APPROVAL, WAIT_APPROVAL)
 RECEIPT = RecordKind("receipt/", (RECEIPTS,), Owner.AGENT, AgentInKey.COUNTED)
-"""Deduplication records that show that an agent has handled an event, or that a resent REMIND was applied.
+"""Deduplication records that show that an agent has handled an event, or a resent request to set a reminder.
 
-The key ends with the token of the event or the request.
+The key ends with the unique token of the event or the request.
 """
 USAGE = RecordKind("@expire/", (LAST_USES,), Owner.AGENT, AgentInKey.ALONE)
 """Records that hold the time at which an agent with ``expire_s`` was last used."""
@@ -294,7 +294,11 @@ def owned_by_agents() -> list[RecordKind]:
 
 
 def purged_queues(*, by_sweep: bool) -> list[RecordQueue]:
-    """Return the queues that ``retention.purge`` cleans, filtered by their ``RecordQueue.by_sweep``."""
+    """Return the queues whose expired records are deleted periodically.
+
+    ``by_sweep`` selects those that hosts clean when they poll the store (True), or those that one member cleans
+    (False).
+    """
     queues = dict.fromkeys(queue for kind in KINDS for queue in kind.queues)
     purges = Expiry.WHEN_DUE, Expiry.UNLESS_PINNED, Expiry.WITH_JOB
     return [queue for queue in queues if queue.expiry in purges and queue.by_sweep == by_sweep]
@@ -303,15 +307,12 @@ def purged_queues(*, by_sweep: bool) -> list[RecordQueue]:
 # -- keys ----------------------------------------------------------------------------------------------------------
 
 MAILBOX = "mailbox"
-"""The key suffix of the record of a job's signals.
-
-It follows the prefix from ``journal_of``, as an entry's index does.
-"""
+"""The key suffix of the record that holds a job's signals. The whole key is ``journal_of(job_key) + MAILBOX``."""
 _LAST_US = 16**14 - 1  # in the year 4253
 REMINDER_ROWS = "@reminder/"
 """The prefix of the rows that hold reminders; see ``legacy/reminders.py``."""
 SUMMARY_INDEX = "summaries/"
-"""The name prefix of the index of conversation summaries. Adding an agent type gives its ``BACKFILL`` record's name."""
+"""The prefix of the name of each agent type's index of conversation summaries, as in ``summaries/TYPE``."""
 _USER_SCOPE = re.compile(r"[^/]*/[0-9a-f]{32}\.")  # see ``user_prefix``
 
 

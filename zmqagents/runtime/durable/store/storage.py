@@ -163,24 +163,27 @@ class MessageStore:
     name = "records"
     """The name by which requests to other processes distinguish this storage from the legacy reminder rows."""
     is_legacy = False
-    """Whether this storage holds the rows of ``legacy/reminders.py``, which can't be blocked or looked up by agent."""
+    """Whether this storage holds reminders in the row format of release 0.1.0, rather than records.
+
+    The scheduler can't look such reminders up by agent, or set them aside until a suitable host appears.
+    """
     has_rejected = False
-    """Whether storing a new job has failed or was refused. Always False except in ``Insertion``."""
+    """Whether storing a new job has failed or was refused. Only the subclass ``Insertion``, made per job, sets it."""
 
     def __init__(self, store: RecordStore) -> None:
         self.store = store
         self.clock = clock_of(store)
         self.has_index = isinstance(store, GroupCommit) and store.engine is not None
-        """Whether index records (``POSITION`` and ``TALLY``) are written with each job.
+        """Whether each job is stored with index records, which list jobs by submission time and by user.
 
         This needs a built-in store, which can tell whether an earlier release has stored jobs without indexing them.
         """
 
     async def await_insertion(self) -> None:
-        """Wait until a new job's insertion has succeeded or failed. Does nothing except in ``Insertion``."""
+        """Wait until a new job's first write has ended. This is a no-op hook for the subclass ``Insertion``."""
 
     def note_return(self) -> None:
-        """Record that the job's handler has returned and is about to commit. Does nothing except in ``Insertion``."""
+        """Record that a new job's handler has returned. This is a no-op hook for the subclass ``Insertion``."""
 
     async def get(self, key: str) -> DurableMessage | None:
         """Read a message with its body. Return None if it is missing or unreadable."""
@@ -225,9 +228,9 @@ class MessageStore:
         return [insertion, position_write(job, ABSENT), *tally_writes(job)] if self.has_index else [insertion]
 
     def submit(self, writes: Sequence[Write]) -> asyncio.Future[Sequence[bool]]:
-        """Start a transaction that a running attempt waits for, and return a future of ``[was_applied]``.
+        """Start a transaction of ``writes`` for a running attempt, and return a future of ``[was_applied]``.
 
-        Any StoreError is raised by the future. With ``GroupCommit``, no task is created.
+        A StoreError is raised by the future, never by this call.
         """
         if not isinstance(self.store, GroupCommit):
             return create_task(self.store.transact([Transaction(writes)]))
