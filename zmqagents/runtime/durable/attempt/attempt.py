@@ -53,7 +53,10 @@ from zmqagents.runtime.serialization.exceptions import THE_STORE, ancestry_of
 logger = logging.getLogger("zmqagents")
 
 Dispatch: TypeAlias = Callable[[RunningHandler, Delivery], Awaitable[Outcome]]
-"""A function that runs a handler: ``Dispatcher.dispatch``, or a substitute if the host can't run attempts."""
+"""A function that runs a message's handler and returns its outcome, normally ``Dispatcher.dispatch``.
+
+A substitute is used if the agent's host can't run attempts itself.
+"""
 
 _ROLLED_BACK = "a job has ended early, and its changes were rolled back"
 _NOTHING = nullcontext()
@@ -97,7 +100,10 @@ class Attempt:
         self.handler = AttemptHandler(services, self.record)
         self.key, self.agent = self.handler.key, message.agent
         self._blocked = message.blocked
-        """The message's earlier wait for a capable host, kept here because the start erases it from the record."""
+        """Why and until when the message was waiting for a host that can handle it; None if it wasn't.
+
+        This copy keeps the deadline, which starting the attempt erases from the record.
+        """
         self.is_returned = False
         """Whether the executor has handed the message back to its scheduler before the attempt started."""
 
@@ -224,7 +230,8 @@ class Attempt:
     async def start(self, queued: DurableMessage) -> None:
         """Record the attempt's start in the store and load its journal, just before the handler runs.
 
-        A message that was running during a crash first waits for its turn in the quarantine.
+        A message that was running during a crash first waits in the ``Quarantine``, which limits how many such suspects
+        run together.
         """
         handler = self.handler
         group_size = 0
@@ -315,7 +322,10 @@ class Attempt:
         return is_process_leaving or isinstance(error, RedirectedError)
 
     async def _success(self, body: Body) -> t.Transition:
-        """Return the transition for a handler that has returned, which a warning or a late signal may override."""
+        """Return the transition for a handler that has returned, which normally completes the message.
+
+        A replay warning may make the job a dead letter instead, and a signal that arrived late may queue it again.
+        """
         record = self.record
         if (halted := self._halted()) is not None:
             return halted
@@ -390,7 +400,10 @@ class Attempt:
         return activation.replaced
 
     async def _await_callee(self, postponed: t.Transition, error: BaseException) -> t.Transition:
-        """Make a postponed message wait for a host of the agent type that it called, if that type has none."""
+        """Return a transition that blocks the message until the agent type that it failed to call has a host.
+
+        If ``error`` has another cause than a missing host, the ordinary retry in ``postponed`` applies.
+        """
         needed = unavailable_in(error) or ""
         if not needed.startswith("@"):  # else it is the store or a peer, and no agent type
             with suppress(StoreError):  # then it is retried as after any outage
@@ -449,7 +462,8 @@ class Attempt:
     async def _pause(self, steps: StepRunner, activation: Activation | None) -> DurableMessage | None:
         """Store the job as suspended, or as ready for another host, and return the stored record.
 
-        This write is separate from the agent's commit: a signal can make it fail, which would end the activation.
+        This write is separate from the commit of the agent's state. An arriving signal can make it fail, and a failed
+        commit would end the activation.
         """
         states, record = self._services.states, self.record
         # The replay will make the handler's changes again, so roll them back if the lock makes that possible.

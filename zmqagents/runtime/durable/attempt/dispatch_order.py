@@ -1,12 +1,12 @@
 """Keeps an agent's durable messages in order from its scheduler (home) to its host, even while either changes.
 
-Messages that were sent to a stopping or lost host come back one by one, and may have to be read from the store again,
-whereas a new one could go to the next host at once. So the home sends a message only to the host that has all earlier
-ones. While a returned message is on its way back, the home still takes it to be there, so that host refuses later ones.
+A stopping or lost host's messages return to the home one by one, whereas a new message could go to the next host at
+once. So the home sends a message only to the host that has all earlier ones. A host that has handed a message back
+refuses later ones, since the home may not know of that yet.
 
-A *serial* agent has ``per_agent=1``. Its message leaves its place only once the store says that it has ended or is due
-later. If it is still pending when an attempt here ends, another process may be running it, as after a freeze or a
-split. Starting the next one would activate the agent, and so void that process's commit.
+For a *serial* agent (``per_agent=1``), a message stays first in line until the store shows it as finished or postponed.
+If it is still pending after a local attempt, another process may be running it, as after a network split. Starting the
+next message would activate the agent here, and so make that process's commit fail.
 """
 
 from __future__ import annotations

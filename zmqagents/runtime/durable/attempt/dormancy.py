@@ -1,18 +1,17 @@
 """Keeps the handler of a waiting job in memory for a while, so that a job which waits often is not replayed each time.
 
-The job is suspended in the store as any other, and its attempt ends for the scheduler. So its status, signals,
-deadlines, cancellation and order, a crash, and earlier releases see no difference. Only the cancellation of its handler
-is put off. Such a *dormant* handler is a cache of the replay: if the job's next attempt comes to this process, and
-nothing but a wake-up has changed the record, the handler continues.
+The job is suspended in the store as usual, so schedulers, callers and earlier releases see no difference. Only the
+cancellation of its handler is put off. Such a *dormant* handler continues without a replay if the job's next attempt
+comes to this process, and nothing but a wake-up has changed the record.
 
-Whatever wants its agent (``Catalog``), its lock or its slot (``Pool``) *evicts* it first. It is then cancelled and
-rolled back, as it would have been at the suspension. A handler stays only if its agent's state is the committed one, so
-the result doesn't depend on whether that rollback happens.
+Any work that needs the handler's agent (``Catalog``), lock or slot (``Pool``) *evicts* the handler first: it is
+cancelled and rolled back, as it would have been at the suspension. A handler stays only if its agent has no uncommitted
+changes, so the result doesn't depend on whether that rollback happens.
 
-A handler stays for a time in proportion to its journal's length and its job's starts. Their product bounds the entries
-that all of the job's replays have read. So before it outlasts its pauses, a job replays one entry for each ``STAY_S``
-of its longest pause at most, however many steps it has. It is also replayed each time that its age has doubled, which
-at a steady pace reads each entry twice: one that polls inside ``async with lock`` must not starve others for ever.
+A handler stays for ``STAY_S`` times its journal's length times its job's starts, up to ``MAX_STAY_S``. The stay thus
+grows with the work spent on replays, until it outlasts the job's waits. A job is still replayed whenever its age has
+doubled, so that a handler which polls inside ``async with lock`` can't starve others for ever. At a steady pace, those
+replays read each entry twice.
 
 *Rejected:* delaying the suspension itself. The record would say ``running``, and everything that treats a waiting job
 differently would need a third case, which earlier releases lack.
@@ -73,22 +72,22 @@ class DormantJobs:
         return len(self._sizes)
 
     def attempt_at(self, key: str) -> Attempt | None:
-        """Return the attempt of the dormant handler for this job key, or None if the job has none."""
+        """Return the attempt whose handler is kept in memory for the suspended job ``key``, or None."""
         return self._by_key[key].attempt if key in self._by_key else None
 
     async def recheck(self, job: DurableMessage) -> Swap | None:
-        """Postpone a due job whose dormant handler still awaits unfinished jobs, and return the write's result.
+        """Postpone a suspended job if its handler is still in memory and the jobs that it awaits are unfinished.
 
-        Returns None if nothing was written. Unlike ``journal_records.recheck``, this reads neither the journal nor all
-        children.
+        Returns the write's result, or None if nothing was written. This is cheaper than ``journal_records.recheck``,
+        which reads the journal and all children.
         """
         dormancy = self._by_key.get(job.key)
         return await dormancy.recheck(job) if dormancy is not None and dormancy.can_continue(job) else None
 
     def continuation(self, attempt: Attempt, job: DurableMessage) -> Dormancy:
-        """Return the ``Dormancy`` that runs the job: its dormant handler if usable, or else a new one for ``attempt``.
+        """Return the runner that continues a suspended job. The caller must await its ``run`` next.
 
-        The caller must await the result's ``run`` next.
+        It reuses the job's handler if that is still in memory and usable, and otherwise replays the job in ``attempt``.
         """
         dormancy = self._by_key.get(job.key)
         if dormancy is not None and dormancy.can_continue(job) and not attempt.handler.is_interrupted():
@@ -99,14 +98,15 @@ class DormantJobs:
         return Dormancy(self, attempt, job)
 
     def has_room(self, size_bytes: int) -> bool:
-        """Return whether another dormant handler of this size fits into the memory budget.
+        """Return whether the memory budget allows keeping another suspended job's handler of this size.
 
-        If not, the newcomer is replayed. Evicting the oldest instead would hit each job just before it is due.
+        If not, that job is replayed later. Evicting the oldest handler instead would drop each one just before its job
+        is due.
         """
         return not self._is_closed and size_bytes <= self._free_bytes
 
     def add(self, dormancy: Dormancy, size_bytes: int) -> None:
-        """Register a handler that has become dormant, and charge its size to the memory budget."""
+        """Register a handler that stays in memory while its job is suspended, and charge it to the memory budget."""
         self._by_key[dormancy.attempt.key] = dormancy
         self._sizes[dormancy] = size_bytes
         self._free_bytes -= size_bytes
@@ -120,13 +120,13 @@ class DormantJobs:
             )
 
     def discard(self, dormancy: Dormancy) -> None:
-        """Unregister a dormant handler that continues or has ended, and free its share of the memory budget."""
+        """Unregister a suspended job's handler that continues or has ended, and free its share of the memory budget."""
         self._free_bytes += self._sizes.pop(dormancy, 0)
         if self._by_key.get(dormancy.attempt.key) is dormancy:  # else a slow eviction has outlasted a later attempt
             del self._by_key[dormancy.attempt.key]
 
     def close(self) -> None:
-        """Evict all dormant handlers and accept no more, because the runtime is stopping."""
+        """Cancel all handlers kept in memory for suspended jobs, and keep no more, because the runtime is stopping."""
         self._is_closed = True
         for dormancy in list(self._sizes):
             dormancy.evict()
@@ -146,23 +146,27 @@ class Dormancy:
         self._record = attempt.record
         self._handler.dormancy = self
         self._has_stopped = asyncio.Event()
-        """An event that is set when the handler has become dormant, or its task has ended."""
+        """An event that is set when the handler has ended, or has paused in memory for its job's suspension."""
         self._is_stored = asyncio.Event()
-        """An event that is clear while the job's suspension or next start is being written.
+        """An event that is set once the write of the job's suspension, or of its next start, has ended.
 
-        An eviction waits for it, because those writes need the journal and the agent's lock.
+        Discarding the handler waits for it, because those writes need the journal and the agent's lock.
         """
         self._is_out_of_the_way = asyncio.Event()
         now_ms = attempt.record.storage.clock.now_ms()
         self._replay_due_ms = now_ms + max(now_ms - job.created_us // 1_000, MAX_STAY_S * 1_000)
         self._is_evicted = False
         self._timer: asyncio.TimerHandle | None = None
-        """The timer that evicts the dormant handler or, during the eviction, releases its agent at the latest.
+        """The timer that limits how long a suspended job's handler stays in memory.
 
-        It is set exactly while the catalog lists the handler as dormant.
+        Once the handler is cancelled, it limits how long other messages wait for the agent. It is set exactly while
+        ``Catalog.dormant`` lists the handler.
         """
         self._steps: StepRunner
-        """The handler's step runner, set by ``is_possible``. A write may outlast the handler's own reference."""
+        """The handler's step runner, set by ``is_possible``.
+
+        It is kept here because an ending handler drops its reference while a store write may still need the runner.
+        """
         self._task = jobs.tasks.spawn(self._run_attempt(job), jobs.tasks.context)
 
     @property
@@ -182,7 +186,7 @@ class Dormancy:
             self._has_stopped.set()
 
     async def run(self) -> DurableMessage | None:
-        """Run or continue the handler until it ends or becomes dormant, and return the job's stored record."""
+        """Run or continue the handler until it ends or its job is suspended, and return the job's stored record."""
         try:
             if self._handler.is_dormant and not (start := await self._resume()).applied:
                 await self._has_stopped.wait()  # for its eviction, which nobody else waits for
@@ -241,7 +245,7 @@ class Dormancy:
         return HANDLER_BYTES + ENTRY_BYTES * journal.job.entries + payloads + (0 if parts is None else parts.size_bytes)
 
     def begin(self) -> None:
-        """Make the handler dormant, start its eviction timer, and let ``run`` store the job's suspension."""
+        """Pause the handler in memory for a limited time, and wake ``run`` to store the job as suspended."""
         handler = self._handler
         handler.advance(HandlerEvent.SLEEP)
         handler.stop_timeout()
@@ -285,7 +289,7 @@ class Dormancy:
     # -- continuing --------------------------------------------------------------------------------------------
 
     def can_continue(self, job: DurableMessage) -> bool:
-        """Return whether the handler is still dormant, and nothing but a wake-up has changed the stored job."""
+        """Return whether the handler kept in memory can resume: it is intact, and ``job`` was at most woken since."""
         is_dormant = self._handler.is_dormant and not self._handler.is_interrupted()
         return is_dormant and job.is_idle and job.was_at_most_woken_since(self._steps.journal.job)
 
@@ -302,7 +306,7 @@ class Dormancy:
         return await self._record.storage.apply(job, Rechecked(is_parent=waits.are_all_for_children))
 
     def claim(self, job: DurableMessage) -> None:
-        """Reserve the dormant handler for the job's next attempt, so that other messages no longer evict it."""
+        """Reserve the handler kept in memory for its job's next attempt, so that other messages no longer evict it."""
         self._record.message = self._steps.journal.job = job
         self._jobs.discard(self)
         self._release_agent()
@@ -312,7 +316,10 @@ class Dormancy:
         self._is_stored.clear()
 
     async def _resume(self) -> Swap:
-        """Record the next attempt's start and wake the handler, or evict it if the start is not applied."""
+        """Store the next attempt's start, and wake the handler that was kept in memory. On failure, cancel it.
+
+        Returns whether the attempt has started, with the job's latest record.
+        """
         handler, record = self._handler, self._record
         try:
             if not await self._has_latest_state():
@@ -351,7 +358,7 @@ class Dormancy:
     # -- eviction ----------------------------------------------------------------------------------------------
 
     def evict(self) -> asyncio.Event:
-        """Cancel the dormant handler, and return an event that is set once other messages may use its agent."""
+        """Cancel a suspended job's in-memory handler, and return an event that is set once its agent is free."""
         if self._timer is not None and not self._is_evicted:
             self._is_evicted = True
             self._timer.cancel()
@@ -367,7 +374,10 @@ class Dormancy:
         self._is_out_of_the_way.set()
 
     async def end(self) -> DurableMessage | None:
-        """Finish an eviction: store any warnings that it caused, and return the job's last known record."""
+        """Finish discarding a suspended job's in-memory handler, and return the job's last known record.
+
+        Stores any warnings that the handler's ``finally`` blocks have caused.
+        """
         await self._is_stored.wait()
         journal = self._steps.journal
         if journal.warnings != journal.job.warnings and journal.job.is_idle:  # of its ``finally`` blocks

@@ -80,7 +80,7 @@ class _Admission(NamedTuple):
     is_reserved: bool = False
     """Whether the message's agent was reserved for this process, so that the attempt can begin."""
     dormancy: Dormancy | None = None
-    """The already started continuation of a job that had been suspended in a wait; None for other messages."""
+    """The runner that continues a previously suspended job, with or without a replay; None for other messages."""
 
 
 class Executor:
@@ -112,7 +112,7 @@ class Executor:
         self._order = Lanes()
         self._returned = ReturnedMessages()
         self._last_spawned: Attempt | None = None
-        """The newest attempt, while its task has yet to start.
+        """The newest attempt if its asyncio task has not begun to run yet; otherwise None.
 
         Tasks start in order, so None means that all have started.
         """
@@ -261,9 +261,10 @@ class Executor:
         return dormancy
 
     async def _read(self, attempt: Attempt, storage: MessageStore) -> DurableMessage | None:
-        """Read the attempt's message, retrying through store outages until the attempt is interrupted or withdrawn.
+        """Read the attempt's message from the store, or return None if it was deleted.
 
-        If a failed read ended the attempt, the agent's next message would overtake this one.
+        Retries through an outage, so that the agent's next message can't overtake this one, until the attempt is
+        interrupted or this process leaves its work to other hosts.
         """
         return await storage.get_despite_outage(
             attempt.key, lambda: not (attempt.handler.is_interrupted() or attempt.record.is_withdrawn)
@@ -467,10 +468,10 @@ def is_void(storage: MessageStore, message: DurableMessage | None) -> bool:
 
 
 def _has_same_place(stored: DurableMessage, asked: DurableMessage) -> bool:
-    """Return whether the stored message still has the place in line that its scheduler's copy (``asked``) has.
+    """Return whether a message's position in its agent's queue is unchanged since the scheduler sent it here.
 
-    If so, it should run even if that copy is outdated, since later messages would overtake it if it were handed back. A
-    copy is outdated, for example, if a previous host returned a job that it had only just inserted.
+    ``asked`` is the copy that the scheduler sent, and ``stored`` is the current record. If only other fields differ,
+    the message should still run: handing it back would let later messages overtake it.
     """
     if stored.version == asked.version:
         return True

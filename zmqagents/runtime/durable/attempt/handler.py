@@ -79,14 +79,17 @@ class AttemptHandler:
         self.state: AgentState | None = None
         self.replays_always = services.replays_always
         self.shows_message = True
-        """Whether approvers see the job's message, if a wait shows them nothing else."""
+        """Whether an approval request that is given no ``arguments`` shows the job's message to the approvers."""
         self.leave_quarantine: Callable[[], object] = bool
         self.view = services.view
         self.dormancy: DormancyView | None = None
 
     @property
     def is_dormant(self) -> bool:
-        """Whether the job was suspended with its handler still in memory. This remains true after an eviction."""
+        """Whether the handler was kept in memory when its job was suspended, and has not resumed since.
+
+        This remains true if the handler is then cancelled.
+        """
         return self.phase in (HandlerPhase.DORMANT, HandlerPhase.EVICTED)
 
     @property
@@ -238,7 +241,7 @@ class AttemptHandler:
             self.steps.control.abort_drain()
 
     def evict_if_dormant(self) -> None:
-        """Cancel the handler if it is dormant, since the code of a suspended job must not act."""
+        """Cancel the handler if it is being kept in memory for a suspended job, whose code must not run."""
         if self.is_dormant:
             self.interrupt(Interruption.SUSPEND)
 
@@ -288,7 +291,10 @@ class AttemptHandler:
         return self.can_roll_back_alone() if self.state.is_exclusive else not self.state.may_have_changed()
 
     def hand_over(self) -> None:
-        """Cancel the handler so that another attempt continues the job, unless a warning halts it."""
+        """Cancel the handler so that a new attempt, usually on another host, continues the job.
+
+        If a replay warning forbids continuing, the job becomes a dead letter instead.
+        """
         self.interrupt(Interruption.HAND_OVER)
 
     def can_roll_back_alone(self) -> bool:
@@ -312,7 +318,7 @@ class AttemptHandler:
             self.interrupt(Interruption.STOP)
 
     def report_idle(self) -> None:
-        """Tell the job's scheduler that the stored record now lists what the running job waits for."""
+        """Notify the job's scheduler that the running job is only waiting, as its stored record now shows."""
         self._services.notify_home(self._record.message)
 
     def timers(self) -> list[Timer]:
@@ -327,7 +333,7 @@ class AttemptHandler:
 
     @property
     def run_of_job(self) -> JobRun:
-        """The identity of the job's current run, to which approval decisions are bound."""
+        """The identity of the job since its submission or last ``retry()``. An approval is valid only for that run."""
         return JobRun.of(self._record.message)
 
     def runs_this_code(self) -> bool:
@@ -361,7 +367,7 @@ class AttemptHandler:
         return not any(map(self.view.lacks_steps, self.view.hosts(agent_type_of(self.agent))))
 
     def all_hosts_replay(self) -> bool:
-        """Return whether every host of the agent's type replays failures and notes, as releases from 0.4.0 on do."""
+        """Return whether all hosts of the agent's type can replay failed steps and adapter data (release 0.4.0 on)."""
         return not any(map(self.view.lacks_replay, self.view.hosts(agent_type_of(self.agent))))
 
     # -- warnings ----------------------------------------------------------------------------------------------
@@ -382,7 +388,10 @@ class AttemptHandler:
             journal.write_soon()
 
     def site(self) -> Site | None:
-        """Return the application's calling line or, if this task has none, the line where the handler is waiting."""
+        """Return the file and line of the application code that led to this call, for use in warnings.
+
+        Falls back to the line at which the handler is waiting, and then to None.
+        """
         return Site.of(own_frames()) or Site.of(suspended_frames(self.running.task))
 
     def reason_to_halt(self) -> str | None:
@@ -398,9 +407,9 @@ class AttemptHandler:
 
 
 def _owner_of_timer(context: Context) -> object:
-    """Return the handler that set a timer in this context, or None if the timer was set inside a step.
+    """Return the handler that owns an asyncio timer with this context, or None if it was set inside a step.
 
-    A timer that a step leaves behind, as a client's connection pool does, doesn't delay the handler.
+    Timers that steps leave behind, as connection pools do, must not keep the job from being suspended.
     """
     return None if context.get(current_step) else context.get(timer_owner)
 

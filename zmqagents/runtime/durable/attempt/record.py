@@ -74,15 +74,18 @@ class AttemptRecord:
         """The job's journal, if it has one. Its pending changes are written together with the outcome."""
         self._has_failed_start = False
         self.may_need_cleanup = False
-        """Whether the handler has begun a step, and cleans up if it is cancelled."""
+        """Whether cancelling the job calls for a clean-up: it has begun a step, and is not a conversation turn."""
 
     @property
     def is_withdrawn(self) -> bool:
-        """Whether this process has lost the store, so that another host queues the message again."""
+        """Whether this process has left the message to other hosts, because it can't reach the store."""
         return has_withdrawn(self._services.view.node.record, self.message.agent)
 
     def new_journal(self, tokens: list[str]) -> Journal:
-        """Create the job's ``Journal``, without loading it. ``tokens`` collects the tokens of published events."""
+        """Create the job's ``Journal``, without loading it.
+
+        ``tokens`` is the list to which the handler adds the deduplication tokens of the events that it publishes.
+        """
         return Journal(
             self.storage,
             self.message,
@@ -131,8 +134,9 @@ class AttemptRecord:
     def write(self, transition: Transition, *, is_last_resort: bool = False) -> Awaitable[DurableMessage | None]:
         """Write the attempt's outcome without the agent's state, and return the stored record.
 
-        This waits out an outage, which is cheaper than running the handler again. If the store rejects the write, a job
-        can ``give_up``. For a reminder, that would end its schedule.
+        Retries through an outage, which is cheaper than running the handler again. For a job, a permanent rejection
+        raises StoreError, so that the caller can ``give_up``. It is retried too with ``is_last_resort``, and for a
+        reminder, whose schedule would otherwise end.
         """
         message = self.message
         if self.is_withdrawn:

@@ -1,4 +1,4 @@
-"""Reports the warnings of jobs in one process: to the log, to a metric, and to a test."""
+"""Reports the replay warnings of one process's jobs to the log, a metric and an optional listener for tests."""
 
 from __future__ import annotations
 

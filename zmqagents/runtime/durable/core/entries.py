@@ -1,7 +1,8 @@
 """The entries of a job's journal, and the rules for which failed steps run again.
 
-A failure stands, so that a replay takes the same branch, until an attempt fails and *releases* it. Its step then runs
-again. A failure that the job has acted on is released only if it has itself ended the attempt.
+A replay raises a step's stored exception again, so that the handler takes the same branch. A failed attempt may
+*release* (undo) that failure, and the step then runs again. A failure that the job has acted on is released only if its
+exception ended the attempt.
 """
 
 from __future__ import annotations
@@ -27,7 +28,10 @@ Path: TypeAlias = tuple[tuple[str, int], ...]
 The count is the number of earlier uses of the name at that level. A child job's name is its key.
 """
 Round: TypeAlias = tuple[EntryKind, str, int]
-"""The kind, name and count of the entry with which a task, or an iteration of a loop, has begun."""
+"""A reference to the journal entry that began an asyncio task or a loop iteration.
+
+It holds the entry's kind, its name, and the number of earlier uses of that name.
+"""
 
 
 class CallRound(Struct, frozen=True, array_like=True, gc=False):
@@ -54,23 +58,30 @@ class Entry(Struct, omit_defaults=True, gc=False):
     deadline_ms: int = NEVER_MS
     """The deadline of a wait, or the time of a retrying step's next try."""
     signal: int | None = None
-    """The position in the mailbox of the signal that a wait has consumed."""
+    """For a wait that a signal has ended, that signal's index in the job's list of received signals."""
     epoch: int = 0
-    """The job's ``planned_ms`` when the entry was written. A different value shows a ``retry()`` since then."""
+    """The time of the job's latest manual ``retry()`` when this entry was written; 0 if there had been none.
+
+    If the job's ``planned_ms`` differs, the job has been retried since.
+    """
     index: int = 0
     """The entry's position in the journal."""
     seen: tuple[int, ...] = ()
-    """For each level of the path, the index of the last outcome delivered there before this entry began, or -1."""
+    """The journal indexes of the latest outcomes that the job's code had received when this entry began.
+
+    There is one index for the handler's top level and one for each enclosing step; -1 means no outcome yet.
+    """
     tries: int = 0
     """The number of failed tries so far, for a step with a retry policy."""
     released: int = 0
-    """The journal's length when this outcome was undone so that the step runs again; 0 if the outcome stands."""
+    """Nonzero if this outcome was undone so that the step runs again. The value is the journal's length then."""
     is_final: bool = False
     """Whether the step failed because its result can't be stored. Only an operator can make it run again."""
     has_result: bool = False
-    """Whether the handler cancelled the step after its function had returned.
+    """Whether the entry holds a result although the step was cancelled.
 
-    The entry's body then holds the result, which a retry uses instead of calling the function again.
+    This happens if the handler cancels the step just after its function has returned. A retry uses that result instead
+    of calling the function again.
     """
     replaces: int | None = None
     """For a step that has run again, the journal index of its first outcome that was undone."""
@@ -85,7 +96,11 @@ class Entry(Struct, omit_defaults=True, gc=False):
     """For a failed step, the label of an inner step that reacted to the failure, such as a refund."""
     calls: dict[str, CallRound] | None = None
     has_stale_calls: bool = False
-    """Whether the step's next try would get stored, possibly outdated responses; see ``replay/scopes.py``."""
+    """Whether running the step again would get outdated responses to its agent calls.
+
+    A persisted agent answers a repeated call with its stored response, which is wrong for a step that polls, for
+    example. See ``replay/scopes.py``.
+    """
     changed: str = ""
     """The comma-separated keys of the agent's state that the step changed without committing them."""
     site: tuple[str, int] | None = None
@@ -93,13 +108,14 @@ class Entry(Struct, omit_defaults=True, gc=False):
     token: str = ""
     """The id generated for a submitted job or a signal to which the handler gave none."""
     is_patched: bool = False
-    """The result of ``patched``, in the note that stores it."""
+    """For an entry that records a ``patched(name)`` call, its result: True if the job takes the new code path."""
     is_in_except: bool = False
-    """Whether an operation was made while an exception was handled, as in ``except`` or ``finally``."""
+    """For a job submission or a sent signal, whether the handler made it while handling an exception."""
     is_set_aside: bool = False
-    """Whether a later attempt sent another message in this operation's place.
+    """Whether a replay matches this job submission or sent signal by its message only, not by call order.
 
-    Only an equal message can still claim the entry. It is then copied to its new path, and loses its ``arguments``.
+    This is set when a later attempt sends a different message at the same position. If an equal message follows, the
+    entry is copied to the new position, and the original's ``arguments`` are cleared.
     """
     is_accepted: bool = False
     """For a child job, whether its submission has succeeded."""
@@ -108,13 +124,20 @@ class Entry(Struct, omit_defaults=True, gc=False):
     arguments: bytes = b""
     """The digest of a step's arguments or an operation's message; see ``replay/digests.py``."""
     closure: bytes = b""
-    """A digest that also covers values captured from outside the job, to tell concurrent steps apart."""
+    """A hash of the step's arguments plus the values that its function captures from outside the job.
+
+    A replay uses it to tell apart concurrent steps with the same name. It is empty unless the step is concurrent and
+    captures such values.
+    """
     digest: bytes = b""
     """The digest of a concurrent step's arguments in the format of release 0.4.0."""
     is_shared: bool = False
-    """Whether another task had already used the same name, so that a replay matches the entry by its digest."""
+    """Whether several asyncio tasks use this entry's name, so that a replay matches by arguments, not call order."""
     is_ordered: bool = True
-    """Whether the outcome is delivered in journal order. ``replay/order.py`` explains the fields below."""
+    """Whether the handler must receive this outcome in journal order, relative to other steps and waits.
+
+    ``replay/order.py`` explains that order, and the remaining fields of this class.
+    """
     is_sequential: bool = False
     batch: int | None = None
     elapsed_ms: int = 0
@@ -139,7 +162,7 @@ class Entry(Struct, omit_defaults=True, gc=False):
 
     @property
     def fingerprint(self) -> bytes:
-        """The most specific digest of the step's arguments that is stored; empty if there is none."""
+        """The hash of the step's inputs by which a replay tells it from concurrent steps; empty if none is stored."""
         return self.closure or self.arguments or self.digest
 
     @property
@@ -164,7 +187,7 @@ class Entry(Struct, omit_defaults=True, gc=False):
 
     @property
     def name(self) -> str:
-        """The path as text, such as ``plan/model#2``."""
+        """The entry's name after those of its enclosing steps: ``plan/model#2`` is the second "model" in "plan"."""
         return "/".join([f"{name}#{count + 1}" if count else name for name, count in self.path])
 
     def follows(self, failure: Entry) -> bool:
@@ -175,7 +198,7 @@ class Entry(Struct, omit_defaults=True, gc=False):
 
 
 Names: TypeAlias = dict[tuple[EntryKind, str], dict[int, Entry]]
-"""The entries directly inside one step, or outside all steps: by kind and name, and then by count."""
+"""The journal entries of one nesting level, by (kind, name) and then by the number of earlier uses of that name."""
 
 
 class EntryIndex:
@@ -185,12 +208,12 @@ class EntryIndex:
         self._names: dict[Path, Names] = {}
         self.count = 0
         self.operations = 0
-        """The number of submissions and signals with generated ids, which are limited separately from ``count``."""
+        """The number of entries for job submissions and signals with generated ids, which have their own limit."""
         self.tokens: set[str] = set()
         """The ids generated so far for submitted jobs and signals."""
         self.size_bytes = 0
         self.consumed: set[int] = set()
-        """The positions in the mailbox of the signals that waits have taken."""
+        """The signals that waits have already consumed, as indexes into the job's list of received signals."""
 
     def add(self, entry: Entry, size_bytes: int) -> None:
         """Index an entry whose body has ``size_bytes``, replacing any entry with the same kind and path."""
@@ -259,9 +282,10 @@ def with_entries(
     has_cleaned_up: bool,
     has_approvals: bool,
 ) -> DurableMessage:
-    """Return a copy of the job whose header accounts for newly appended journal entries and warnings.
+    """Return a copy of the job's record with its entry count, flags and warnings updated for a journal write.
 
-    This is separate from the job's transitions, since any of them may share a write with new entries.
+    ``has_cleaned_up`` says that the cancelled job has begun to undo its work, and ``has_approvals`` that the job has
+    waited for an approver. This is not a life-cycle event, since any event may share a write with new entries.
     """
     # ``retry()`` cuts the journal at ``first_outcome``. After a clean-up, no step's effect can be relied on.
     first_outcome = 0 if has_cleaned_up else job.first_outcome
@@ -294,7 +318,8 @@ def is_progress(entry: Entry) -> bool:
 def outlasts_requeueing(entry: Entry) -> bool:
     """Return whether an entry that was stored before the job's ``retry()`` still applies afterwards.
 
-    Ended steps and results, children and notes do. Waits and the tries of steps start anew, and a cancellation ends.
+    Finished steps, results of awaited jobs, child jobs and notes still apply. Waits, unfinished steps and the job's
+    cancellation don't.
     """
     if entry.kind in ("step", "result"):
         return entry.outcome in ("done", "failed", "abandoned")

@@ -18,14 +18,14 @@ class HandlerPhase(IntEnum):  # every step looks the phase up in sets, and an In
     NEW = auto()
     """The attempt is reading the message, or has ended without recording a start."""
     QUEUED = auto()
-    """The handler waits for its agent's lock, a slot or the quarantine."""
+    """The handler waits for its agent's lock or a slot or, if suspected of causing a crash, for its turn to run."""
     STARTING = auto()
     """The attempt's start is being written to the store."""
     RUNNING = auto()
     DORMANT = auto()
     """The job is suspended in the store, but its handler stays in memory; see ``attempt/dormancy.py``."""
     CANCELLING = auto()
-    """The job is cancelled, and the handler first gets the outcomes that precede the cancellation."""
+    """The job is cancelled, but the handler is told only after it has received the outcomes of earlier steps."""
     CLEANING_UP = auto()
     """The handler has received its job's cancellation, and may run steps in ``except`` and ``finally`` blocks."""
     DRAINING = auto()
@@ -35,10 +35,10 @@ class HandlerPhase(IntEnum):  # every step looks the phase up in sets, and an In
     DRAINING_CLEANUP = auto()
     """The handler has ended its clean-up, and its other tasks may finish theirs."""
     ENDED = auto()
-    """The handler has ended without a drain: it returned, was interrupted, or used no steps."""
+    """The handler has ended, and no running steps were awaited: it returned, was interrupted, or used no steps."""
     DRAINED = auto()
     EVICTED = auto()
-    """The dormant handler has ended. The job remains suspended."""
+    """The handler, which was kept in memory while its job was suspended, has ended. The job remains suspended."""
     CANCEL_MISSED = auto()
     """The handler has ended without ever receiving its job's cancellation."""
     CLEANED_UP = auto()
@@ -87,7 +87,10 @@ CANCEL_DELIVERED = frozenset([P.CLEANING_UP, P.DRAINING_CLEANUP, P.CLEANED_UP])
 """The phases after the handler has received its job's cancellation. Steps may run, but the job can't suspend."""
 CANCELLED = CANCEL_PENDING | CANCEL_DELIVERED
 WINDING_DOWN = frozenset([P.DRAINING, P.DRAINING_CANCELLED, P.DRAINING_CLEANUP, P.DRAINED, P.CANCEL_MISSED])
-"""The phases after a handler's early end, in which its other tasks may begin nothing but a clean-up."""
+"""The phases after the handler has raised, or has ended in a cancelled job, while its other tasks may still run.
+
+Those tasks may finish their running steps, but may begin new ones only to clean up after a cancellation.
+"""
 CLOSED = frozenset([P.ENDED, P.DRAINED, P.EVICTED, P.CANCEL_MISSED, P.CLEANED_UP])
 """The final phases, in which tasks that the handler has left behind can't change the journal."""
 

@@ -1,12 +1,11 @@
-"""A job's life: the one table of which event may happen in which phase. Reminders use its rows too.
+"""Defines which events are allowed in each phase of a job or reminder, and applies them.
 
 Every writer of a job's record calls ``apply``, and stores the result with a compare-and-set on the version that it has
-read. So the phase that the table has checked is the one that is replaced, and two processes can't both finish a job.
-No scheduler has to be elected, and a mistaken one only wastes work.
+read. So two processes can't both finish a job: no scheduler has to be elected, and a second one only wastes work.
 
-Two effects follow from the stored phase, in whichever process sees it: a dead letter is reported, and an outcome wakes
-the job's parent. One transaction for child and parent would have to cover every way in which a job can end, in every
-release. A notice that a crash loses is made up for by ``Rechecked``.
+Whichever process sees the stored phase reports a dead letter, or wakes a finished job's parent. The parent is not woken
+in the child's transaction, which would have to cover every way in which a job can end, in every release. If a crash
+loses the wake-up, the parent's periodic check (``Rechecked``) finds the finished child.
 """
 
 from __future__ import annotations

@@ -32,7 +32,7 @@ class MatchKind(Enum):
     STORED = auto()
     NEW = auto()
     AMBIGUOUS = auto()
-    """Unclaimed entries have the step's name but other arguments: either those changed, or the step is new."""
+    """Unmatched entries have the step's name but different arguments: the arguments changed, or the step is new."""
 
 
 class Match(Struct, frozen=True, gc=False):
@@ -40,18 +40,21 @@ class Match(Struct, frozen=True, gc=False):
 
     kind: MatchKind
     count: int
-    """The occurrence of the name that the step should claim. For an ambiguous match, the next in call order."""
+    """Which use of its name the step is, counting from 0. For an ambiguous match, the next one in call order."""
 
 
 class NameUse(Struct):
-    """Tracks which occurrences of one step name an attempt has claimed. Their numbers, from 0, are *counts*."""
+    """Tracks which journal entries with one name have been matched to (*claimed* by) this attempt's steps.
+
+    Steps with the same name are numbered from 0. That occurrence number is called a *count*.
+    """
 
     next_count: int = 0
-    """The lowest occurrence number that no step has claimed."""
+    """The lowest occurrence number (0 for the first step with this name) that this attempt has not assigned yet."""
     claimed: set[int] = field(default_factory=set)
-    """The occurrence numbers above ``next_count`` that were claimed out of order."""
+    """The occurrence numbers of this step name that were assigned out of order, and so lie above ``next_count``."""
     by_digest: dict[bytes, list[int]] | None = None
-    """A cache of the stored entries' occurrence numbers for each argument digest, in descending order."""
+    """A cache from a hash of arguments to the occurrence numbers of the stored steps that had them, highest first."""
 
     def is_claimed(self, count: int) -> bool:
         """Return whether a step of this attempt has taken this occurrence of the name."""
@@ -65,11 +68,11 @@ class NameUse(Struct):
             self.next_count += 1
 
     def unused_count(self, stored: Mapping[int, Digested]) -> int:
-        """Return an occurrence number above all that are stored or claimed."""
+        """Return an occurrence number for a new step with this name, above all that are stored or already assigned."""
         return max([self.next_count - 1, *stored, *self.claimed]) + 1
 
     def find(self, stored: Mapping[int, Digested], digest: bytes) -> int | None:
-        """Return the lowest unclaimed key of ``stored`` whose entry has this digest, or None."""
+        """Return the key of the first unmatched step in ``stored`` that has this argument hash, or None."""
         if self.by_digest is None:
             self.by_digest = {}
             for count in sorted(stored, reverse=True):

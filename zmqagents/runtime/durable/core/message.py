@@ -192,20 +192,20 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     planned_ms: int = 0
     """For a reminder, the occurrence's due time before any retry. For a job, the time of the last ``retry()``.
 
-    A job's signals are valid only while this value stays the same.
+    A job ignores signals that were stored under another value, so ``retry()`` discards them.
     """
     state: State = "queued"
     dead: bool = False
     runner: NodeId = b""
     """The id of the process that started the latest attempt."""
     starts: int = 0
-    """The number of attempts started so far. ``transitions.py`` explains this and the following counters."""
+    """The number of attempts started so far. ``transitions.py`` has a table of all the message's counters."""
     attempts: int = 0
     failures: int = 0
     crashes: int = 0
     lost_runners: tuple[NodeId, ...] = ()
     group_size: int = 0
-    """The size of the group of crash suspects in which the latest attempt ran.
+    """The size of the group in which the latest attempt ran, while the message was suspected of causing crashes.
 
     Messages that were running in two crashes run in shrinking groups to find the cause; see ``dispatch/ordering.py``.
     """
@@ -238,9 +238,10 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     They are kept until an attempt starts, so that unblocking and blocking again doesn't extend the deadline.
     """
     cleanup: State | None = None
-    """A marker that is not None while a cancelled job cleans up.
+    """The scheduling state of a cancelled job that still has to clean up; None for any other message.
 
-    In the stored header it holds the scheduling state, and ``state`` is "cancelled"; see ``encode_header``.
+    In memory, it only matters whether this is None. In the store it says "queued" or "running", while ``state`` says
+    "cancelled" so that older releases don't run the job; see ``encode_header``.
     """
     is_closing: bool = False
     """Whether the job has made its last check for signals and is about to commit. New signals wait for that commit."""
@@ -416,9 +417,10 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         return not (self.was_suspended or is_backing_off or was_requeued)
 
     def was_at_most_woken_since(self, earlier: DurableMessage) -> bool:
-        """Return whether the message equals ``earlier``, apart from its waits and its due and change times.
+        """Return whether nothing but a wake-up or a rescheduled check has changed the job since ``earlier``.
 
-        The events ``Woken`` and ``Rechecked`` change these fields. The version and the body are ignored too.
+        The comparison ignores the fields that those change (``waits``, ``due_ms``, ``changed_ms``), the version and the
+        body.
         """
         woken = replace(earlier, waits=self.waits, due_ms=self.due_ms, changed_ms=self.changed_ms)
         return replace(woken, version=self.version, body=self.body) == self
@@ -451,7 +453,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def has_setbacks(self) -> bool:
-        """Whether the message has counted crashes, outages or failed activations, which a completed step resets."""
+        """Whether any crashes, outages or failed activations are on record. Completing a step resets those counters."""
         return bool(self.crashes or self.lost_runners or self.outages or self.failed_activations)
 
     @property

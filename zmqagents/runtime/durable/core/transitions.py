@@ -264,7 +264,10 @@ class Failed(JobEvent, frozen=True):
         return Transition(after, releasing=Releasing.RAISED, log=log)
 
     def _after_own_failure(self, message: DurableMessage, after: DurableMessage, now_ms: int) -> Transition:
-        """Return the transition to ``after`` and its side effects, for a failure that the retry policy governs."""
+        """Build the transition, with its log line, for a failure that counts against the message's retry policy.
+
+        ``message`` is the record before the failure, and ``after`` is the updated record.
+        """
         # A reminder that has moved on to its next occurrence is pending too, but its failure count was reset.
         if after.is_pending and after.failures:
             return Transition(after, releasing=Releasing.UNUSED, log=_retry_line(after, now_ms))

@@ -110,9 +110,9 @@ FATAL = (Doubt.SHIFTED_ITEMS, Doubt.NO_SOURCE)
 
 
 def with_warning(warnings: tuple[JobWarning, ...], new: JobWarning) -> tuple[JobWarning, ...]:
-    """Return ``warnings`` with ``new`` appended, or the same tuple if it is full or already has that subject.
+    """Return ``warnings`` with ``new`` appended, or unchanged if it is full or ``new`` is a duplicate.
 
-    The last place goes to a marker which says that the log has further warnings.
+    When only one place is left, a notice that further warnings are in the log is appended instead of ``new``.
     """
     subjects = [one.subject for one in warnings]
     if new.subject in subjects or _MORE.subject in subjects:

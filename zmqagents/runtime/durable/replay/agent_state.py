@@ -2,7 +2,7 @@
 
 With ``per_agent=1`` an unfinished attempt is rolled back, so what a step has changed is lost. Without it, the changes
 are committed, so a replay repeats those that were made outside steps. Both are found by comparing snapshots. A
-difference counts only where no other code can have made it, so a warning is never due to a neighbour.
+difference counts only where no other code can have made it, so a warning is never due to another handler.
 
 A step that commits runs while neither its journal nor its agent can begin another write. Then its entry and the state
 share one transaction, and each is never stored without the other.
@@ -63,10 +63,10 @@ class _Snapshots:
 
 
 class ChangeWatch:
-    """Finds the keys of the state that a piece of code changes.
+    """Finds the keys of an agent's state that a step or a replaying handler changes, by comparing snapshots.
 
     Args:
-        is_undisturbed: Whether no other task of the job can change the state, or its changes count too.
+        is_undisturbed: Returns False if another task of the job may have made changes that must not be counted.
     """
 
     def __init__(self, activation: Activation, snapshots: _Snapshots, is_undisturbed: Callable[[], bool]) -> None:
@@ -87,9 +87,10 @@ class ChangeWatch:
         return is_only_handler and self._is_undisturbed()
 
     def begin_resumption(self) -> EndStep:
-        """Start attributing changes to the watched coroutine, which ``Stepwise`` is about to resume.
+        """Start attributing state changes to the watched coroutine, which is about to run until it next yields.
 
-        Nothing else runs until it next yields. Returns the callback for that moment, or None after ``MAX_RESUMPTIONS``.
+        Returns a callback to call when it yields. Returns None after ``MAX_RESUMPTIONS`` calls, to limit the cost of
+        snapshots.
         """
         if self._resumptions >= MAX_RESUMPTIONS:
             return None
@@ -152,7 +153,10 @@ class AgentState:
         self._snapshots = _Snapshots(activation.agent)
         self.is_exclusive = is_exclusive
         self.may_commit = not is_interleaved
-        """Whether steps may commit the state. An interleaved handler would commit the lock holder's partial work."""
+        """Whether steps may commit the agent's state.
+
+        False if this handler runs while another holds the agent's lock, since it would commit that one's partial work.
+        """
         self._watches: list[ChangeWatch] = []
         self.replay_watch: ChangeWatch | None = None
         self._base = activation.digest
@@ -168,9 +172,10 @@ class AgentState:
     # -- changes ---------------------------------------------------------------------------------------------------
 
     def may_have_changed(self) -> bool:
-        """Return whether the agent's state differs from its baseline, or can't be observed.
+        """Return whether the agent's state may have changed since its last commit before this handler began.
 
-        For an agent without a lock, such a change stays in place, and a replay would repeat it.
+        Changes made by steps with ``commit=True`` don't count. Returns True if the state can't be inspected. In an
+        agent without a lock, a change isn't rolled back, so a replay would repeat it.
         """
         state = self._snapshots.take()
         return state is None or hash(state) != self._base
@@ -248,7 +253,8 @@ class AgentState:
     async def uncommitted_keys(self) -> list[str]:
         """Return the state keys that this handler has changed under its agent's lock and not yet committed.
 
-        First waits for any snapshot in progress, so that ``change`` may follow. Raises StateError.
+        First waits for any save of the state in progress, so that the caller can change the state next. Raises
+        StateError.
         """
         activation = self._activation
         await self._until_no_snapshot()

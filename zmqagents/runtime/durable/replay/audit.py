@@ -113,18 +113,20 @@ class ReplayAudit:
             self.warn(Doubt.FUTILE_RETRIES, f"step {', '.join(names[:10])}")
 
     def check_child_not_rejected(self, scope: Scope, step: Entry, error: BaseException | None) -> None:
-        """Warn if a retried step has failed again after reusing a successful child job, whose result it may reject.
+        """Warn if a retried step has failed again after getting the same, already successful child job as before.
 
-        Call this after the step's last try: if a retry succeeds with the same child, the child was not at fault.
+        If the step fails because it rejects that child's result, no retry can help. Call this after the step's last
+        try.
         """
         is_retry = step.tries > 0 or step.is_rerun
         if scope.has_reused_child and is_retry and error is not None and unavailable_in(error) is None:
             self.warn(Doubt.SAME_CHILD, label_of(step))
 
     def record_call(self, scope: Scope, step: Entry, call: CallInStep, message_class: type) -> None:
-        """Store a step's first call of each message class, to detect a changed message when the step is repeated.
+        """Record an agent call in the journal, if it is the step's first with this message class.
 
-        The call doesn't wait for the write, since the step's later events would then overtake it.
+        This reveals if the step sends a different message when it runs again. The write isn't awaited, since events
+        that the step publishes later would then overtake the call.
         """
         if message_class in scope.called_with or self._attempt.is_turn or not self._control.is_recording:
             return
@@ -132,7 +134,7 @@ class ReplayAudit:
         self._store_calls(step, {call.name: replace(call.round, sent_ms=call.round.sent_ms or self._journal.now_ms())})
 
     def record_stale_calls(self, step: Entry) -> None:
-        """Mark a running step whose calls would get outdated stored responses, so that repeating it gives a warning."""
+        """Flag a step so that running it again gives a warning: its agent calls would get old, stored responses."""
         if not step.has_stale_calls:
             step.has_stale_calls = True
             self._store_calls(step, {})

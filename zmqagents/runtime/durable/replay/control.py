@@ -55,7 +55,7 @@ class DormancyView(Protocol):
         """Suspend the job but keep its handler, which is later cancelled or continued by ``Control.resume``."""
 
     async def end(self) -> DurableMessage | None:
-        """Finish the eviction of a dormant handler after its rollback, and return the job's last known record."""
+        """Finish discarding a suspended job's in-memory handler, and return the job's last known record."""
 
 
 class AttemptView(Protocol):
@@ -67,20 +67,26 @@ class AttemptView(Protocol):
     replays_always: bool
     view: ClusterView
     dormancy: DormancyView | None
-    """The means to keep the handler in memory while it waits; None unless the attempt follows a suspension."""
+    """The object that can keep the handler in memory while its job is suspended, to save a replay.
+
+    None unless the job's previous attempt ended in a suspension.
+    """
     phase: HandlerPhase
 
     def advance(self, event: HandlerEvent) -> None:
         """Move the handler to the phase that follows ``event``."""
 
     def evict_if_dormant(self) -> None:
-        """Cancel the handler if it is dormant, since the code of a suspended job must not act."""
+        """Cancel the handler if it is being kept in memory for a suspended job, whose code must not run."""
 
     def is_interrupted(self) -> bool:
         """Return whether the attempt has been asked to end at once."""
 
     def suspend(self) -> bool:
-        """Cancel the handler, so that the job waits in the store. Returns False if that would lose a change."""
+        """Cancel the handler so that the job waits in the store.
+
+        Returns False, and does nothing, if the rollback would lose another handler's state changes.
+        """
 
     def should_hand_over(self) -> bool:
         """Return whether this process is stopping, and another host can continue the job."""
@@ -92,7 +98,10 @@ class AttemptView(Protocol):
         """Return whether the job's state changes can be undone without undoing those of other handlers."""
 
     def hand_over(self) -> None:
-        """Cancel the handler, so that another attempt continues the job, unless it has a ``reason_to_halt``."""
+        """Cancel the handler so that a new attempt, usually on another host, continues the job.
+
+        If a replay warning forbids continuing, the job becomes a dead letter instead.
+        """
 
     def abandon(self) -> None:
         """Cancel the handler because this attempt can no longer write the job's record."""
@@ -101,13 +110,16 @@ class AttemptView(Protocol):
         """Cancel the handler's task and cancellation token. The handler may keep running to clean up."""
 
     def report_idle(self) -> None:
-        """Tell the job's scheduler that the stored record now lists what the running job waits for."""
+        """Notify the job's scheduler that the running job is only waiting, as its stored record now shows."""
 
     def warn(self, doubt: Doubt, name: str, site: Site | None = None) -> None:
         """Add a replay warning about ``name`` to the job. ``site`` defaults to the application's calling line."""
 
     def site(self) -> Site | None:
-        """Return the application's calling line or, if this task has none, the line where the handler is waiting."""
+        """Return the file and line of the application code that led to this call, for use in warnings.
+
+        Falls back to the line at which the handler is waiting, and then to None.
+        """
 
     def timers(self) -> list[Timer]:
         """Return the pending asyncio timers that the handler has set outside steps."""
@@ -125,7 +137,7 @@ class Control:
         self._handler_task = handler_task
         self.order = Order(journal, (), handler_task, self.on_lost)
         self.identities = Identities(journal, (), handler_task, attempt.warn)
-        """The matcher of steps to journal entries for the code outside all steps, which ``order`` also serves."""
+        """The object that matches the handler's top-level steps and waits to their journal entries."""
         self.waits = OpenWaits(journal, self.order, attempt.view, self._on_change, self.on_lost)
         self.running_steps = self.submitting = 0
         self.asking: dict[object, asyncio.Task[Any] | None] = {}
@@ -141,7 +153,10 @@ class Control:
         self._cancelling: asyncio.Task[None] | None = None
         self._cancellation: Entry | None = None
         self._bystanders: Collection[asyncio.Task[Any]] = ()
-        """The tasks that were between two steps when the handler was cancelled."""
+        """The handler's other asyncio tasks that were in no step or wait when the job's cancellation arrived.
+
+        They may begin no further step unless they are cancelled too, or they would carry on with the job's work.
+        """
         if journal.job.is_closing:  # senders must not wait for a slow replay
             asyncio.get_running_loop().call_later(MAX_CLOSING_S / 2, self._reopen_mailbox)
 
@@ -202,7 +217,11 @@ class Control:
             raise asyncio.CancelledError
 
     async def admit(self, *, is_between_steps: bool = False) -> None:
-        """Let new work begin, or block until cancelled if the job is about to be cancelled, halted or handed over."""
+        """Return at once if the job may begin new work; otherwise block until the calling task is cancelled.
+
+        It blocks if the job is being cancelled, or a replay warning stops it. With ``is_between_steps``, it also blocks
+        if this process is stopping and another host can continue the job.
+        """
         # The job's cancellation is queued behind earlier outcomes. No new effect may slip in before it arrives.
         if self.phase in CANCEL_PENDING:
             await self._park()
@@ -216,14 +235,21 @@ class Control:
             await self._park()
 
     async def force_replay(self) -> None:
-        """Restart the job after a top-level step, for ``always_replay``, unless that would cut off other work."""
+        """End the attempt so that the job is replayed, as the ``always_replay`` test mode does after each step.
+
+        Does nothing if that would interrupt other steps or a clean-up, or undo another handler's changes.
+        """
         is_busy = self.running_steps or self.submitting or self.phase in WINDING_DOWN
         if self.phase not in CANCELLED and not is_busy and self._attempt.can_roll_back_alone():
             self._attempt.hand_over()
             await self._park()
 
     def begin_effect(self) -> None:
-        """Record that a step, submission or signal is starting: reopen the mailbox, and note any clean-up."""
+        """Record that the job is starting a step, submitting a job or sending a signal.
+
+        A job that had blocked incoming signals in order to finish accepts them again. For a cancelled job, this marks
+        the start of its clean-up.
+        """
         self._journal.reopen_mailbox()
         if self.phase in CANCEL_DELIVERED:
             self._journal.has_cleaned_up = True
@@ -240,7 +266,7 @@ class Control:
             raise asyncio.CancelledError
 
     async def _park(self) -> NoReturn:
-        """Block the calling task until it is cancelled, without counting it as active."""
+        """Block the calling task until it is cancelled. Meanwhile, the task doesn't keep the job from being idle."""
         never: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._parked.add(never)
         self._has_parked.set()
@@ -320,7 +346,10 @@ class Control:
 
     @contextmanager
     def activity(self, count: int = 1) -> Iterator[None]:
-        """Keep the job from suspending during the block. A ``count`` of -1 instead cancels out one enclosing block."""
+        """Count the job as busy during the ``with`` block, so that it is not suspended.
+
+        Inside such a block, ``activity(-1)`` lifts that again for code that only waits.
+        """
         self.add_active(count)
         try:
             yield
@@ -345,9 +374,10 @@ class Control:
             self._on_change()
 
     def position(self) -> int | None:
-        """Return a progress marker that changes whenever the handler gets an outcome, and so runs its own code.
+        """Return the journal index of the latest outcome that the handler has received, or -1 if there is none.
 
-        Returns None while the handler is in no step or wait, since its code may then run at any time.
+        While this stays the same, the handler is still blocked in its steps or waits. Returns None if it is in none,
+        since its own code may then run at any time.
         """
         return self.order.seen if self.asking else None
 
@@ -372,7 +402,11 @@ class Control:
             self._timer = asyncio.get_running_loop().call_later(SUSPEND_AFTER_S, self._on_idle)
 
     def _on_idle(self) -> None:
-        """Finish the drain, hand the job over or suspend it, once nothing has been active for ``SUSPEND_AFTER_S``."""
+        """Act on a job that has been idle for ``SUSPEND_AFTER_S``, normally by suspending it.
+
+        If the handler has already ended, stop waiting for its remaining steps instead. If the job is due to move to
+        another host, hand it over.
+        """
         if not self.is_recording:
             return
         if self.phase in WINDING_DOWN:
@@ -411,12 +445,12 @@ class Control:
         return True
 
     def resume(self) -> None:
-        """Restart the waits and the idle timer when a dormant handler continues in the job's next attempt."""
+        """Restart the waits and the idle timer when a suspended job continues with the handler kept in memory."""
         self.waits.resume()
         self._on_change()
 
     def _record_idleness(self) -> None:
-        """List the waits of a job that can't suspend in its stored header, and try to suspend it again."""
+        """Store what an idle job that could not be suspended is waiting for, and try again to suspend it."""
         if not self._journal.waits:
             self._journal.waits = (*self._children, *self.waits.open)[:MAX_LISTED_WAITS]
             self._journal.write_soon(self._attempt.report_idle)

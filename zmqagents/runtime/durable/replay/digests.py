@@ -46,7 +46,10 @@ _run_contexts: list[type] = []
 
 
 def add_run_contexts(*classes: type) -> None:
-    """Exclude a framework's run-context classes from argument digests, since their ids change with each run."""
+    """Register classes whose instances are ignored when a step's arguments are hashed.
+
+    This is for the context objects of agent frameworks, which hold ids that differ in every attempt.
+    """
     _run_contexts.extend(classes)
 
 
@@ -61,9 +64,10 @@ def digest_of_value(value: Any) -> bytes:
 
 
 def digest_of_message(message: Any, encode: Callable[[Any], Payload]) -> bytes:
-    """Return a digest of a whole message.
+    """Return a hash of a message's content, by which a replay recognizes the same message.
 
-    The encoded payload is hashed only if the message holds opaque objects, since a payload lists sets in any order.
+    A message that isn't all plain data is hashed as serialized by ``encode``. That is only the fallback, since it
+    writes sets in arbitrary order.
     """
     digester = _Digester(None, covers_closures=False)
     digest = digester.digest((type(message).__name__, message))
@@ -83,7 +87,10 @@ def is_self_contained(call: Callable[[], Any]) -> bool:
 
 
 class Arguments:
-    """Computes the digests of one step's arguments. ``owner`` is the task of the enclosing step or the handler."""
+    """Hashes one step's arguments, so that a replay can recognize the step or notice that they have changed.
+
+    ``owner`` is the asyncio task that runs the enclosing step or the handler.
+    """
 
     __slots__ = ("_owner", "call", "opaque")
 
@@ -91,10 +98,13 @@ class Arguments:
         self.call = call if isinstance(call, partial) else partial(call)
         self._owner = owner
         self.opaque: list[Any] = []
-        """The values that ``describe`` could not digest, such as clients. Only a concurrent step collects them."""
+        """The step's inputs that could not be hashed, such as clients. They are collected only for concurrent steps."""
 
     def describe(self, entry: Entry, *, is_concurrent: bool) -> None:
-        """Store the digest of the arguments in ``entry`` and, for a concurrent step, the digests that identify it."""
+        """Hash the step's arguments, and store the hash in its journal ``entry``.
+
+        With ``is_concurrent``, also store the hashes that tell it from other running steps with the same name.
+        """
         call = self.call
         has_arguments = bool(call.args or call.keywords)
         if not entry.arguments:  # else the step has begun, and may have changed them
@@ -182,7 +192,7 @@ class _Digester:
             return self._walk(value, set())
 
     def unless_context(self, value: Any) -> Any:
-        """Return the value, or None if its class was excluded from digests by ``add_run_contexts``."""
+        """Return the value to hash: ``value`` itself, or None for a framework's context object, which varies by run."""
         if _run_contexts and isinstance(value, tuple(_run_contexts)):
             self.opaque.append(value)
             return None
@@ -250,7 +260,7 @@ class _Digester:
 def _items_of(value: Any) -> list[Any] | None:
     """Return the members of a container, struct or dataclass, or None for any other value.
 
-    A leading number keeps the list from being empty.
+    The list starts with an extra number (the container's length, or 0), so that it is never empty.
     """
     if isinstance(value, (dict, list, tuple, set, frozenset, bytearray)):
         return [len(value), *(value.items() if isinstance(value, dict) else value)]

@@ -23,20 +23,23 @@ _NO_STEPS = ("note", "job", "cancel")
 
 
 class _Name(NameUse):
-    """One attempt's use of one step name: which occurrences are claimed, and by which tasks."""
+    """Tracks one step name during an attempt: which of its journal entries are matched, and which tasks use it."""
 
     task: asyncio.Task[Any] | None = None
     """The task that used the name most recently."""
     is_shared: bool = False
     is_of_0_4_0: bool = False
-    """Whether release 0.4.0 stored entries with this name. It matched even loop items by their arguments."""
+    """Whether release 0.4.0 stored steps with this name. If so, they are matched by arguments, as in that release."""
     has_waited: bool = False
     unreserved: list[Entry] = field(default_factory=list)
-    """The concurrent steps with this name that have begun since the last ``reserve_running``."""
+    """The concurrent steps with this name that have begun, and may still need a placeholder in the journal."""
     replayed: dict[bytes, tuple[asyncio.Task[Any] | None, list[Any]]] = field(default_factory=dict)
-    """The task and the undigestable arguments of each concurrent step that matched a stored entry, by digest."""
+    """The concurrent steps replayed so far, as a map from argument hash to (task, inputs that can't be hashed).
+
+    It reveals different steps with the same hash, whose outcomes a replay could swap.
+    """
     set_aside: dict[bytes, list[Entry]] = field(default_factory=dict)
-    """The stored submissions and signals that only an equal message can still claim, by message digest."""
+    """The stored job submissions and signals that are matched by content instead of call order, by message hash."""
     unfinished: dict[bytes, Entry] = field(default_factory=dict)
     """The stored steps that must run again and that this attempt has not requested yet, by argument digest."""
 
@@ -56,19 +59,26 @@ class Identities:
         self._names: dict[tuple[EntryKind, str], _Name] = {}
         self._owner = owner
         self._tasks: MutableMapping[asyncio.Task[Any], Round | None] = {}
-        """The tasks other than the scope's owner, each with the first entry by which a replay recognizes it."""
+        """The extra asyncio tasks that the handler or enclosing step uses, each mapped to its first journal entry.
+
+        Tasks have no id that lasts across attempts, so that entry identifies the task in a replay.
+        """
         self._origins: dict[Round, Round] = {}
-        """A map from each entry that a task in ``_tasks`` has claimed to that task's first entry."""
+        """A map from each journal entry requested by a spawned task to the first entry of that task, its identifier."""
         self._rounds: Rounds | None = None
         """The tracker of loop iterations; None until a step fails or runs again."""
         self.displaced: dict[Path, Entry] = {}
-        """The unfinished steps whose arguments were given another step's result, as when a loop's items shift.
+        """The unfinished steps that this replay is at risk of skipping, by journal path.
 
-        A step is removed when the handler reaches its path.
+        A call with such a step's arguments has got another step's stored result, as when a loop's list has changed
+        between attempts. A step is removed when the handler reaches its path.
         """
 
     def tasks(self) -> list[asyncio.Task[Any]]:
-        """Return the tasks, other than the scope's owner, that have begun a step, wait or operation in the scope."""
+        """Return the tasks that have begun a step, wait or operation at this nesting level.
+
+        The task that runs the handler or the enclosing step itself is left out.
+        """
         return list(self._tasks)
 
     def clear(self) -> None:
@@ -84,13 +94,14 @@ class Identities:
         return use is not None and use.is_claimed(count) and not entry.is_set_aside
 
     def was_passed_over(self, entry: Entry) -> bool:
-        """Return whether the entry was left for a later loop item, so that another step ran in its place."""
+        """Return whether a retried loop iteration has skipped this stored entry, taking it for a later iteration's."""
         return self._rounds is not None and entry.index in self._rounds.passed_over
 
     async def claim(self, entry: Entry, name: str, arguments: Arguments | None, *, is_sequential: bool) -> Entry | None:
-        """Set the path of a new entry, and return the stored one with that path.
+        """Match a step or wait that is beginning to its stored journal entry, and return that, or None if it is new.
 
-        Returns None if nothing is stored there. A step that raises keeps its path, or a loop's next item would take it.
+        Sets ``entry.path``. ``is_sequential`` says that only one task has run steps at this nesting level. A step that
+        raises keeps its path, or a loop's next iteration would take it.
         """
         use, stored = self._use_of(entry.kind, name)
         # Waits and the steps of adapters have no digest, and are matched by name and count alone.
@@ -121,10 +132,11 @@ class Identities:
         return found
 
     def _check_arguments(self, use: _Name, entry: Entry, found: Entry, *, has_changed: bool) -> None:
-        """Warn of a replay with other arguments, and stop a loop whose items have shifted.
+        """Warn if a replayed step (``entry``) has different arguments than its stored entry (``found``).
 
-        A loop that passes today's date also gets earlier results for a failed step's arguments. But it then asks for
-        that step with the same ones, so nothing is lost.
+        The warning is fatal if a loop's list has changed so that an unfinished item would be skipped: that item's
+        arguments got another step's result, and its own step is now called with different ones. A loop that passes the
+        same value to every step, such as today's date, skips nothing.
         """
         if not found.has_ended:
             was_displaced = self.displaced.pop(found.path, None) is not None
@@ -137,12 +149,12 @@ class Identities:
                 self.displaced[own.path] = own
 
     async def claim_operation(self, entry: Entry, name: str) -> Entry | None:
-        """Set the path of a submission or signal, and return the stored entry that it repeats, or None.
+        """Match a job submission or signal to the stored entry that it repeats, and return that, or None if new.
 
-        ``entry.arguments`` must hold the message's digest. The job may have built on a stored operation that a step or
-        wait follows, so that operation keeps its count whatever the new message is. Any other is set aside for an equal
-        message, since a handler without steps may rightly send different ones in each attempt. So is an operation that
-        followed a failure, once the job gets past that failure.
+        Sets ``entry.path``; ``entry.arguments`` must hold the message's hash. A stored entry that a step or wait
+        follows is matched by call order even if the message differs, since the job may depend on it. Any other matches
+        only an equal message, since a handler without steps may rightly send different ones in each attempt. The same
+        goes for an entry made after a failure that the job has since got past.
         """
         use, stored = self._use_of(entry.kind, name)
         use.is_shared |= self._is_of_another_task(stored.get(use.next_count))
@@ -163,7 +175,10 @@ class Identities:
         return self._take(use, stored, entry, name, count)
 
     def _move(self, operation: Entry, place: Entry) -> Entry:
-        """Copy a set-aside operation to the path of ``place``, where later replays expect it, and return the copy."""
+        """Copy a stored submission or signal to the journal path of ``place``, and return the copy.
+
+        This attempt sends the same message at a different position, where later replays will look for it.
+        """
         moved = replace(operation, path=place.path, round=place.round, is_set_aside=False)
         self._journal.append(moved, self._journal.body_of(operation) if operation.has_output else b"")
         operation.arguments = b""
@@ -171,7 +186,11 @@ class Identities:
         return moved
 
     def _set_aside_others(self, use: _Name, stored: Mapping[int, Entry], entry: Entry) -> None:
-        """Stop matching stored operations by position if the job has not built on them, since ``entry`` differs."""
+        """Mark unmatched stored submissions or signals to be matched by content from now on, not by call order.
+
+        Called when the new ``entry`` has a different message than the next stored one. Entries on which later steps may
+        depend stay as they are.
+        """
         followed_until = self._last_unclaimed_step_or_wait()
         rounds = self._rounds
         for count, one in sorted(stored.items()):
@@ -195,7 +214,10 @@ class Identities:
         return max((one.index for one in entries if not self.is_claimed(one)), default=-1)
 
     def _use_of(self, kind: EntryKind, name: str) -> tuple[_Name, Mapping[int, Entry]]:
-        """Return this attempt's record of a name, and the stored entries with that name by count."""
+        """Return the matching state for a step name, and the stored entries with that name by occurrence number.
+
+        Also records that the current task uses the name.
+        """
         stored = self._journal.entries.names_in(self._scope).get((kind, name), {})
         use = self._names.get((kind, name))
         if use is None:
@@ -213,11 +235,11 @@ class Identities:
         return use, stored
 
     def _next_count(self, use: _Name, stored: Mapping[int, Entry], entry: Entry, name: str) -> int:
-        """Return the name's lowest unclaimed occurrence number, skipping any that belong to later loop items."""
+        """Return the next free occurrence number for a step with this name, skipping those of later loop iterations."""
         return use.next_count if self._rounds is None else self._rounds.count_for(entry, name, stored)
 
     def _take(self, use: _Name, stored: Mapping[int, Entry], entry: Entry, name: str, count: int) -> Entry | None:
-        """Claim this occurrence of the name for ``entry``, and return the entry that is stored there, or None."""
+        """Make ``entry`` occurrence number ``count`` of its name, and return the entry stored for that, or None."""
         use.claim(count)
         entry.path = (*self._scope, (name, count))
         entry.is_shared = use.is_shared
@@ -244,7 +266,10 @@ class Identities:
         return self._rounds
 
     def reserve_running(self, ending: Entry) -> None:
-        """Store placeholders for other running steps with the name of ``ending``, so a replay can tell them apart."""
+        """Add journal placeholders for the running steps that have the same name as the finishing step ``ending``.
+
+        Otherwise a replay after a crash could give the finished step's outcome to one of them.
+        """
         use = self._names.get((ending.kind, ending.path[-1][0]))
         while use is not None and use.unreserved:
             other = use.unreserved.pop()
@@ -284,7 +309,10 @@ class Identities:
         return match
 
     def _match_now(self, use: _Name, stored: Mapping[int, Entry], digests: list[bytes]) -> Match:
-        """Match a step without waiting. An entry with other arguments qualifies only if no other task made it."""
+        """Look a step up among the ``stored`` entries with its name, by its argument hashes or else by call order.
+
+        Matching by order skips the entries of other tasks. Unlike ``_match``, this doesn't wait for those tasks.
+        """
         match = match_step(use, stored, digests, is_shared=use.is_shared or use.is_of_0_4_0)
         if match.kind is not MatchKind.AMBIGUOUS or not self._is_of_another_task(stored[match.count]):
             return match

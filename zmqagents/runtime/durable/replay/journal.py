@@ -72,8 +72,8 @@ class Journal:
     Requests are retried through a store outage, which is cheaper than running a step again, until ``is_abandoned``.
 
     Args:
-        tokens: The handler adds the tokens of its events, and each write pins the new ones.
-        commit_events: Stores the events that the handler has published. A replay may not publish them again.
+        tokens: The deduplication tokens of the events that the handler publishes. Each write stores the new ones.
+        commit_events: Stores the published events ahead of a journal write, since a replay might not repeat them.
     """
 
     def __init__(
@@ -125,7 +125,7 @@ class Journal:
     # -- reading -----------------------------------------------------------------------------------------------
 
     async def pause(self, duration_ms: int) -> None:
-        """Sleep without suspending the job. A test can skip this time."""
+        """Sleep without suspending the job. Under a test's time-skipping clock, the sleep can be fast-forwarded."""
         store = self._records.store
         skipped = store.engine.clock.skipped if isinstance(store, GroupCommit) and store.engine is not None else None
         if skipped is None:
@@ -169,7 +169,7 @@ class Journal:
         return await self.retrying(lambda: read_jobs(self._records.store, keys))
 
     def next_signal(self, wait: Wait) -> tuple[int, Signal] | None:
-        """Return the mailbox position and the first unconsumed signal that ends this wait, or None."""
+        """Return the first unconsumed signal that ends this wait, as (index in the job's signals, signal), or None."""
         for position, signal in enumerate(self.mailbox.signals if self.mailbox is not None else ()):
             if ends_wait(signal, wait) and position not in self.entries.consumed:
                 return position, signal
@@ -251,7 +251,7 @@ class Journal:
     def write_with_state(self, step: Entry, commit: Callable[[list[Write]], asyncio.Future[None]]) -> None:
         """Write the pending changes in one transaction with the agent's state, which ``step`` has changed.
 
-        This ends a ``hold``.
+        ``commit`` starts that transaction. Other journal writes, which ``hold`` has blocked, resume afterwards.
         """
         callbacks, self._after_next_write = self._after_next_write, []
         self.writes_begun += 1
@@ -340,7 +340,10 @@ class Journal:
         return self.job.has_setbacks and any(is_progress(entry) for entry, _ in self._unwritten)
 
     def writes_for(self, after: DurableMessage, *more: Write) -> tuple[list[Write], DurableMessage | None]:
-        """Return the writes that store ``after`` with the pending journal changes, and the resulting job record."""
+        """Build the writes that replace the job's record with ``after`` and store the pending journal changes.
+
+        Returns those writes, including ``more``, and the job's record as it will be once they are applied.
+        """
         writes = dict(self._requests)
         for write in more:
             writes.setdefault(write.key, write)
@@ -407,7 +410,7 @@ class Journal:
     ) -> DurableMessage | None:
         """Store the job as suspended on these waits, or as due if one has just ended. Returns the stored record.
 
-        ``has_finished_job`` optionally replaces the method of that name with a cheaper check.
+        ``has_finished_job``, if given, tells whether an awaited job has finished, which saves reading them all.
         """
         applied, latest = False, None
         while not applied:
@@ -432,10 +435,10 @@ class Journal:
         return any(job is not None and job.has_outcome for job in awaited)
 
     async def close_mailbox(self, timeouts: Sequence[Entry]) -> bool:
-        """Block new signals until the job commits, and return whether the given timeouts still stand.
+        """Block new signals to a finishing job, and return True if none has arrived for its timed-out waits.
 
-        A wait whose signal has arrived since its timeout is reopened. The result is then False, and the job must run
-        again to take the signal.
+        If a signal has arrived for one of ``timeouts``, that wait is reopened and the result is False. The job must
+        then run again to receive the signal.
         """
         if not self.job.is_closing:  # if this fails, the record is no longer this attempt's, as its commit will find
             closing = self._after(self.job, JournalWritten(self.job.waits, is_closing=True))
@@ -456,7 +459,7 @@ class Journal:
             self.write_soon()
 
     def _mailbox_guard(self, version: int | None) -> Write:
-        """Return a write that raises the mailbox's version, so that a concurrent write of a signal fails.
+        """Return a write that raises the version of the job's signal record, so that a concurrent sender's fails.
 
         With ``version``, this write itself fails if a signal was stored since that version was read.
         """
@@ -468,7 +471,7 @@ class Journal:
             await asyncio.wait([self._writer])
 
     def abort(self) -> None:
-        """Cancel the write in progress and mark the journal as lost, at the end of the attempt."""
+        """Cancel the write in progress and prevent further writes, at the end of the attempt."""
         self.is_lost = True
         self.rejection = self.failed_commit = None  # their tracebacks refer to this
         if self._writer is not None:

@@ -19,7 +19,10 @@ from zmqagents.runtime.serialization import json_text
 
 
 class AdapterNotes:
-    """One attempt's journal access for framework adapters, which call it through ``jobs/steps.py``."""
+    """Lets the adapter of an agent framework keep its own data (notes) in a job's journal, and copy or undo steps.
+
+    Adapters call it through ``jobs/steps.py``.
+    """
 
     def __init__(self, journal: Journal, outcomes: OutcomeCodec, control: Control) -> None:
         self._journal = journal

@@ -37,9 +37,9 @@ class WaitEnd(NamedTuple):
     at_ms: int
     is_timeout: bool = False
     signal: int | None = None
-    """The position in the mailbox of the signal that has come."""
+    """The index, among the job's received signals, of the signal that ended the wait; None if no signal did."""
     job: DurableMessage | None = None
-    """The job that has finished; None if this store doesn't have it."""
+    """The awaited job's record, if its end has ended the wait. None otherwise, or if the store doesn't have the job."""
 
 
 class _OpenWait(Struct, eq=False):
@@ -86,7 +86,7 @@ class OpenWaits:
         self._hosts_version = view.version
         """The version of the cluster view when all awaited jobs were last read."""
         self._known_until_ms = 0
-        """The time up to which all signals and finished jobs are known."""
+        """The time of the latest check for signals and finished jobs. Only a deadline up to this time may expire."""
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -192,7 +192,7 @@ class OpenWaits:
             self._task = None
 
     async def _refresh(self, waits: list[_OpenWait]) -> None:
-        """Reload the mailbox and the awaited jobs, unless the cached data suffices to decide which wait ends first."""
+        """Reload the job's signals and awaited jobs, unless cached data suffices to decide which wait ends first."""
         journal, now_ms = self._journal, self._now_ms()
         if self._is_mailbox_stale:
             self._is_mailbox_stale = False

@@ -1,11 +1,12 @@
 """Journals the jobs and signals that a job sends, so that a replay doesn't send them twice.
 
-A submission or a signal without an id is an *operation*. Its entry has the id, and is written before the request, so
-every replay sends the same id, or nothing once the request is known to have ended. The id is derived from the message,
-because a task that a failed attempt has left behind can write no entry, and the retry must not repeat what it sends.
+A submission or a signal to which the handler gives no id is an *operation*. Its generated id is stored in the journal
+before it is sent, so a replay sends the same id, or nothing if the request is known to have ended. The id is derived
+from the message, because a task that outlives a failed attempt can't write the journal, and the retry must not
+duplicate what that task sends.
 
-Operations are stored as notes, which earlier releases skip. They have no place in the order of outcomes, and make no
-failure stand.
+Operations are stored as entries of the kind "note", which earlier releases skip. They aren't replayed in journal order,
+and don't keep an earlier failed step from running again.
 """
 
 from __future__ import annotations
@@ -219,7 +220,7 @@ class JobOperations:
         control.begin_effect()
 
     def child_finished(self, key: str, *, has_failed: bool) -> None:
-        """Record in the journal that the handler has seen a child job finish, which counts as progress once."""
+        """Record in the journal that the handler has seen the child job ``key`` finish, unless already recorded."""
         entry = self._journal.entries.find("job", ((key, 0),))
         if self._control.is_recording and entry is not None and not entry.outcome:
             self._journal.append(replace(entry, ended_ms=self._journal.now_ms(), outcome="done", has_failed=has_failed))

@@ -84,11 +84,14 @@ class Order:
         self._stored_count = len(stored)
         self._cursor = 0
         self._overtaken_from: list[int] = []
-        """The queue positions at which delivery skipped unrequested outcomes, in ascending order."""
-        self._open_write = -1
-        """The journal's ``writes_begun`` when the latest outcome was queued.
+        """The queue positions, ascending, at which the replay skipped stored outcomes that the handler didn't request.
 
-        Outcomes with equal values share a write.
+        Delivery goes back there if the handler requests them after all.
+        """
+        self._open_write = -1
+        """The number of journal writes that had begun when the latest outcome was queued.
+
+        If it is the same for the next outcome, both are stored in one write, and so are delivered together.
         """
         self._ticks = 0
         self._pause: asyncio.TimerHandle | None = None
@@ -121,21 +124,24 @@ class Order:
         return self._has_diverged and is_owner and bool(stored.seen) and stored.seen[-1] in self._unasked
 
     def timed_wait(self) -> TimedWait | None:
-        """Return the ``asyncio.wait`` or ``wait_for`` with a timeout that the owner task is blocked in, if any.
+        """Return the timed ``asyncio.wait`` or ``wait_for`` in which the handler or enclosing step is blocked, if any.
 
         Returns None while no other task has begun a step or wait.
         """
         return None if self.is_sequential else TimedWait.of(self._owner)
 
     def is_before(self, entry: Entry | None) -> bool:
-        """Return whether a stored outcome that precedes ``entry`` is undelivered.
+        """Return whether the replay has yet to deliver a stored outcome that precedes ``entry`` in the journal.
 
-        With None, any stored outcome counts.
+        With None, return whether it has any stored outcome left to deliver.
         """
         return self.is_replaying and (entry is None or self._slots[self._cursor].entry.index < entry.index)
 
     def enter(self) -> None:
-        """Note that the current task begins a step or wait, and leave sequential mode if it is not the owner task."""
+        """Record that the current task begins a step or wait.
+
+        Once a spawned task does so, steps can race, and each later delivery first gives all tasks time to react.
+        """
         if self.is_sequential and asyncio.current_task() is not self._owner:
             self.is_sequential = False
             # Undelivered outcomes now race with this task. A replay must let it get here before delivering them.
@@ -149,7 +155,8 @@ class Order:
     async def replay(self, entry: Entry) -> None:
         """Wait until it is this stored outcome's turn to reach the handler.
 
-        For an abandoned entry, a normal return means that the handler has not cancelled it this time.
+        If the handler cancelled the step or wait in the earlier attempt, it gets time to do so again. A normal return
+        then means that it has not.
         """
         slot = self._unasked.pop(entry.index, None)
         if slot is None:
@@ -327,9 +334,10 @@ class Order:
         return True
 
     def _lacks_only_sequels(self, waiter: _Slot) -> bool:
-        """Return whether ``waiter`` is a retried step, and every unrequested entry before it followed its old failure.
+        """Return whether a retried step's new outcome (``waiter``) is held up only by entries that may be obsolete.
 
-        The handler may never request those entries again, so delivery need not wait for them.
+        Those are entries that began after the step's earlier failure. The handler may never request them again, so
+        delivery need not wait for them.
         """
         replaced = waiter.entry.replaces
         missing = (slot.entry for slot in self._slots[self._cursor : waiter.position] if slot.delivery is None)

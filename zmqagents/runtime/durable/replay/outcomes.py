@@ -137,7 +137,7 @@ class StoredJournal:
         self.notes = [
             json_text.decode(body) for entry, body in entries if entry.kind == "note" and not entry.path[-1][0]
         ]
-        """The adapter's notes. Operations and patches are stored as notes too, but have names and no JSON."""
+        """The decoded JSON data that a framework adapter has stored in the journal."""
 
     def replay(self, step: Entry) -> Any:
         """Return the step's result, or raise its exception."""

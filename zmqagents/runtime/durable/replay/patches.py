@@ -1,4 +1,4 @@
-"""Decides ``patched(name)``: whether a job takes the new side of a change to its handler.
+"""Implements ``patched(name)``, which tells a job whether to take the new or the old code path of a changed handler.
 
 The decision is stored as a note, which has no place in the order of outcomes and gives no warning when it goes unread.
 It needs no write of its own: it depends only on the journal, so a replay decides the same until the next write, which
@@ -14,7 +14,11 @@ from zmqagents.runtime.durable.replay.steps import StepRunner
 
 
 def decide_patch(steps: StepRunner, name: str) -> bool:
-    """Return the job's stored decision for this name, or make it now. Raises RuntimeError inside a step."""
+    """Return the result of ``patched(name)``: True for the handler's new code path, False for the old one.
+
+    A job takes the old path if an earlier attempt has already got past this point. The decision is stored for later
+    replays. Raises RuntimeError inside a step.
+    """
     if not steps.is_outermost(steps.current_scope()):
         raise RuntimeError(
             f"patched({name!r}) is inside a step, a tool or a graph's node, which a replay skips: call it between steps"

@@ -1,13 +1,13 @@
 """Tracks the iterations of a loop that continues after a failed step, so that a retry can finish the failed item.
 
-A batch skips the rest of a failed item, so the counts of that item's other steps go to the next one. When the failed
-step runs again and succeeds, those counts are taken. To tell whose they are, each entry that follows a failure names
-its *round*: the latest step with which its task came back to a position at which one had failed. A position is the
-whole stack of the application, so only a loop comes back to it. Positions are compared within one attempt, and never
-stored, so a deploy may move the code.
+Steps with the same name are numbered in call order. If a loop catches a step's failure and skips the rest of that item,
+the next item's steps get the skipped numbers. When a retry makes the failed step succeed, the rest of its item must not
+get those steps' results. So each entry after a failure records its iteration, or *round*: the latest step with which
+its task came back to a code position at which a step had failed. A position is the application's whole call stack, so
+only a loop comes back to it. Positions are never stored, so a deploy may move the code.
 
-Only an item that is catching up looks at rounds, and only for steps that the source has inside the loop. All other
-steps of one task are matched by name and count. Without the source, such a job is a dead letter.
+Rounds matter only while a failed item is retried, and only for steps that the source code has inside the loop. All
+other steps of one task are matched by name and number. If the source is missing, such a job becomes a dead letter.
 """
 
 from __future__ import annotations
@@ -41,9 +41,12 @@ class _Progress(Struct):
     rerun_at: _Position | None = None
     """The code position of a failed step that has run again; None once the loop returns there for its next item."""
     rerun_index: int = 0
-    """The journal index below which entries were made before the failed step ran again."""
+    """The journal index that separates the entries made before a failed step's retry from those made since."""
     since_rerun: list[Round] = field(default_factory=list)
-    """The entries claimed from the retried step on. In an earlier attempt, any of them may have begun a round."""
+    """The journal entries that the retried loop iteration has requested so far, starting with the retried step.
+
+    An earlier attempt may have recorded any of them as the start of this iteration.
+    """
 
 
 def _key_of(entry: Entry) -> Round:
@@ -51,9 +54,9 @@ def _key_of(entry: Entry) -> Round:
 
 
 class Rounds:
-    """Assigns one scope's entries to loop iterations, so that a retried item doesn't take a later item's results.
+    """Assigns journal entries to loop iterations, so that a retried iteration doesn't get a later one's results.
 
-    ``names`` tells which entries this attempt has claimed.
+    ``names`` tells which entries this attempt has already matched to its steps.
     """
 
     def __init__(
@@ -69,7 +72,7 @@ class Rounds:
         self._warn = warn
         self._progress: WeakKeyDictionary[asyncio.Task[Any], _Progress] = WeakKeyDictionary()
         self._counts: dict[tuple[EntryKind, str], dict[Round | None, list[int]]] = {}
-        """A cache: the counts of the stored entries, by name and round."""
+        """A cache of the stored entries' occurrence numbers, keyed by (kind, name) and then by loop iteration."""
         self.passed_over: set[int] = set()
         """The indexes of the entries that a retried loop item has skipped, because they belong to a later item."""
 
@@ -118,7 +121,10 @@ class Rounds:
         return progress.rerun_at is not None and stored.index < progress.rerun_index
 
     def count_for(self, entry: Entry, name: str, stored: Mapping[int, Entry]) -> int:
-        """Return the occurrence of the name that a step should claim: the next, unless a later loop item owns that."""
+        """Return which use of ``name``, counting from 0, a beginning step is, and thus which stored entry it gets.
+
+        That is normally the next one, but a retried loop iteration skips the entries of later iterations.
+        """
         use = self._names[entry.kind, name]
         following = stored.get(use.next_count)
         if following is None or not self.is_of_later_item(following):

@@ -1,13 +1,13 @@
 """Tracks the agent calls and the failures inside a running step, or at the handler's top level.
 
-**Calls.** A call in a step gets an id that its repeat gets too, so a persisted callee applies it once. The id changes
-only if the callee has responded and the step has then failed, since that step's retry wants a new response. The old
-responses are *stale* if the step polls, or undoes a call while it is cut off. New ids would apply a debit twice, and
-nothing tells a debit from a poll, so such a step gets a warning when it runs again.
+**Calls.** When a step runs again, its agent calls get the same message ids, so a persisted callee applies each once. An
+id changes only if the callee responded and the step then failed, since the retry needs a new response. Reused responses
+are *stale* if the step polls, or undid a call while being interrupted. New ids would apply a debit twice, and nothing
+tells a debit from a poll, so such a step gets a warning when it runs again.
 
-**Compensation.** An outage runs a job again by itself, which is wrong once the job has acted on the failure. A step or
-a child that begins after it has done so, unless its task was under way before and the exception never passed through
-it, as with the siblings in a batch.
+**Compensation.** After an outage a job is retried automatically, which is wrong if it has already reacted to the
+failure, as with a refund. Any step or child job that begins after the failure counts as a reaction, unless its task was
+already running and never saw the exception, like the other items of a concurrent batch.
 """
 
 from __future__ import annotations
@@ -42,7 +42,10 @@ class Failure(NamedTuple):
     error: BaseException
     entry: Entry
     older_tasks: Collection[object]
-    """The tasks that existed before the failure, even without a step yet. Only recorded for an outage."""
+    """The asyncio tasks that existed at the attempt's first outage; empty unless an outage caused this failure.
+
+    Their later steps don't count as reactions to the failure, unless the exception passes through them.
+    """
 
 
 class _Sequel(NamedTuple):
@@ -51,7 +54,10 @@ class _Sequel(NamedTuple):
     entry: Entry
     seen: int
     first_seen: int
-    """The index of the scope's latest outcome when this task began its first step or child job."""
+    """The journal index of the latest delivered outcome when ``task`` began its first step or child job.
+
+    If it is below a failed step's index, the task was already running before that failure.
+    """
     task: asyncio.Task[Any] | None
     frame: FrameType | None
     handled: BaseException | None
@@ -69,7 +75,7 @@ class CallInStep(Struct, eq=False):
 
     @property
     def message_id(self) -> str:
-        """The call's deterministic message id, which makes a persisted callee store its response for a repeat."""
+        """The call's message id, which is reproducible so that a persisted callee can recognize a repeated call."""
         return str(UUID(int=int(self.name, 16) ^ self.round.number, version=5))
 
 
@@ -86,19 +92,28 @@ class Scope(Struct, eq=False):
     path: Path = ()
     seen: tuple[int, ...] = ()
     inside: tuple[Order, Identities] | None = None
-    """The objects that order and match the scope's entries; None until its first step, wait or operation."""
+    """The helpers for the steps nested directly in this step or handler; None until first needed.
+
+    The ``Order`` delivers their outcomes in journal order, and the ``Identities`` finds their stored entries.
+    """
     failures: dict[int, Failure] = field(default_factory=dict)
-    """The failures of the steps directly in this scope, keyed by the ``id`` of the exception."""
+    """The failures of the steps nested directly in this step or handler, keyed by ``id(exception)``."""
     sequels: list[_Sequel] = field(default_factory=list)
     first_seen: dict[object, int] = field(default_factory=dict)
-    """For each task, the index of the latest outcome when it first began a step. Kept once a step has failed."""
+    """For each asyncio task, the journal index of the latest delivered outcome when it began its first step.
+
+    It shows whether a task began before or after a step's failure. Tasks from before the first failure have -1.
+    """
     tasks_at_outage: Collection[object] = ()
-    """The asyncio tasks that existed at the attempt's first outage. Only the handler's scope records them."""
+    """The asyncio tasks that existed when an outage first failed a step of this attempt. Set only at the top level."""
     has_reused_child: bool = False
-    """Whether a submit has returned a child that an earlier try had seen succeed."""
+    """Whether a ``submit`` in this step has returned an existing child job that succeeded in an earlier try."""
     calls: list[CallInStep] = field(default_factory=list)
     handled_at_call: BaseException | None = None
-    """The latest exception in whose ``except`` or ``finally`` block the step has made a further call."""
+    """The exception that the step was handling when it last called an agent from ``except`` or ``finally``.
+
+    Such a call may undo an earlier one, for example by releasing a lock. The step's first call doesn't count.
+    """
     called_with: set[type] = field(default_factory=set)
     """The classes of the messages that the step has sent to agents."""
     counts: Counter[tuple[str, bytes]] | None = None
@@ -111,21 +126,22 @@ class Scope(Struct, eq=False):
     parts: StepParts | None = None
 
     def begin_awaiting(self, control: Control) -> None:
-        """Count one more awaited inner step or child job. With the first, this step stops counting as active."""
+        """Record that this step starts to await an inner step or child job, and so no longer keeps the job busy."""
         self.awaited += 1
         if self.awaited == 1 and self.outer is not None and not self.has_ended:
             control.add_active(-1)
 
     def end_awaiting(self, control: Control) -> None:
-        """Count one fewer awaited inner step or child job. After the last, this step counts as active again."""
+        """Record that this step has stopped awaiting an inner step or child job. With none left, it is busy again."""
         self.awaited -= 1
         if not self.awaited and self.outer is not None and not self.has_ended:
             control.add_active(1)
 
     def new_id(self, subject: str, content: bytes) -> bytes:
-        """Derive the id of the next request with this content, which is the same in every attempt until ``retry()``.
+        """Derive an id for an outgoing call, submission or signal, the same in every attempt until ``retry()``.
 
-        Requests are counted by their content, since those of concurrent tasks may come in another order.
+        ``subject`` identifies the target, and ``content`` is the message's hash. Only equal requests are numbered in
+        call order, since concurrent tasks may send theirs in a different order in a replay.
         """
         self.counts = self.counts or Counter()
         self.counts[subject, content] += 1
@@ -163,7 +179,7 @@ class Scope(Struct, eq=False):
     # -- compensation ----------------------------------------------------------------------------------------------
 
     def add_failure(self, error: BaseException, entry: Entry) -> None:
-        """Register the exception that a step in this scope is about to raise, so that it can be traced to ``entry``."""
+        """Record that the step ``entry`` is about to raise ``error``, so that the exception can be traced to it."""
         if self.inside is not None:
             self.inside[1].rounds().note_failure(entry)
             if not self.failures:  # ``note_beginning`` has skipped the tasks so far
@@ -178,9 +194,9 @@ class Scope(Struct, eq=False):
         return self.tasks_at_outage
 
     def note_beginning(self, entry: Entry, seen: int) -> None:
-        """Remember a step or child job that begins or is replayed after a failure, as a possible compensation.
+        """Remember a step or child job that begins after a failure, since it may compensate for it, as a refund does.
 
-        ``seen`` is the index of this scope's latest outcome.
+        ``seen`` is the journal index of the latest outcome that the calling code has received.
         """
         handled = sys.exc_info()[1]
         if self.failures or handled is not None:

@@ -1,7 +1,7 @@
 """Collects the parts that a step streams, which are stored with it so that a replay can send them again.
 
-A model's text is stored joined, since an envelope is some twenty times the size of a token. The result is an ordinary
-part, which every release can replay. No reader's position depends on the count: each attempt numbers its parts anew.
+A model's consecutive text fragments are stored as one part, since a part's overhead is some twenty times the size of a
+token. Every release can replay such a part. Readers are unaffected, since each attempt numbers its parts anew.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ class _OpenText(Struct, gc=False):
 
 
 class StepParts:
-    """Collects the parts that one step streams, keeping the last ``MAX_JOB_BYTES`` as the job's buffer does."""
+    """Collects the parts that one step streams, for its replay. Beyond ``MAX_JOB_BYTES``, the oldest are dropped."""
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
@@ -54,7 +54,7 @@ class StepParts:
         self._parts: deque[_Stored] = deque()
         self._size_bytes = 0
         self._open: dict[object, _OpenText] = {}
-        """The texts that may still be extended, keyed by their ``wrap`` function."""
+        """The streamed texts to which more fragments may be appended, keyed by the function that makes each a part."""
 
     def add(self, part: Payload, piece: TextPiece | None, sender: Path) -> None:
         """Record a streamed part, joining its text to the previous one if possible.
@@ -103,9 +103,10 @@ class StepParts:
         return True
 
     def _close_texts_before(self, sender: Path) -> None:
-        """Stop extending the texts sent by ``sender``, or by a step around or inside it.
+        """Stop appending fragments to the texts streamed by the step ``sender``, or by a step around or inside it.
 
-        Within a step the order of texts matters. Only concurrent steps interleave by chance, so their texts stay open.
+        This keeps a step's texts in order when it begins a new one. Concurrent steps have no order among themselves, so
+        their texts may still grow.
         """
         self._open = {wrap: text for wrap, text in self._open.items() if not _are_nested(text.sender, sender)}
 

@@ -1,7 +1,8 @@
 """Runs and replays the steps of one attempt, and stores the outcomes of its waits (``waits.py``).
 
 The journal holds everything by which the runtime can influence a handler: results, exceptions, cancellations and their
-order (``order.py``). A failure stands until an attempt fails and *releases* it, so that its step runs again.
+order (``order.py``). A step's failure is replayed too, until a failed attempt *releases* it so that the step runs
+again.
 """
 
 from __future__ import annotations
@@ -109,7 +110,7 @@ class StepRunner:
         self._has_finished_step = False
         self._undelivered: dict[Path, bytes] = {}
         self.running: dict[Scope, Entry] = {}
-        """The steps whose functions are running, for inspection. The journal has a step only once it has ended."""
+        """The steps whose functions are running, for inspection, since the journal may have no entry for them yet."""
 
     # -- steps -------------------------------------------------------------------------------------------------
 
@@ -188,7 +189,7 @@ class StepRunner:
         return result
 
     def is_outermost(self, scope: Scope) -> bool:
-        """Return whether the caller, in ``scope``, is outside all steps and outside any node of a graph."""
+        """Return whether the caller is in the handler's top-level code, outside all steps and graph nodes."""
         return scope is self.root and not step_prefix.get()()
 
     async def _admit(self, scope: Scope, entry: Entry, task: asyncio.Task[Any] | None) -> None:
@@ -212,7 +213,7 @@ class StepRunner:
         policy: StepPolicy,
         task: asyncio.Task[Any] | None,
     ) -> tuple[Any, BaseException | None, Scope]:
-        """Call the step's function once in a new scope, and return (result, exception, that scope)."""
+        """Call the step's function once, and return (result, exception or None, the context in which it ran)."""
         inner = Scope(self.journal, task, scope, entry, entry.path, entry.seen)
         name = entry.name
         scope_token = _scope.set(inner)
@@ -298,7 +299,7 @@ class StepRunner:
         return body
 
     def _ended(self, scope: Scope, entry: Entry, error: BaseException | None) -> Entry:
-        """Return a copy of the entry marked as done or failed, and register a failure with the scope."""
+        """Return a copy of the entry marked as done or, given ``error``, as failed. ``scope`` remembers a failure."""
         order, identities = self.inside(scope)
         # A crash could leave only this outcome, which a replay must not give to a sibling with the same name.
         if not order.is_sequential or entry.digest:
@@ -324,7 +325,10 @@ class StepRunner:
         self._has_finished_step |= entry.kind == "step"
 
     def _retain_result(self, entry: Entry, body: bytes) -> None:
-        """Keep an undelivered result, so that no retry repeats the function if the handler cancels the step."""
+        """Keep a step's encoded result that the handler has not received yet.
+
+        If the handler cancels the step, the result is stored anyway, so that no retry calls the function again.
+        """
         entry.has_result = True
         self._undelivered[entry.path] = body
 
@@ -392,9 +396,10 @@ class StepRunner:
             await self.journal.pause(pause_ms)
 
     def note_unrecorded_effect(self) -> None:
-        """Postpone any hand-over to another host after the handler has had an effect outside a step.
+        """Record that the handler has caused a side effect outside any step, which a replay would repeat.
 
-        Another step must finish first, since a replay notices the repeated effect only if a stored step follows it.
+        The job is then not handed over to another host until one more step has finished, since a replay can only warn
+        of the repetition if a stored step follows it.
         """
         if self.current_scope() is self.root:
             self._has_finished_step = False
@@ -421,12 +426,15 @@ class StepRunner:
     # -- what steps, waits and results have in common ----------------------------------------------------------
 
     def current_scope(self) -> Scope:
-        """Return the scope of the innermost step around the caller, or the handler's scope outside all steps."""
+        """Return the context of the innermost step that the caller runs in, or the handler's if it is in no step."""
         scope = _scope.get()
         return scope if scope is not None and scope.journal is self.journal else self.root
 
     def inside(self, scope: Scope) -> tuple[Order, Identities]:
-        """Return the scope's ``Order`` and ``Identities``, creating them on first use."""
+        """Return the helpers for the steps nested directly in a step or the handler, creating them on first use.
+
+        The ``Order`` delivers their outcomes in journal order, and the ``Identities`` finds their stored entries.
+        """
         if scope.inside is None:
             order = Order(self.journal, scope.path, scope.owner, self.control.on_lost)
             scope.inside = order, Identities(self.journal, scope.path, scope.owner, self.attempt.warn)
@@ -434,7 +442,7 @@ class StepRunner:
 
     @property
     def is_repeating(self) -> bool:
-        """Whether the calling code is outside all steps, and an earlier attempt has got further."""
+        """Whether the caller is handler code outside any step that an earlier attempt has already run."""
         return self.journal.loaded_count > 0 and self.is_outermost(self.current_scope()) and self.audit.is_behind
 
     def asked(self, scope: Scope) -> AbstractContextManager[None]:
@@ -446,7 +454,7 @@ class StepRunner:
 
     @contextmanager
     def awaiting(self, scope: Scope) -> Iterator[None]:
-        """Count the scope's step as idle during the block, in which it only waits for something else."""
+        """Mark the running step ``scope`` as only waiting during the block, so that it doesn't keep the job busy."""
         scope.begin_awaiting(self.control)
         try:
             yield
@@ -512,7 +520,7 @@ class StepRunner:
 
     @contextmanager
     def abandonable(self, scope: Scope, entry: Entry) -> Iterator[None]:
-        """Record the wait as abandoned if the handler cancels it during the block."""
+        """Record in the journal if the handler cancels the wait during the block, so that no replay completes it."""
         phase = self.control.phase
         try:
             yield

@@ -85,9 +85,9 @@ class WaitRunner:
 
     @contextmanager
     def _asked_to_wait(self, subject: str) -> Iterator[Scope]:
-        """Count a wait as in progress during the block, and yield the handler's scope, to which all waits belong.
+        """Count a wait as in progress during the block, and yield the handler's top-level context, which stores it.
 
-        Raises RuntimeError inside a step, unless the step has called ``allow_waits``.
+        Raises RuntimeError, naming ``subject``, inside a step that has not called ``allow_waits``.
         """
         innermost = scope = self._steps.current_scope()
         while scope.outer is not None and scope.on_wait is not None:
