@@ -45,7 +45,10 @@ class LangGraphAdapter(Adapter[Graph]):
     If False, the whole review is one question, whose answer may use any of the middleware's decision types.
     """
     bind_answers: ClassVar[bool] = True
-    """Whether an answer applies only to an ``interrupt`` with the value that was shown. ``host`` has this option."""
+    """Whether an answer applies only if ``interrupt`` is called again with the value that the person was shown.
+
+    Set it with ``host(..., bind_answers=)``.
+    """
 
     _run: GraphRun | None = None
     """The graph run of the current turn, or of the last turn if that did not finish."""
@@ -67,9 +70,9 @@ class LangGraphAdapter(Adapter[Graph]):
     def input_of(self, turn: TurnContext) -> Any:
         """Return the graph's input for the turn's message.
 
-        If the graph takes ``messages``, the members of ``data`` that match its other input keys are passed as they are,
-        and the rest becomes one ``HumanMessage``. An HTTP client fills only the host's ``input_keys``. Any other graph
-        gets the data or the text.
+        If the graph takes ``messages``, the keys of the message's ``data`` that match its other input keys are passed
+        as they are, and the rest becomes one ``HumanMessage``. Any other graph gets the data or the text. If
+        ``host(..., input_keys=)`` is given, an HTTP client may set only those keys; a chat graph's default is none.
         """
         return graph_input(self.agent, turn)
 
@@ -87,7 +90,7 @@ class LangGraphAdapter(Adapter[Graph]):
         return None if has_own_input else data_schema_of(self.agent, keys)
 
     def run_options(self, turn: TurnContext) -> Mapping[str, Any]:  # noqa: ARG002
-        """Return further arguments for ``astream``. Those from the ``options`` of ``host`` take precedence."""
+        """Return extra arguments for the graph's ``astream``. Those from ``host(..., options=)`` take precedence."""
         return {}
 
     def response_of(self, values: Any) -> TurnResponse:
@@ -194,7 +197,10 @@ class LangGraphAdapter(Adapter[Graph]):
         return values, is_interrupted
 
     async def replay(self, turn: TurnContext) -> None:
-        """Recover a stopped turn's checkpoints from its log, or by replaying its steps if release 0.3.0 began it."""
+        """Restore the progress of a turn that a user has stopped, so that its finished work can be kept.
+
+        This loads the turn's logged checkpoints, or replays its steps if it was recorded in the 0.3.0 format.
+        """
         run = await GraphRun.restored(turn, self._serde)
         if run.is_legacy:
             await self.run(turn)
@@ -269,8 +275,8 @@ class LangGraphAdapter(Adapter[Graph]):
 def _note_failed_tool(turn: TurnContext, values: Any) -> None:
     """Add the output's last message to the turn's tool errors, if it is the result of a failed tool.
 
-    A tool that returns directly may have failed without streaming its error: in an earlier attempt, or with a hidden
-    result.
+    Errors are normally noted as they are streamed. That misses a ``return_direct`` tool that failed in an earlier
+    attempt, or whose result is hidden from the stream.
     """
     messages = values.get("messages") if isinstance(values, dict) else None
     last = messages[-1] if isinstance(messages, list) and messages else None

@@ -35,9 +35,10 @@ def why_unguarded(root: Graph, tool: str) -> str | None:
 
 
 def check_reviews(requests: list[InputRequest], approvers: Mapping[str, str]) -> None:
-    """Raise ConfigError if a tool that needs an approver is reviewed in a plain question, which the user could answer.
+    """Raise ConfigError if one of ``requests`` would let the user approve a tool that is listed in ``approvers``.
 
-    This catches the subagents that ``host`` could not find when it checked the graph.
+    That happens if ``HumanInTheLoopMiddleware`` asks about the tool in a free-form question, since only approval
+    requests are restricted to approvers. ``host()`` checks for this in advance, but can't find every subagent.
     """
     for request in requests:
         value = request.arguments if request.tool is None and isinstance(request.arguments, dict) else {}

@@ -23,9 +23,9 @@ MIN_SHARED_BYTES = 256  # a reference takes about 100
 MAX_SEARCHES = 16  # per value; a superstep can have thousands of writes
 
 Stored: TypeAlias = str | list[Any]
-"""The JSON form of a blob: ``"kind:base64"``, or a list of the kind followed by the pieces of the content.
+"""The JSON form of a serialized value: ``"<format>:<base64>"``, or a list of the format and pieces of the bytes.
 
-Each piece is Base64, or a reference ``[key, offset]`` to the rest of another blob.
+Each piece is Base64, or a reference ``[key, offset]`` to another value's bytes from that offset on.
 """
 
 
@@ -36,18 +36,21 @@ class Blob:
     kind: str
     content: bytes = field(repr=False)
     key: str = ""
-    """The name by which other stored blobs refer to this blob; empty until they may do so."""
+    """The id by which later values refer to these bytes instead of repeating them; empty until it is assigned."""
     error: Exception | None = None
-    """The exception from serializing the value, if any. A graph may hold such a value, unless a turn ends with it."""
+    """The exception from serializing the value, if any. It is raised only when the value has to be stored."""
     value: Any = None
     blocks: lists.Blocks = field(default=(), repr=False)
-    """The separately serialized slices of a long list, with the item objects that the running graph uses."""
+    """If the value is a long list, its slices with their serialized bytes, so that unchanged ones can be reused."""
     spare_blocks: lists.Blocks = field(default=(), repr=False)
-    """The list slices cached by the previous turn, whose item objects the next ``load_channel`` may reuse."""
+    """If the value is a long list, its slices as the previous turn left them, kept to avoid deserializing them."""
 
     @classmethod
     def of_channel(cls, value: Any, serde: SerializerProtocol, earlier: Blob | None) -> Blob:
-        """Serialize a channel's value. A long list reuses the bytes of the slices unchanged since ``earlier``."""
+        """Serialize a channel's value.
+
+        A long list reuses the bytes of its unchanged slices from ``earlier``, the channel's previous value.
+        """
         if lists.is_long_list(value, serde):
             with suppress(Exception):  # fall back to serializing the whole list
                 blocks = lists.packed(value, () if earlier is None else earlier.blocks, serde)
@@ -125,7 +128,7 @@ def keys_in(stored: Stored) -> list[str]:
 
 
 def _with_references(pieces: list[bytes | list[Any]], blob: Blob) -> list[bytes | list[Any]]:
-    """Return the pieces with each occurrence of the blob's content replaced by a reference to the blob."""
+    """Replace each copy of ``blob``'s content in the byte strings of ``pieces`` with a ``[key, offset]`` reference."""
     offset = 0 if blob.kind == "file" else HEADER_BYTES
     shared = blob.content[offset:]
     result: list[bytes | list[Any]] = []

@@ -30,9 +30,9 @@ class RunTree:
         self._siblings: dict[tuple[Hashable, UUID | None], set[_Run]] = {}
 
     def start(self, run_id: UUID, parent_id: UUID | None, scope: Hashable) -> None:
-        """Add a run, and mark it and its running siblings as concurrent if it has any.
+        """Add a starting LangChain run, and mark it and its siblings as concurrent if any are still running.
 
-        Runs in different scopes, such as the calls of a ``ToolNode``, don't count as siblings.
+        Siblings have the same parent run and the same ``scope``, which is the graph task that they run in.
         """
         siblings = self._siblings.setdefault((scope, parent_id), set())
         run = self._runs[run_id] = _Run(parent_id, siblings, is_spawned_by_application())

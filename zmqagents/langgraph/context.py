@@ -1,4 +1,4 @@
-"""Creates ``runtime.context``. No checkpoint holds it, so what tasks change in it is logged for a retry."""
+"""Creates LangGraph's ``runtime.context``, and logs tasks' changes to it for a retry, since checkpoints omit it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,8 @@ add_run_contexts(Runtime, ToolRuntime)
 def context_for(graph: Graph, options: Mapping[str, Any], turn: TurnContext) -> Iterator[Any]:
     """Yield the ``runtime.context`` for a graph's run: the one in ``options``, or else the schema's defaults.
 
-    If the schema has required fields, this yields None, and adds advice to any error that None causes in the block.
+    If the schema has required fields, this yields None. A ``NoneType`` error in the block then gets a hint on how to
+    pass a context.
     """
     schema = graph.context_schema
     if schema is None or "context" in options:
@@ -78,7 +79,7 @@ def paths_in(logged: Mapping[str, Any]) -> str:
 class ContextLog:
     """Records the changes that tasks make to ``runtime.context``, and reapplies them in a retry.
 
-    Each attempt has its own. Tasks may start and end in any thread.
+    An instance serves one attempt at a turn. Tasks may start and end in any thread.
     """
 
     def __init__(self, context: Any) -> None:

@@ -26,10 +26,10 @@ _PARSE_ERRORS = (json.JSONDecodeError, OutputParserException, ValidationError)
 
 
 def in_force(log: Sequence[Entry], state: Mapping[str, Any]) -> list[Entry]:
-    """Return the log entries that a retry should apply.
+    """Return the entries of a turn's progress log that a retry should apply to the conversation's ``state``.
 
-    This omits voided tasks, tasks whose checkpoints are in neither the log nor the state, and checkpoints that no
-    finished task needs.
+    This omits tasks that were marked to run again, tasks whose checkpoints are in neither the log nor the state, and
+    checkpoints that no finished task needs.
     """
     entries: list[Entry] = []
     for entry in log:
@@ -64,11 +64,11 @@ def _only_delegates(caller: Entry, inner: Entry) -> bool:
 
 
 def invalid_answers(entries: Sequence[Entry], turn_id: str, error: Exception) -> list[Entry]:
-    """Return the entries of the tasks whose model output has evidently caused ``error``, for a retry to run again.
+    """Return the log entries of the tasks whose model output has caused ``error``, so that a retry can rerun them.
 
-    The error must come from a task that called no model or tool itself. A node may have effects that no callback shows,
-    so this requires evidence: a parsing error, or an error that quotes the output. It never goes back further than the
-    last superstep.
+    Rerunning a task may repeat side effects, so the result is empty unless ``error`` is a parsing error or quotes the
+    output. Only the last superstep of turn ``turn_id`` is considered. Call this only if the task that raised called no
+    model or tool itself.
     """
     finished = [entry for entry in reversed(entries) if "task_id" in entry]
     # A person has already seen the output of earlier turns, so it must not be generated again.

@@ -43,13 +43,13 @@ class Hooks:
     tool_calls: ToolCalls | None
     """The recorder of individual ``ToolNode`` calls.
 
-    It is None in a turn that release 0.4.0 began, where the steps and questions in tools are named after the node.
+    None if zmqagents 0.4.0 began the turn: that release recorded only whole nodes, and step names must stay the same.
     """
 
 
 current_hooks: ContextVar[Hooks | None] = ContextVar("zmqagents_langgraph_hooks", default=None)
 is_in_turn: ContextVar[bool] = ContextVar("zmqagents_langgraph_turn", default=False)
-"""Whether the current code runs in a hosted turn, including a turn in the 0.3.0 format, which has no ``Hooks``."""
+"""Whether the current code runs in a hosted conversation's turn. Elsewhere the patches of LangGraph only delegate."""
 
 
 def _wrapping(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
@@ -75,9 +75,9 @@ def _wrapping(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
 
 
 def _hosted_task() -> tuple[Hooks, Task] | None:
-    """Return the turn's hooks and the running task; None outside a task that the host is responsible for.
+    """Return the current turn's ``Hooks`` and the running graph task; None if either is missing.
 
-    A graph that is called with its own ``thread_id`` is resumed by the application instead.
+    The result is also None in a graph that was called with its own ``thread_id``, which the application resumes itself.
     """
     hooks, task = current_hooks.get(), current_task()
     return None if hooks is None or task is None or task.is_foreign else (hooks, task)
@@ -109,7 +109,10 @@ def _get_config(proceed: partial[Any], /, *args: Any, **kwargs: Any) -> Any:
 
 @_wrapping(internals.PregelLoop, "__init__")
 def _start_graph(proceed: partial[None], loop: Any, /, input: Any, *args: Any, config: Any, **kwargs: Any) -> None:
-    """Initialize a graph's run: take the root graph's answers, or point a subgraph at its earlier checkpoints."""
+    """Wrap LangGraph's setup of a graph's run (``proceed``), so that the run continues its earlier work.
+
+    For the root graph, this records the answers in its input. For a subgraph, it selects the checkpoints to resume.
+    """
     configurable, hooks = config["configurable"], current_hooks.get()
     if hooks is not None and not hooks.questions.has_answers:  # the first graph is the hosted one
         hooks.questions.take_answers(input.resume if isinstance(input, Command) and input.resume else {})
@@ -128,7 +131,10 @@ def _start_graph(proceed: partial[None], loop: Any, /, input: Any, *args: Any, c
 def _start_task(
     proceed: partial[Any], loop: Any, /, task: Any, write_idx: int, call: Any = None, *args: Any, **kwargs: Any
 ) -> Any:
-    """Schedule a ``@task`` call under the index that it had in its caller's earlier run, if any."""
+    """Wrap LangGraph's scheduling of a ``@task`` call, so that a repeated call finds its stored result.
+
+    LangGraph identifies the call by its sequence number, ``write_idx``, so this passes the number that it had before.
+    """
     if call is None or (hosted := _hosted_task()) is None:
         return proceed()
 
@@ -178,7 +184,7 @@ async def _run_call_async(
 def _refusal_of(request: Any) -> Any:
     """Return the error message that replaces a tool call which a reviewer has rejected; None if the call may run.
 
-    This runs inside the ``ToolNode``'s middleware, which has had its chance to ask about the call.
+    This is checked just before the tool runs, so that middleware can first ask the reviewer again.
     """
     hosted = _hosted_task()
     return None if hosted is None else hosted[0].refusals.result_of(request.tool_call)
@@ -195,14 +201,20 @@ async def _execute_async(proceed: partial[Any], node: ToolNode, /, request: Any,
 
 
 def _serde_of(runtime: Any) -> Any:
-    """Return the serializer of the tool's own graph. In strict mode, no other can load that graph's state types."""
+    """Return the serializer of the graph that runs a tool, given the tool's ``ToolRuntime``.
+
+    With strict deserialization, only that serializer may load the graph's state types.
+    """
     return runtime.config["configurable"][internals.CHECKPOINTER].serde
 
 
 async def _pass_config(
     proceed: partial[Any], runnable: Any, /, input: Any, config: Any = None, *args: Any, **kwargs: Any
 ) -> Any:
-    """Run an async node with its config in the variable that ``interrupt`` reads, which Python 3.10 would lack."""
+    """Run an async node with ``config`` in LangChain's context variable, where ``interrupt`` looks for it.
+
+    LangGraph does this itself only on Python 3.11 and later.
+    """
     if config is None:
         return await proceed()
     with setting(var_child_runnable_config, config):

@@ -1,6 +1,7 @@
 """Translates a turn's message into a graph's input, and decides which keys of the state its sender may fill.
 
-The input schema grants an HTTP client nothing: by default it is the whole state, and ``create_agent`` generates one.
+A key's presence in a chat graph's input schema doesn't let HTTP clients set it, since that schema is the whole state by
+default, and ``create_agent`` generates one.
 """
 
 from __future__ import annotations

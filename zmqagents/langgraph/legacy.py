@@ -1,8 +1,8 @@
 """Records a turn in the format of release 0.3.0, if a host of that release began the turn or may continue it.
 
 Each node is wrapped, and is a step whose record is what it wrote to the graph's channels. A retry runs the graph again
-from the conversation's state, and finished nodes only repeat their writes. The graphs that tools, ``@task``s and sync
-nodes call are not recorded.
+from the conversation's state, and finished nodes only repeat their writes. The graphs that tools, ``@task`` calls and
+sync nodes call are not recorded.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ _TASK_ID = re.compile(r":[^|]*")  # in a namespace, such as "outer:<id>|1|inner:
 
 @dataclass(frozen=True)
 class NodeScope:
-    """The context of the node that is being recorded, or of the whole turn outside any node."""
+    """The turn, checkpointer and output queue of a running node, or of the root graph outside any node."""
 
     turn: TurnContext
     saver: TurnSaver
@@ -44,7 +44,10 @@ class NodeScope:
     parts: asyncio.Queue[TurnPart | None] = field(default_factory=asyncio.Queue)
 
     async def emit_parts(self) -> None:
-        """Stream the queued response parts until None arrives. Callbacks can't do so: they are sync, in any thread."""
+        """Stream the queued response parts until None is queued.
+
+        LangChain's callbacks only queue parts, since they are synchronous and may run in any thread.
+        """
         while (part := await self.parts.get()) is not None:
             await self.turn.emit(part)
 
@@ -160,7 +163,8 @@ class _RecordedNode(Runnable[Any, Any]):
 def _step_name(outer: NodeScope, given: Any, config: RunnableConfig) -> str | None:
     """Return a step name that identifies this run of a node in every attempt, or None if there is no such name.
 
-    Nothing identifies the nodes of a graph that a ``@task`` runs, or that is not a subgraph.
+    ``outer`` describes the enclosing node, and ``given`` is this node's input. There is no stable name in a graph that
+    a ``@task`` runs, or that is not a subgraph.
     """
     namespace, metadata = config["configurable"]["checkpoint_ns"], config["metadata"]
     if not namespace.startswith(outer.namespace) or config["configurable"].get("thread_id") != _thread_of(outer):
@@ -178,9 +182,10 @@ def _thread_of(scope: NodeScope) -> str:
 
 
 def _with_ids(value: Any, holds_messages: bool) -> Any:  # noqa: FBT001
-    """Return a channel write in which every message has an id.
+    """Return ``value``, which a node writes to a channel, with an id assigned to each message that lacks one.
 
-    Otherwise the reducer would draw new ids in a replay, and later records would refer to messages that don't exist.
+    Otherwise each replay would generate different ids. ``holds_messages`` is whether the channel is a message list, in
+    which dictionaries, tuples and strings count as messages too.
     """
     items = value if isinstance(value, list) else [value]
     # The reducer would convert dictionaries, tuples and strings to messages later, with ids that aren't recorded.

@@ -29,7 +29,7 @@ class PackedItems(NamedTuple):
 
     content: bytes
     is_loaded: bool
-    """Whether the block's items were deserialized from ``content``, rather than returned by nodes."""
+    """Whether this slice's items in memory came from deserializing it, rather than from a node's output."""
 
 
 Blocks: TypeAlias = Sequence[Block[PackedItems]]
@@ -44,7 +44,7 @@ def is_long_list(value: Any, serde: SerializerProtocol) -> bool:
 
 
 def packed(items: list[Any], earlier: Blocks, serde: SerializerProtocol) -> Blocks:
-    """Serialize a list in blocks, reusing the unchanged blocks of ``earlier``.
+    """Serialize a list in slices, reusing the unchanged slices of its previous serialization, ``earlier``.
 
     Raises whatever the serializer raises, or ValueError if it falls back to a format other than MessagePack.
     """
@@ -65,12 +65,15 @@ def content_of(blocks: Blocks) -> bytes:
 
 
 def as_loaded(items: list[Any], content: bytes) -> Block[PackedItems]:
-    """Return a single block for a list that has just been deserialized from ``content``."""
+    """Pair a just deserialized list with its bytes, ``content``, to avoid serializing it again if unchanged."""
     return Block(list(items), lambda _: PackedItems(content[len(_header(len(items))) :], is_loaded=True))
 
 
 def reloaded(blocks: Iterable[Block[PackedItems]], serde: SerializerProtocol) -> Blocks:
-    """Return an earlier turn's blocks with deserialized items, reusing those that were loaded and haven't changed."""
+    """Return a list's cached slices, with their items as a checkpointer would load them.
+
+    A slice is deserialized again, unless its items already came from deserialization and haven't changed since.
+    """
     result = []
     for block in blocks:
         if block.form.is_loaded and block.is_unchanged():

@@ -4,7 +4,7 @@ The log has each checkpoint, as its difference from the one before, and the writ
 interrupts, answers or errors: a task that has not finished starts from what the conversation's state says about it, so
 a retry can't apply an answer twice.
 
-LangGraph takes resuming for a person's decision to go on. A retry is none, so the checkpointer undoes the differences:
+LangGraph assumes that a graph resumes because a person chose to go on. For a retry, these effects must be undone:
 
 - Resuming passes a breakpoint. So it resumes only from a checkpoint from which some task has finished.
 - It starts counting the recursion limit again, and loses the values of ``UntrackedValue`` channels.
@@ -72,14 +72,14 @@ class LoggingSaver(TurnSaver):
         self._recorder = recorder
         self._resumptions: dict[Place, _Resumption] = {}
         self._replayed: set[str] = set()
-        """The ids of the checkpoints that come from the log."""
+        """The ids of the checkpoints that were restored from earlier attempts at this turn."""
         self._unlogged: set[str] = set()
         """The ids of the checkpoints that could not be logged completely. No later entry may depend on them."""
         self._last_steps: dict[Place, int] = {}
         self._undecided: dict[str, list[tuple[str, Any]]] = {}
-        """The updates that may contain untracked values, as (task id, update) pairs by checkpoint id.
+        """The state updates that may write to ``UntrackedValue`` channels, as (task id, update) by checkpoint id.
 
-        The next checkpoint shows which of their keys are ``UntrackedValue`` channels.
+        They are held until the next checkpoint shows which channels are untracked.
         """
 
     # -- replaying ---------------------------------------------------------------------------------------------
@@ -87,7 +87,7 @@ class LoggingSaver(TurnSaver):
     def replay(self, entries: Sequence[Entry]) -> None:
         """Apply the checkpoints and writes that earlier attempts have logged.
 
-        ``entries`` must come from ``in_force``.
+        The caller must first filter out obsolete entries with ``in_force``.
         """
         for records in self._places.values():
             for record in records.values():
@@ -176,7 +176,7 @@ class LoggingSaver(TurnSaver):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
-        """Store and log a checkpoint."""
+        """Store a checkpoint in memory, log it for a retry, and return the config that addresses it."""
         place = Place.of(config)
         with self._lock:
             result = super().put(config, checkpoint, metadata, new_versions)
@@ -218,7 +218,8 @@ class LoggingSaver(TurnSaver):
     ) -> dict[str, Any] | None:
         """Return the log entry for a checkpoint or a task's writes, or None if they can't be logged.
 
-        That is the case if a value can't be serialized, or if a checkpoint that the entry needs was not logged.
+        They can't if a value is unserializable, or if a checkpoint that they depend on was not logged: one whose id is
+        in ``needs``, or that of an enclosing graph.
         """
         place, enclosing = Place.of(config), _enclosing(config)
         named = [*record.values.items(), *((write.channel, write.value) for write in record.writes)]
@@ -237,9 +238,10 @@ class LoggingSaver(TurnSaver):
         return entry
 
     def _sources(self, place: Place, checkpoint_id: str, enclosing: Mapping[str, str]) -> list[Blob]:
-        """Return the blobs that a log entry may refer to: files, and the values of this and enclosing checkpoints.
+        """Return the serialized values that a log entry may refer to instead of repeating their bytes.
 
-        A replay has at least the same blobs when it reaches the entry.
+        These are the attached files, and the values of this checkpoint and of the parent graphs' checkpoints
+        (``enclosing``, by namespace). A retry has restored all of them by the time it reads the entry.
         """
         blobs = list(self.files.values())
         for namespace, record_id in [(place.namespace, checkpoint_id), *enclosing.items()]:
@@ -261,8 +263,9 @@ class LoggingSaver(TurnSaver):
     def _dropped_by(self, record: CheckpointRecord, task_id: str, task_path: str, written: set[str]) -> dict[str, Any]:
         """Return the values in a task's output that LangGraph has not passed to the checkpointer, by key.
 
-        A dictionary's omitted keys are untracked channels, or not channels at all. LangGraph also omits other keys of
-        the graph's input or of an object, so these updates are left to ``_log_undecided``.
+        These may belong to ``UntrackedValue`` channels, which a retry must restore. ``written`` names the channels that
+        were passed. Only dictionaries are examined: other outputs, and the graph's input, are set aside until the next
+        checkpoint shows which channels are untracked.
         """
         task = self._recorder.task_with(task_id)
         if written & _WHOLE_OUTPUTS:
@@ -280,7 +283,10 @@ class LoggingSaver(TurnSaver):
         return dropped
 
     def _log_undecided(self, config: RunnableConfig, record: CheckpointRecord, changed: Iterable[str]) -> None:
-        """Log the previous superstep's writes to ``UntrackedValue`` channels, which the new checkpoint reveals."""
+        """Log the previous superstep's writes to ``UntrackedValue`` channels, so that a retry can restore them.
+
+        Such a channel is recognized by being in ``changed`` without having a value in the new checkpoint, ``record``.
+        """
         updates = self._undecided.pop(record.parent or "", [])
         if not updates or record.parent is None:
             return
@@ -297,7 +303,7 @@ class LoggingSaver(TurnSaver):
     # -- pruning -----------------------------------------------------------------------------------------------
 
     def _prune(self, place: Place, record: CheckpointRecord) -> None:
-        """Free the values and writes of a new checkpoint's parent, except the history that ``DeltaChannel``s need."""
+        """Free the values and writes of a new checkpoint's parent, except the history that a ``DeltaChannel`` needs."""
         records = self._places[place]
         if record.parent in records:
             deltas = self.loaded(record.metadata).get(internals.DELTA_CHANNELS, ())
@@ -333,7 +339,7 @@ def _enclosing(config: RunnableConfig) -> dict[str, str]:
 
 
 def _assign_keys(record: CheckpointRecord) -> None:
-    """Give each of the record's blobs the key by which later log entries refer to it."""
+    """Give each value in a checkpoint an id, so that later log entries can refer to it instead of repeating it."""
     for channel, blob in record.values.items():
         blob.key = f"{record.id} {channel}"
     for write in record.writes:

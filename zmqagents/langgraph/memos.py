@@ -1,7 +1,7 @@
 """Memos: records of what an unfinished task has already done, for when LangGraph runs it again from its start.
 
-LangGraph matches a task's answers, subgraphs and ``@task``s by their order, which concurrent code doesn't repeat. Memos
-say what each of them was for. They are logged for a retry, and are part of the state while the graph waits.
+LangGraph matches a task's answers, subgraphs and ``@task`` calls by their order, which concurrent code doesn't repeat.
+Memos say what each of them was for. They are logged for a retry, and are part of the state while the graph waits.
 
 | kind | one memo for each |
 |---|---|
@@ -31,7 +31,7 @@ from zmqagents.langgraph.timestamps import have_aged, split_times
 Kind: TypeAlias = Literal["questions", "subgraphs", "tasks", "calls", "tools", "refusals"]
 Memo: TypeAlias = dict[str, Any]
 Occurrence: TypeAlias = Memo
-"""A memo that identifies one call of ``interrupt`` or of a subgraph by its value and position in its task."""
+"""A record of one ``interrupt`` or subgraph call, by which the task's next run recognizes the same call."""
 
 REMEDY = "compute what varies in an earlier node or in a @task"
 
@@ -50,27 +50,27 @@ class Memos:
         self._by_task: dict[str, dict[str, list[Memo]]] = {}
 
     def of(self, task: str, kind: Kind) -> list[Memo]:
-        """Return a task's memos of one kind, as a list to which the caller may append."""
+        """Return the records of one kind of action that the named task has taken. The caller may append to the list."""
         with self.lock:
             return self._by_task.setdefault(task, {}).setdefault(kind, [])
 
     def lists(self, kind: Kind) -> list[list[Memo]]:
-        """Return the memos of one kind, as one list for each task."""
+        """Return the records of one kind of action, such as asking a question, as one list for each unfinished task."""
         with self.lock:
             return [memos[kind] for memos in self._by_task.values() if kind in memos]
 
     def forget(self, task: str) -> None:
-        """Delete the memos of a finished task, and of the tasks nested in it."""
+        """Delete the records of what a task and its nested tasks have done, once the task has finished."""
         with self.lock:
             for name in [name for name in self._by_task if name == task or name.startswith(f"{task}/")]:
                 del self._by_task[name]
 
     def restore(self, stored: Mapping[str, Any]) -> None:
-        """Load memos from the JSON data that ``stored`` has returned."""
+        """Load the records of unfinished tasks' progress from their JSON form."""
         self._by_task.update(copy.deepcopy(stored))
 
     def stored(self) -> dict[str, Any]:
-        """Return a copy of all memos as JSON data."""
+        """Return a copy of the records of all unfinished tasks' progress, as JSON data."""
         with self.lock:
             return copy.deepcopy({name: memos for name, memos in self._by_task.items() if any(memos.values())})
 
@@ -92,12 +92,12 @@ def occurrence_of(value: Any, *, scope: str, position: int, is_alone: bool, sinc
 
 
 def counterpart_of(new: Occurrence, unused: Sequence[Occurrence]) -> Occurrence | None:
-    """Return the call from a task's earlier run that has the same value as ``new``, or None if ``unused`` has none.
+    """Return the ``interrupt`` or subgraph call from a task's earlier run that has the same value as ``new``, or None.
 
-    A value that contains the current time would never match, and its graph would never finish. So values also match if
-    their timestamps have only advanced with the clock. The caller has to warn of such a match.
+    ``unused`` has the earlier calls that are not yet matched. Values also match if they differ only in timestamps that
+    have advanced with the clock, or else such a graph would never finish. The caller has to warn of that kind of match.
 
-    *Rejected:* the same for any question that changes in every run. A live price does, and must not be paid unseen.
+    *Rejected:* tolerating other differences. An approval of one price must not apply to another.
     """
     candidates = [one for one in unused if one["scope"] in (new["scope"], None)]
     for earlier in candidates:
@@ -118,9 +118,10 @@ def counterpart_of(new: Occurrence, unused: Sequence[Occurrence]) -> Occurrence 
 
 
 def predecessor_of(new: Occurrence, unused: Sequence[Occurrence], *, is_placed: bool = False) -> Occurrence | None:
-    """Return the call from a task's earlier run that had the same position as ``new``, or None.
+    """Return the ``interrupt`` or subgraph call from a task's earlier run at the same position as ``new``, or None.
 
-    Concurrent calls have no reliable order, so they never match, unless ``is_placed`` (see ``TaskTracker.is_placed``).
+    ``unused`` has the earlier calls that are not yet matched. Calls in concurrent branches never match, unless the
+    caller knows that their order is reliable (``is_placed``).
     """
     for earlier in reversed(unused):
         if (earlier["scope"], earlier["position"]) == (new["scope"], new["position"]):
@@ -130,13 +131,16 @@ def predecessor_of(new: Occurrence, unused: Sequence[Occurrence], *, is_placed: 
 
 
 def without(memos: Iterable[Memo], used: Iterable[Memo]) -> list[Memo]:
-    """Return the memos that are not in ``used``. They are compared by identity, since a task may repeat a question."""
+    """Return the items of ``memos`` that are not in ``used``, by identity, since a task may repeat a question."""
     used_ids = set(map(id, used))
     return [memo for memo in memos if id(memo) not in used_ids]
 
 
 def text_of(value: Any, enclosing: tuple[int, ...] = ()) -> str:
-    """Return a canonical text for hashing a value: the same in every process, and for the value's deserialized copy."""
+    """Return a canonical text for hashing a value: the same in every process, and for the value's deserialized copy.
+
+    ``enclosing`` has the ids of the containers being visited, to detect cycles.
+    """
     if id(value) in enclosing:
         return "..."
     enclosing = (*enclosing, id(value))

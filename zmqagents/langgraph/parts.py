@@ -88,7 +88,8 @@ class PartCollector(BaseCallbackHandler):
     def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
         """Forget a failed model call.
 
-        If it has streamed text, its source name stays reserved, so that a fallback model's text is not appended to it.
+        If it has streamed text, no later call of the task gets the same ``source`` label. Otherwise clients would
+        append a fallback model's text to the failed one's.
         """
         call = self._models.pop(run_id, None)
         if call is not None and not call.has_streamed:
@@ -125,7 +126,7 @@ class WrittenMessages(BaseCallbackHandler):
     def __init__(self, put: PutPart) -> None:
         self._put = put
         self._inputs: dict[UUID, list[Any]] = {}
-        """The input messages of each run, by run id. They aren't new if the run returns them, as a subgraph does."""
+        """The input messages of each LangChain run by id, to avoid streaming them if its output repeats them."""
         self._silent: set[Task] = set()
         """The tasks whose messages stay hidden, because they have called a model with the tag ``nostream``."""
 
@@ -215,10 +216,10 @@ class UsageCounter(BaseCallbackHandler):
 
 
 class StreamUsageCheck(BaseCallbackHandler):
-    """Warns of a chat model whose stream reports no tokens, in a turn that makes models stream.
+    """A callback handler that warns if a chat model streams its response without reporting its token usage.
 
-    The host doesn't ask for them itself. LangChain does so wherever that is known to be safe, and some servers that
-    imitate OpenAI's API reject a request with ``stream_options``.
+    The adapter doesn't request usage itself, since some OpenAI-compatible servers reject ``stream_options``. LangChain
+    requests it wherever that is known to be safe.
     """
 
     run_inline = True

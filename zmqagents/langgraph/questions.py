@@ -94,9 +94,11 @@ class Questions:
     def configurable_for(
         self, task: Task, value: Any, given: Mapping[str, Any], *, is_alone: bool, is_placed: bool
     ) -> dict[str, Any]:
-        """Return the ``configurable`` that makes an ``interrupt`` call return the answer to ``value``, or else ask.
+        """Return a copy of LangGraph's ``configurable`` mapping, ``given``, prepared for one ``interrupt(value)``.
 
-        ``given`` is the original. The flags are the results of the ``TaskTracker`` methods with the same names.
+        With the copy, the call returns the answer to that question if there is one, and otherwise pauses the graph.
+        ``is_alone`` is whether the call is outside any concurrent branch of its task. ``is_placed`` is whether it runs
+        sequentially in a ``@task`` that has the same arguments as in its earlier run.
         """
         with self._memos.lock:
             questions, used = self._memos.of(task.owner.name, "questions"), task.owner.used_answers
@@ -132,7 +134,11 @@ class Questions:
         return {**given, internals.SCRATCHPAD: scratchpad, internals.NAMESPACE: namespace, internals.SEND: send}
 
     def _answered(self, task: Task, new: Memo, unused: list[Memo], *, is_placed: bool) -> Memo | None:
-        """Return the answered question that ``new`` repeats, or None if it has to be asked. Warn if it has changed."""
+        """Return the answered question in ``unused`` that matches the question ``new``; None if it has to be asked.
+
+        Warns if the question has changed since it was answered. ``is_placed`` is whether the order of the task's
+        questions is reliable even though it runs concurrently.
+        """
         predecessor = predecessor_of(new, unused, is_placed=is_placed)
         # Without a digest, an earlier release has asked it, and has not kept its value.
         matches_by_position = predecessor is not None and (predecessor["digest"] is None or not self.bind_answers)
@@ -155,9 +161,10 @@ class Questions:
         return found
 
     def _inherited(self, task: Task, given: Mapping[str, Any], *, is_sequential: bool) -> list[Memo]:
-        """Build memos for the answered questions of an earlier release, which recorded none.
+        """Rebuild the records of a task's answered questions, if an earlier zmqagents release asked without them.
 
-        Only the last question's value is known.
+        The answers come from LangGraph's ``configurable`` mapping, ``given``. Only the last question's value is known,
+        so the other answers are kept only if the task asks in a fixed order (``is_sequential``).
         """
         answers, namespace = given[internals.SCRATCHPAD].resume, given[internals.NAMESPACE]
         inherited = []

@@ -65,7 +65,10 @@ class Recorder:
         self._is_log_full = False
         self._is_loop_blocked = False
         self._earlier_tools: Counter[tuple[str, str]] = Counter()
-        """The number of tool calls that unfinished tasks had completed before this attempt, by task name and digest."""
+        """How often each tool call had finished before this attempt, used to warn if an unfinished task repeats it.
+
+        The keys are the task's name and a hash of the tool's name and arguments.
+        """
         self.memos = Memos()
         self.context: ContextLog | None = None
         """The tracker of changes to ``runtime.context``; None if the run has no context."""
@@ -74,7 +77,7 @@ class Recorder:
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Process queued actions while the graph runs in the block, and end all open steps on exit."""
+        """Record and stream the graph's progress in the background during the block, and end open steps on exit."""
         self._runner = asyncio.current_task()
         worker = create_task(self._work())
         try:
@@ -119,7 +122,7 @@ class Recorder:
     def _abort(self, error: BaseException) -> None:
         """Cancel the graph's run, and make it raise ``error``.
 
-        If it were raised in a node, the node could catch it or be retried.
+        The error is not raised inside a node, which could catch it or be retried.
         """
         if self._error is None and self._runner is not None and not self._turn.token.is_cancelled():
             self._error = error
@@ -230,8 +233,8 @@ class Recorder:
     def commit(self, task_id: str, entry: dict[str, Any] | None, memo: Memo | None = None) -> None:
         """Log a task's result, and end its durable step.
 
-        ``entry`` is the log entry with its writes, or None if the task must run again. ``memo`` is the record of its
-        output, if the task is a ``ToolNode`` call.
+        ``entry`` is the log entry with the task's writes, or None if it must run again. If the task is a ``ToolNode``
+        call, ``memo`` is the record of its output, to which this adds the context fields that it has changed.
         """
         task = self._tasks.pop(task_id, None)
         changes = {}
@@ -256,7 +259,7 @@ class Recorder:
     def _warn_of_unread_refusal(self, task: Task) -> None:
         """Warn if a task has finished without reading an answer of False to one of its questions.
 
-        Only the latest question at each position counts.
+        A question that was asked again counts only with its latest answer.
         """
         with self.memos.lock:
             own = [one for one in self.memos.of(task.owner.name, "questions") if one["scope"] == task.name]
@@ -266,18 +269,18 @@ class Recorder:
             self._submit(partial(warn_of_unread_refusal, task.name))
 
     def commit_call(self, call: Task, memo: Memo | None) -> None:
-        """Log a ``ToolNode`` call's result and end its step.
+        """Log a ``ToolNode`` call's result, and end its durable step.
 
-        ``memo`` has the output, or is None if it must run again.
+        ``memo`` is the record of the call's output, or None if the call must run again.
         """
         if memo is not None:
             self.memos.of(call.owner.name, "calls").append(memo)
         self.commit(call.id, None if memo is None else {"memo": [call.owner.name, "calls", memo]}, memo)
 
     def skip_call(self, call: Task, memo: Memo) -> None:
-        """Warn if skipping an already finished tool call loses the changes that it made to ``runtime.context``.
+        """Note that a tool call's recorded output (``memo``) is reused, and warn if that loses its context changes.
 
-        A retry restores those changes, but the new turn that an answer starts does not.
+        Changes to ``runtime.context`` are restored in a retry, but not when the graph resumes after a person's answer.
         """
         is_change_lost = "changed" in memo and not (self.context is not None and call.name in self.context.replayed)
         if is_change_lost:
@@ -346,7 +349,7 @@ class Recorder:
             self.report("the nodes after one with large writes", str(error))
 
     def restore(self, entries: Iterable[Mapping[str, Any]]) -> None:
-        """Rebuild the memos, finished tool calls and streamed output from the log entries of earlier attempts."""
+        """Restore tasks' partial progress, finished tool calls and streamed output from earlier attempts' entries."""
         for entry in entries:
             if "memo" in entry:
                 owner, kind, memo = entry["memo"]
@@ -371,7 +374,7 @@ class Recorder:
         )
 
     def add_memo(self, owner: str, kind: Kind, memo: Memo) -> None:
-        """Store and log a memo for the next run of the task named ``owner``, in a retry or after an answer."""
+        """Record an action of the task named ``owner``, such as a subgraph call, for when the task runs again."""
         self.memos.of(owner, kind).append(memo)
         self.log({"memo": [owner, kind, memo]})
 
@@ -397,9 +400,10 @@ class Recorder:
             self._submit(partial(self._persist, task, task.last_tool))
 
     def _persist_unlogged_tools(self, task: Task, *, is_logged: bool) -> Awaitable[None] | None:
-        """Persist the record of a task's finished tools, if the task's own step won't because it was not logged.
+        """Persist the fact that a task's tool has finished, so that a retry can warn when it repeats the tool.
 
-        Returns the work to await, or None if there is none.
+        Returns the write to await, or None if none is needed, as when the task's whole result is logged
+        (``is_logged``).
         """
         is_persisted = is_logged and not self._is_log_full
         if is_persisted or task.last_tool is None or not self._turn.may_be_continued:
@@ -417,7 +421,10 @@ class Recorder:
             self._submit(partial(_within, current_prefix() or "graph/", self._turn.unrecorded, what, why))
 
     def calls_overlap(self, task: Task) -> None:
-        """Report that a retry may repeat calls of a task that makes several, and log its finished tool calls."""
+        """Handle a task that makes several model or tool calls: report that a retry may repeat the finished ones.
+
+        Its finished tool calls are logged, so that the history shows them if the user stops the turn.
+        """
         if task.id not in self._tasks:
             return
         self.report(f"the finished calls of {task.node!r}", "LangGraph persists a node or a task only as a whole")
@@ -434,9 +441,9 @@ class Recorder:
     # -- parts -------------------------------------------------------------------------------------------------
 
     def put(self, part: TurnPart, model_call: UUID | None = None) -> None:
-        """Stream a part of the response, and record it in the running tasks.
+        """Stream a part of the response, and record it in the current and enclosing tasks for a retry to stream.
 
-        ``model_call`` is the run id for a token.
+        If the part is a model's token, ``model_call`` is LangChain's run id for that model call.
         """
         for task in running_tasks():
             task.parts.add(part, model_call)
@@ -445,7 +452,7 @@ class Recorder:
     def _replay_parts(self, namespace: str | None) -> None:
         """Stream again the output of the tasks that finished in earlier attempts.
 
-        ``namespace`` selects the tasks of a graph; None selects the ``@task``s and tool calls of the current task.
+        ``namespace`` selects the tasks of a graph; None selects the current task's ``@task`` and tool calls.
         """
         for part in self._earlier_parts.pop((_name_of(current_task()), namespace), ()):
             self.put(part)
@@ -471,7 +478,10 @@ class TaskGate(AsyncCallbackHandler):
 
     @property
     def ignore_chain(self) -> bool:
-        """Whether to skip chain callbacks: True off the turn's event loop, where LangChain would start one for each."""
+        """Whether LangChain should skip this handler's chain callbacks: True outside the turn's event loop.
+
+        There, LangChain would start a new event loop for each callback.
+        """
         return not self._recorder.is_on_loop()
 
     ignore_agent = ignore_chat_model = ignore_custom_event = ignore_llm = ignore_retriever = ignore_retry = True
@@ -493,7 +503,7 @@ class TaskGate(AsyncCallbackHandler):
 async def _within(prefix: str, function: Callable[..., Awaitable[None]], *arguments: Any) -> None:
     """Call ``function`` so that its durable steps are nested in the running step that ``prefix`` names.
 
-    A stopping worker holds back new top-level steps while it waits for the running ones, which would deadlock.
+    As top-level steps they could deadlock: a stopping worker starts none of those until its running steps have ended.
     """
     with setting(step_prefix, lambda: prefix):
         await function(*arguments)

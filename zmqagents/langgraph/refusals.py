@@ -23,7 +23,7 @@ _GRAPH = ""  # in place of a task's name: these memos outlast the node that has 
 class Refusals:
     """Tracks the tool calls that a reviewer has rejected or edited, and blocks them, during one attempt at a turn.
 
-    A call is blocked if its latest memo has a ``reason``.
+    Calls are identified by their tool's name and arguments.
     """
 
     def __init__(self, memos: Memos, recorder: Recorder) -> None:
@@ -33,7 +33,7 @@ class Refusals:
     def take_answers(self, interrupts: Iterable[Interrupt], answers: Mapping[str, Any]) -> None:
         """Record the tool calls that the turn's answers reject or edit.
 
-        Call this before replaying the turn's log, whose memos are newer.
+        Call this before restoring earlier attempts' progress, which may have unblocked some of these calls since.
         """
         for interrupt in interrupts:
             calls, decisions = _calls_in(interrupt.value), _decisions_in(answers.get(interrupt.id))
@@ -42,7 +42,10 @@ class Refusals:
                     self._memos.of(_GRAPH, "refusals").append({"digest": _digest_of(call), "reason": reason})
 
     def answered(self, value: Any) -> None:
-        """Unblock the tool calls in an ``interrupt`` value whose answer the middleware now enforces itself."""
+        """Stop blocking the tool calls under review in ``interrupt(value)``, which is about to return its answer.
+
+        ``HumanInTheLoopMiddleware`` then enforces the reviewer's decisions itself.
+        """
         for call in _calls_in(value):
             if self._refusal_of(call) is not None:
                 self._recorder.add_memo(_GRAPH, "refusals", {"digest": _digest_of(call)})

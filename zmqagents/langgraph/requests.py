@@ -1,7 +1,7 @@
 """Translates a graph's interrupts into requests, and their answers into the command that resumes it.
 
-A request's id is its interrupt's. For a review of ``HumanInTheLoopMiddleware`` a space and the index of the tool call
-follow, or ``call`` if the middleware asks per call.
+A request has its interrupt's id. A tool approval of ``HumanInTheLoopMiddleware`` has ``"<interrupt id> <index>"``, with
+the call's index in the batch under review, or ``"<interrupt id> call"`` if each call has its own interrupt.
 """
 
 from __future__ import annotations
@@ -97,7 +97,10 @@ def resumption_of(given: TurnInput, waiting: StateSnapshot) -> Command[Any] | No
 
 
 def _review_of(request: Mapping[str, Any], index: str, decision: Decision, *, is_approved: bool) -> dict[str, Any]:
-    """Convert a person's decision on one tool call into the format of ``HumanInTheLoopMiddleware``."""
+    """Convert a person's decision on one tool call into the format of ``HumanInTheLoopMiddleware``.
+
+    ``request`` is the interrupt's value. ``index`` is the call's position in it, or ``"call"`` if it is not a batch.
+    """
     if not is_approved:
         return {"type": "reject", "message": decision.reason} if decision.reason else {"type": "reject"}
     if decision.arguments is None:

@@ -1,7 +1,7 @@
 """Sets up a graph's run for one attempt at a turn: its checkpointer, its callbacks, and earlier attempts' progress.
 
 A retry doesn't replay the graph. The checkpointer's log brings back its last checkpoint with the writes of the finished
-tasks, and LangGraph resumes from there as it would from a database, with all its subgraphs and ``@task``s.
+tasks, and LangGraph resumes from there as it would from a database, with all its subgraphs and ``@task`` calls.
 
 *Rejected:* making each node a step whose result is its writes. That takes a wrapper around every node, and nothing
 finds the graphs that tools call.
@@ -76,7 +76,7 @@ class GraphRun:
     async def restored(
         cls, turn: TurnContext, serde: SerializerProtocol | None, *, bind_answers: bool = True
     ) -> GraphRun:
-        """Create a run from the conversation's state, and read the turn's log for ``catch_up`` to apply."""
+        """Create a run from the conversation's state. Earlier attempts' progress is read, but not yet applied."""
         return cls(turn, serde, await turn.read_log(), bind_answers=bind_answers)
 
     def catch_up(self) -> None:
@@ -88,7 +88,7 @@ class GraphRun:
 
     @property
     def has_progress(self) -> bool:
-        """Whether earlier attempts have passed a checkpoint, so that the graph needs no input."""
+        """Whether the graph resumes from an earlier attempt's checkpoint, and so must not get its input again."""
         return self._was_replayed(self.root)
 
     def check_nodes(self, root: Graph) -> None:
@@ -119,7 +119,8 @@ class GraphRun:
     def durability(self) -> Literal["async", "exit"]:
         """The ``durability`` argument for LangGraph, which says when it saves checkpoints.
 
-        It is never ``"sync"``, which fails in a subgraph without a checkpointer. The ``TaskGate`` waits instead.
+        It is never ``"sync"``, which fails in a subgraph without a checkpointer. Instead, a callback delays each task
+        until the finished ones are persisted.
         """
         return "exit" if self.is_legacy else "async"
 
@@ -219,9 +220,10 @@ class GraphRun:
         return [*others, *finished_calls(self.saver)]
 
     def state(self, *, is_waiting: bool) -> dict[str, Any]:
-        """Return the conversation's state after this run. If ``is_waiting``, it includes the interrupted subgraphs.
+        """Return the conversation's state after this run.
 
-        Raises QuestionChangedError if the graph would keep asking.
+        If the graph awaits an answer (``is_waiting``), the state includes its interrupted subgraphs. Raises
+        QuestionChangedError if too many turns in a row have asked a changed question instead of using their answer.
         """
         places = self.saver.places(self.root.thread_id)
         state = self.saver.state_of(place for place in places if is_waiting or place.has_memory)

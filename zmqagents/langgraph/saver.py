@@ -27,7 +27,7 @@ from zmqagents.langgraph.lists import Blocks
 from zmqagents.langgraph.memos import Memos
 
 LongLists: TypeAlias = Mapping[tuple[str, str], Blocks]
-"""The cached blocks of the long lists in a graph's state, by checkpoint namespace and channel."""
+"""The long lists in a graph's state, such as its messages, cached in slices, by checkpoint namespace and channel."""
 
 
 class Place(NamedTuple):
@@ -68,7 +68,7 @@ class TaskWrite(NamedTuple):
 
 @dataclass
 class CheckpointRecord:
-    """A checkpoint with its pending writes, which may arrive before it."""
+    """A serialized checkpoint with its pending writes. LangGraph may save the writes before the checkpoint itself."""
 
     id: str
     parent: str | None = None
@@ -118,14 +118,14 @@ class CheckpointRecord:
 class TurnSaver(BaseCheckpointSaver[int]):
     """A LangGraph checkpointer that holds one turn's checkpoints in memory.
 
-    Sync subgraphs call it from other threads. With a strict serializer each graph uses a shallow copy of it, so no
-    attribute is ever assigned again.
+    Sync subgraphs call it from other threads. Never rebind its attributes: with a strict serializer, LangGraph makes
+    shallow copies of it, which must share their data.
     """
 
     def __init__(self, *, serde: SerializerProtocol | None = None, memos: Memos | None = None) -> None:
         super().__init__(serde=serde)
         self.files: dict[str, Blob] = {}
-        """The conversation's files, by key. The state holds each once, beside the checkpoints."""
+        """The files attached to the conversation's messages, by content hash, so that each is stored only once."""
         self.memos = memos or Memos()
         self._places: dict[Place, dict[str, CheckpointRecord]] = {}
         # One lock for both: a commit forgets memos, and a subgraph's start reads checkpoints, each in its own thread.
@@ -147,7 +147,10 @@ class TurnSaver(BaseCheckpointSaver[int]):
         self.files[blob.key] = blob
 
     def restore(self, thread_id: str, state: Mapping[str, Any]) -> None:
-        """Load the checkpoints, files and memos of a conversation's state, replacing the namespaces in it."""
+        """Load the checkpoints, attached files and unfinished tasks' progress from a conversation's stored state.
+
+        Existing checkpoints in the same namespaces are replaced.
+        """
         self.memos.restore(state.get("memos", {}))
         for key, encoded in state.get("files", {}).items():
             self.files[key] = Blob("file", encoded.encode(), key)
@@ -156,7 +159,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
             self._places[Place(thread_id, namespace)] = {record.id: record for record in records}
 
     def long_lists(self, thread_id: str) -> LongLists:
-        """Return the blocks of the long lists in the latest checkpoints, for the next turn to pass to ``reuse``."""
+        """Return the long lists in the latest checkpoints, such as the messages, to cache for the next turn."""
         return {key: blob.blocks for key, blob in self._lasting_values(thread_id) if blob.blocks}
 
     def reuse(self, thread_id: str, long_lists: LongLists) -> None:
@@ -174,7 +177,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
         return [place for place in list(self._places) if place.thread_id == thread_id]
 
     def state_of(self, places: Iterable[Place]) -> dict[str, Any]:
-        """Return the JSON state from which a later turn can resume the latest checkpoints in these places."""
+        """Export the latest checkpoints of the given graphs and subgraphs as JSON data, for a later turn to resume."""
         used: dict[str, None] = {}
 
         def store(blob: Blob) -> Stored:
@@ -196,9 +199,9 @@ class TurnSaver(BaseCheckpointSaver[int]):
                     yield from ((write.task, one) for one in (found if isinstance(found, list | tuple) else [found]))
 
     def latest(self, place: Place) -> CheckpointRecord | None:
-        """Return the checkpoint that was added to a place last, or None if it has none.
+        """Return the most recently added checkpoint of a graph or subgraph, or None if it has none.
 
-        Ids can't decide this: they are timestamps, and the previous turn may have run on a host whose clock is ahead.
+        This doesn't compare ids: they are timestamps, and the previous turn's host may have had a clock that is ahead.
         """
         with self._lock:
             return next((one for one in reversed(self._places.get(place, {}).values()) if one.checkpoint), None)
@@ -206,7 +209,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
     def needed(self, place: Place) -> builtins.list[CheckpointRecord]:
         """Return the records needed to resume a graph, oldest first.
 
-        These are the latest checkpoint, and the ancestors whose writes make up the values of its ``DeltaChannel``s.
+        These are the latest checkpoint, and the ancestors whose writes make up the value of any ``DeltaChannel``.
         """
         if (latest := self.latest(place)) is None:
             return []
@@ -315,7 +318,10 @@ class TurnSaver(BaseCheckpointSaver[int]):
             self._put_record(Place.of(config), CheckpointRecord(config["configurable"]["checkpoint_id"], writes=added))
 
     def _put_record(self, place: Place, added: CheckpointRecord) -> None:
-        """Add a checkpoint or writes. Of a task's earlier writes, only errors and interrupts are overwritten."""
+        """Store a checkpoint or pending writes, merging them with what is stored under the same checkpoint id.
+
+        A repeated write is ignored, except on LangGraph's special channels, such as errors and interrupts.
+        """
         records = self._places.setdefault(place, {})
         known = records.get(added.id, CheckpointRecord(added.id))
         writes = {(write.task, write.position): write for write in known.writes}

@@ -122,7 +122,10 @@ class Settler(AsyncCallbackHandler):
         return any(namespace.startswith(f"{one}|") for one in self._left)
 
     def _open_tasks(self) -> list[Task]:
-        """Return the uncommitted tasks to wait for. Those that are raising are left out, or they would deadlock."""
+        """Return the uncommitted tasks that a failing task may have to wait for before it raises.
+
+        Other failing tasks are left out, since they would wait for each other.
+        """
         return [one for one in self._recorder.uncommitted_tasks() if one not in self._raising]
 
     def _has_branches(self, task: Task) -> bool:

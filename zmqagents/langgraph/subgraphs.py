@@ -1,4 +1,4 @@
-"""Numbers the subgraphs and ``@task``s that a task calls, so that each finds its own checkpoint when it runs again."""
+"""Numbers a task's subgraph and ``@task`` calls, so that each finds its own checkpoint when the task runs again."""
 
 from __future__ import annotations
 
@@ -34,10 +34,11 @@ class Subgraphs:
         self._since_s = time.time()
 
     def start(self, task: Task, nodes: Iterable[str], given: Any, place: Place, *, is_alone: bool) -> Start:
-        """Choose the checkpoints for a subgraph that ``task`` calls: those of a matching earlier call, or new ones.
+        """Return which checkpoint namespace a subgraph that ``task`` calls should use, and whether it may resume.
 
-        Calls are matched by the graph's ``nodes`` and its input, ``given``. ``place`` is where the task's first
-        subgraph has its checkpoints.
+        A call with the same node names (``nodes``) and input (``given``) as one in the task's earlier run resumes that
+        call. ``place`` is the thread and namespace of the task's first subgraph. ``is_alone`` is whether the call is
+        outside any concurrent branch, so that it can also be matched by order.
         """
         call = [sorted(nodes), None if task.has_input(given) else [_without_step_counts(given)]]
         with self._memos.lock:
@@ -76,7 +77,10 @@ class Subgraphs:
             return start
 
     def _is_inherited(self, first: Place, number: int) -> bool:
-        """Return whether a subgraph call without a memo has checkpoints, which an earlier release must have stored."""
+        """Return whether an unrecorded subgraph call already has checkpoints, left by an earlier zmqagents release.
+
+        ``number`` is its index among its task's subgraph calls, and ``first`` locates the checkpoints of call 0.
+        """
         place = Place(first.thread_id, f"{first.namespace}|{number}") if number else first
         return not first.has_memory and self._saver.latest(place) is not None
 
@@ -84,10 +88,10 @@ class Subgraphs:
         self._recorder.warn(f"a graph that {task.name!r} calls {text}")
 
     def start_task(self, caller: Task, function: str, arguments: Any, push: Callable[[int], Any]) -> Any:
-        """Schedule a ``@task`` call by passing its index to ``push``, and return the result of ``push``.
+        """Schedule a ``@task`` call with ``push(index)``, and return what that returns.
 
-        The index is that of an earlier run's call with equal arguments, else of its next call of this function, else
-        new.
+        LangGraph finds a call's stored result by the index. So this reuses the index of an unmatched call of
+        ``function`` from the caller's earlier run, preferring one with equal arguments, or else assigns a new index.
         """
         new = {"scope": caller.name, "function": function, "digest": digest_of(text_of(arguments))}
         with self._memos.lock:
@@ -128,5 +132,5 @@ def _without_step_counts(given: Any) -> Any:
 
 
 def _first_with(memos: Iterable[Memo], members: Memo) -> Memo | None:
-    """Return the first memo that has all these keys and values, or None."""
+    """Return the first dictionary in ``memos`` that has all the keys and values of ``members``, or None."""
     return next((memo for memo in memos if members.items() <= memo.items()), None)

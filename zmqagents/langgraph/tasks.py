@@ -86,7 +86,7 @@ class Task:
     source: str = ""
     """The label on the response parts that the task streams, such as ``ask_clerk/model``."""
     inner_source: str = ""
-    """The prefix of the ``source`` labels of the tasks nested in this task."""
+    """The prefix of the labels that tell clients which of this task's nested tasks has streamed a response part."""
     is_foreign: bool = False
     """Whether the task belongs to a graph that was called with its own ``thread_id``, and so is not a subgraph."""
     is_call: bool = False
@@ -102,9 +102,12 @@ class Task:
     parts: TaskParts = field(default_factory=TaskParts)
     """The response parts that this task and its nested tasks have streamed."""
     busy_sources: set[str] = field(default_factory=set)
-    """The source labels that the task's model calls are using, so that concurrent calls get different ones."""
+    """The labels under which the task's model calls are streaming, so that concurrent calls get different ones."""
     running_calls: Counter[str] = field(default_factory=Counter)
-    """The number of the task's own running calls, by ``"model"`` or ``"tool"``. A key stays after its calls end."""
+    """The number of the task's own running model and tool calls, under the keys ``"model"`` and ``"tool"``.
+
+    A key stays at 0 afterwards, so the keys show which kinds of call the task has made.
+    """
     has_ended_call: bool = False
     is_committed: threading.Event = field(default_factory=threading.Event)
     is_spawned: bool = False
@@ -114,18 +117,21 @@ class Task:
     call_count: int = 0
     """The number of ``ToolNode`` calls that the task has made in its current try."""
     task_count: int = 0
-    """The index to give the next ``@task`` call that matches no call of an earlier run."""
+    """The next free sequence number for this task's ``@task`` calls. Repeated calls keep their earlier numbers."""
     unused_tasks: dict[int, Memo] | None = None
-    """The ``@task`` calls of earlier runs that this run has not repeated yet, by index; None until its first call."""
+    """The ``@task`` calls from this task's earlier runs that it has not repeated yet, by sequence number.
+
+    None until this run first calls a ``@task``.
+    """
     repeated_tasks: set[str] = field(default_factory=set)
-    """The ids of the ``@task``s that this task has called with the same arguments as in an earlier run."""
+    """The ids of the ``@task`` calls that this task has made with the same arguments as in an earlier run."""
     used_answers: list[tuple[str, Memo]] = field(default_factory=list)
-    """The answered questions that the current try has consumed, as (name of the asking task, memo) pairs."""
+    """The questions whose answers ``interrupt`` has returned in the current try, as (task name, question) pairs."""
     used_subgraphs: list[Memo] = field(default_factory=list)
 
     @property
     def owner(self) -> Task:
-        """The task under whose name memos are stored: this task, or the enclosing one for a ``ToolNode`` call."""
+        """The task that LangGraph reruns as a whole: this task, or the enclosing one if this is a ``ToolNode`` call."""
         return next(task for task in self.and_outer() if not task.is_call)
 
     @property
@@ -134,7 +140,7 @@ class Task:
         return self.is_call or self.has_call_as_input
 
     def has_input(self, given: Any) -> bool:
-        """Return whether ``given`` is the task's own input dictionary, unchanged, and so is fixed by its checkpoint."""
+        """Return whether ``given`` is the very dictionary that this task got as input, with no item replaced since."""
         items = self.input_items
         if given is not self.input or items is None or given.keys() != items.keys():
             return False
@@ -154,8 +160,8 @@ _task: ContextVar[Task | None] = ContextVar("zmqagents_langgraph_task", default=
 def current_task() -> Task | None:
     """Return the innermost running graph task, or None outside any task.
 
-    LangGraph runs a superstep's only task in the context of the graph's caller, and reports its end in a copy. So the
-    variable can't be reset, and may still have a task that has ended.
+    The context variable may still hold a task that has ended, which is skipped. It can't be reset, since LangGraph may
+    report a task's end in a copy of the context in which the task started.
     """
     task = _task.get()
     while task is not None and task.run_id is None:
@@ -170,7 +176,7 @@ def current_prefix() -> str:
 
 
 def call_within(outer: Task, tool: str) -> Task:
-    """Create the task for the next tool call of a ``ToolNode`` in ``outer``. It streams under the node's label."""
+    """Create the ``Task`` for the next tool call of a ``ToolNode`` that runs in the task ``outer``."""
     position = outer.owner.call_count
     outer.owner.call_count += 1
     outer.running_calls.setdefault("tool", 0)
@@ -238,9 +244,10 @@ class TaskTracker(BaseCallbackHandler):
         return not root.is_spawned and self._runs.is_on_main_path(run_id, root.run_id)
 
     def is_placed(self, task: Task, run_id: UUID | None) -> bool:
-        """Return whether the calling code runs sequentially in a ``@task`` that has the same arguments as before.
+        """Return whether the calling code has a reproducible position in its ``@task``, so answers can match by order.
 
-        The order of its questions is then reliable, even if other ``@task``s run concurrently.
+        It has if the ``@task`` got the same arguments as in its earlier run, and the LangChain run ``run_id`` is
+        outside any concurrent branch within it.
         """
         is_repeated = task.outer is not None and task.id in task.outer.repeated_tasks
         return is_repeated and self._runs.is_on_main_path(run_id, task.run_id)

@@ -1,7 +1,7 @@
 """Detects whether two texts differ only in timestamps that were derived from the current time.
 
-Their form doesn't say so: a duration, a due date and an appointment look like the time. But a reading of the clock has
-advanced by as much as has passed between the two texts, in any time zone, and also if it names a deadline.
+Format alone can't tell the current time from a duration or an appointment. So a timestamp counts only if it has
+advanced by the time that passed between the two texts. That works in any time zone, and for deadlines relative to now.
 """
 
 from __future__ import annotations
@@ -49,7 +49,10 @@ def split_times(text: str, since_s: float) -> tuple[str, Times]:
 
 
 def have_aged(earlier: Times, later: Times, slack_s: float) -> bool:
-    """Return whether each timestamp is unchanged, or has advanced by the time that passed between the two texts."""
+    """Return whether the timestamps of two texts are equal, or have advanced by the time between writing the texts.
+
+    ``slack_s`` is the tolerance.
+    """
     least_s = later["since_s"] - earlier["until_s"] - slack_s
     most_s = later["until_s"] - earlier["since_s"] + slack_s
     for (old_s, has_date), (new_s, _) in zip(earlier["readings"], later["readings"], strict=False):

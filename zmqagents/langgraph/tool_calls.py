@@ -40,14 +40,14 @@ class PendingCall:
 class ToolCalls:
     """Records the output of each ``ToolNode`` call, and reuses it when the node runs again.
 
-    Each attempt has its own.
+    An instance serves one attempt at a turn.
     """
 
     def __init__(self, saver: TurnSaver, recorder: Recorder, *, has_memos: bool) -> None:
         self._saver = saver
         self._recorder = recorder
         self._inherited = set() if has_memos else {task_id for task_id, _ in saver.interrupts()}
-        """The ids of the tasks that an earlier release has left interrupted."""
+        """The ids of the tasks interrupted under an earlier zmqagents release, which recorded no tool calls."""
         self._announced: dict[tuple[Task, int], PendingCall] = {}
 
     def announce(self, task: Task, requests: Sequence[Mapping[str, Any]]) -> None:
@@ -68,7 +68,10 @@ class ToolCalls:
                 )
 
     def take(self, task: Task, request: Mapping[str, Any]) -> PendingCall | None:
-        """Remove and return the announced call for a request; None if the call is not recorded separately."""
+        """Remove and return the pending entry for the tool call ``request``, which is about to run in ``task``.
+
+        Returns None if the call is not recorded separately from its task.
+        """
         return self._announced.pop((task, id(request)), None)
 
     def run(self, call: PendingCall, execute: Callable[[], Any], serde: SerializerProtocol) -> Any:

@@ -24,14 +24,14 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class SnapshotRequest:
-    """The waiters, call outcomes and record writes that share one commit of an agent's state."""
+    """A pending commit of an agent's state: the futures that await it, and the outcomes and records it includes."""
 
     waiters: list[asyncio.Future[None]] = field(default_factory=list)
     """The futures that resolve once the snapshot is committed, so that handlers can respond."""
     outcomes: dict[str, bytes] = field(default_factory=dict)
     """The outcomes of calls that may be retried, by message id. They are committed with the state."""
     writes: dict[str, Write] = field(default_factory=dict)
-    """Records that change in the same transaction, by key."""
+    """The record writes to commit in the same transaction as the agent's state, by record key."""
 
     def add(self, write: Write) -> None:
         """Add a record write to the commit.
@@ -70,7 +70,7 @@ class Activation:
     timer: asyncio.TimerHandle | None = None
     """The timer that requests a snapshot ``every_s`` after a change; None if no change is waiting."""
     deferred: SnapshotRequest | None = None
-    """The call outcomes and event receipts to commit with the snapshot that ``every_s`` delays."""
+    """The call outcomes and event receipts awaiting the next commit, if the agent's commits are delayed by a timer."""
     request: SnapshotRequest | None = None
     """The request for the next snapshot of the agent's state; None if no snapshot is due."""
     saving: SnapshotRequest | None = None
@@ -78,19 +78,22 @@ class Activation:
     is_locked: bool = False
     """Whether a handler holds the agent's exclusive lock (``per_agent=1``). Snapshots wait until it ends."""
     is_lock_due: bool = False
-    """Whether a handler will lock the agent as soon as an already requested snapshot is committed."""
+    """Whether a handler is waiting for a pending commit to finish before it takes the agent's lock."""
     other_changes: OtherChanges | None = None
-    """The tracker of the changes that must survive a rollback of the lock's holder; None if they aren't tracked."""
+    """The state changes of concurrent handlers, to preserve if the handler with the agent's lock is rolled back.
+
+    None if they aren't being tracked.
+    """
     other_handlers: list[OtherHandler] = field(default_factory=list)
     """The running handlers that don't hold the agent's lock: interleaved and re-entrant ones."""
     handlers_begun: int = 0
     handlers_running: int = 0
     initial_digest: int | None = None
-    """The hash of the instance's state before its first job; set only if the instance had not been saved by then."""
+    """The hash of the state before the instance's first job, used to detect changes if it has never been saved."""
     was_saved: bool = False
     """Whether a snapshot of this instance has been committed, or found equal to the stored state.
 
-    Until then ``digest`` may not describe the instance: the agent may be new, or loading may have changed its state.
+    Until then its state may differ from the store's: the agent may be new, or loading may have changed the state.
     """
     ended: str = ""
     """The reason why this instance must no longer be used; empty while it is active."""
@@ -112,15 +115,18 @@ class Activation:
 
     @property
     def solitude(self) -> int | None:
-        """A token with which a running handler detects concurrent handlers; None unless exactly one is running.
+        """The number of handlers started so far, if exactly one is running; otherwise None.
 
-        If a handler reads the same token twice, no other handler of the agent has run in between.
+        A handler that reads the same number twice knows that no other handler of the agent has run in between.
         """
         return self.handlers_begun if self.handlers_running == 1 else None
 
     @property
     def solitude_of_next(self) -> int | None:
-        """The ``solitude`` token that the next handler will see if it starts now; None if a handler is running."""
+        """The sequence number that the agent's next handler will get; None if a handler is running.
+
+        If ``solitude`` later has this value, that handler has been the only one to run.
+        """
         return None if self.handlers_running else self.handlers_begun + 1
 
     def uncommitted_outcome(self, message_id: str) -> bytes | None:
@@ -132,7 +138,7 @@ class Activation:
         return any(key in one.writes for one in self._uncommitted())
 
     def begin_snapshot(self) -> SnapshotRequest:
-        """Mark a snapshot as in progress, and return the request with all the waiters and writes that it serves.
+        """Mark a snapshot of the agent's state as in progress, and return the waiters and writes for its commit.
 
         Later changes need another snapshot.
         """
@@ -163,7 +169,10 @@ class Activation:
         return mark_unavailable(error, THE_STORE) if self.store_failed else error
 
     async def run_without_lock(self, handler: OtherHandler, work: Coroutine[Any, Any, T]) -> T:
-        """Run a handler without the agent's lock, tracking its changes so that they survive the holder's rollback."""
+        """Await ``work``, the coroutine of a handler that doesn't hold the agent's lock, and return its result.
+
+        Its state changes are tracked, so that they survive if the handler that holds the lock is rolled back.
+        """
         self.other_handlers.append(handler)
         try:
             result = await Stepwise(work, partial(self._begin_step, handler))

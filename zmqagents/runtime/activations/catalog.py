@@ -66,12 +66,15 @@ class Factories:
         self.classes: dict[str, type[Agent] | None] = {}
         """The types that have a factory, with the class of their agents if it is known."""
         self.keyless: set[str] = set()
-        """The agent types that have an instance of the same agent on every host, and so are never persisted."""
+        """The agent types whose placement lets one agent run on several hosts at once. They are never persisted."""
         self._pinned_classes: dict[str, type[Agent]] = {}
         warn_of_unhandled_calls(runtime)
 
     def add(self, agent_type: str, factory: Factory, expected_class: type[Agent] | None, *, keyed: bool) -> None:
-        """Register the factory of an agent type. Raises ValueError if the type is already registered."""
+        """Register the factory of an agent type. Raises ValueError if the type is already registered.
+
+        ``keyed`` is whether each agent of the type lives in only one process.
+        """
         if self.hosts(agent_type):
             raise ValueError(f"Agent with type {AgentType(agent_type)} already exists.")
         self._factories[agent_type] = factory
@@ -100,9 +103,9 @@ class Factories:
         return agent_type in self._factories or agent_type in self._pinned_classes
 
     def call(self, identity: AgentId) -> Agent | Awaitable[Agent]:
-        """Call the agent's factory, and return the instance, or an awaitable that has to be passed to ``create``.
+        """Call the agent's factory, and return the instance, or an awaitable if the factory is asynchronous.
 
-        Raises LookupError if the type is not hosted here, else what the factory raises.
+        Pass the awaitable to ``create``. Raises LookupError if the type is not hosted here, or what the factory raises.
         """
         factory = self._factory_of(identity)
         with self._constructing(identity):
@@ -110,7 +113,10 @@ class Factories:
             return created if inspect.isawaitable(created) else self._checked(created, identity)
 
     async def create(self, identity: AgentId, started: Agent | Awaitable[Agent] | None = None) -> Agent:
-        """Construct and return a new instance. ``started`` is the result of ``call``, if that was already called."""
+        """Construct and return a new instance of an agent.
+
+        If its factory has already been called, pass the factory's result as ``started``.
+        """
         created = self.call(identity) if started is None else started
         if not inspect.isawaitable(created):
             return created
@@ -187,7 +193,7 @@ class Evictable:
         """Prepare for eviction. This hook is called just before the idle agent is closed."""
 
     def outlives_attempt(self) -> bool:
-        """Return whether the instance can stay in memory when a job is rolled back, having no uncommitted change."""
+        """Return whether this instance has no uncommitted changes, and so needn't be reloaded after a rollback."""
         return False
 
 
@@ -208,11 +214,12 @@ class Catalog:
         self.evictable: dict[AgentKey, Evictable] = {}
         """The persisted instances that derive from ``Evictable``."""
         self.vacated: set[AgentKey] = set()
-        """The agents whose activations have ended here, until the ``Evictor`` has removed them from the node."""
+        """The agents whose instances were dropped, but which the protocol node may still list as active here."""
         self.dormant: dict[AgentKey, Callable[[], asyncio.Event]] = {}
-        """For each agent with a waiting job's handler parked in memory, a function that evicts the handler.
+        """For each agent whose waiting job still has its handler in memory, a function that ends that handler.
 
-        The function returns an event to await. See ``durable/attempt/dormancy.py``.
+        The function returns an event that is set once other messages may use the agent. See
+        ``durable/attempt/dormancy.py``.
         """
         self._in_memory: dict[AgentKey, Agent] = {}
         """The instances that are not persisted."""
@@ -238,7 +245,10 @@ class Catalog:
             self.usage.add_type(agent_type, expire_s_of(cls))
 
     async def add_instance(self, agent: Agent, identity: AgentId) -> None:
-        """Register an instance that stays in this process. Raises ValueError, as AutoGen does, if it can't."""
+        """Register an existing agent instance, which never migrates.
+
+        Raises ValueError if its id is taken, or if its agent type has a factory or instances of another class.
+        """
         key = agent_key(identity)
         if key in self.instances:
             raise ValueError(f"Agent with id {identity} already exists.")
@@ -340,7 +350,7 @@ class Catalog:
         return await self.get(key)
 
     async def evict_dormant(self, key: AgentKey) -> None:
-        """End the handler of a waiting job that is parked in the agent, if any. This may discard the instance."""
+        """End the handler that a waiting job of this agent has kept in memory, if any. This may drop the instance."""
         if key in self.dormant:
             await self.dormant[key]().wait()
 
@@ -348,9 +358,9 @@ class Catalog:
         return key in self.arrived or self._is_persisted(agent, key)
 
     def _is_current(self, key: AgentKey, agent: Agent, arrived_s: float) -> bool:
-        """Return whether an instance is recent enough for a message that arrived during its activation.
+        """Return whether a just activated instance is up to date for a message that arrived at ``arrived_s``.
 
-        The process may have been frozen between requesting the state from the store and receiving it.
+        It may not be if this process froze while loading the state, and another process took the agent over.
         """
         if self.instances.get(key) is not agent or key in self._unloaded:
             return False
@@ -358,7 +368,10 @@ class Catalog:
         return activation is None or self.states.is_fresh(activation, arrived_s)
 
     async def _activate(self, key: AgentKey, identity: AgentId, started: Agent | Awaitable[Agent] | None) -> Agent:
-        """Return an up-to-date instance: the existing one if the store confirms it, or else a newly loaded one."""
+        """Return an up-to-date instance: the existing one if the store confirms it, or else a newly loaded one.
+
+        ``started`` is the result of the agent's factory, if that has already been called.
+        """
         await self.evict_dormant(key)
         if key in self.usage.deleting:  # it has expired: loading it now would race with the deletion of its row
             await self.usage.deleting[key].wait()
@@ -385,9 +398,10 @@ class Catalog:
         return agent
 
     async def _load_migrated(self, agent: Agent, key: AgentKey) -> bool:
-        """Load the state that the agent's previous host has handed over. Return False if that fails and it is lost.
+        """Load the state that the agent's previous host has handed over, and return whether that succeeded.
 
-        Raises StateVersionError. The state is then retained, for a host of another release.
+        A state that fails to load is discarded, except on StateVersionError: that is raised, and the state is kept for
+        a host that can read its version.
         """
         loaded = True
         try:
@@ -429,7 +443,7 @@ class Catalog:
         return self._pop(key)
 
     def _abandon(self, key: AgentKey) -> None:
-        """Cancel the agent's activation, unless a message waits for it."""
+        """Cancel the agent's construction and loading, if they are in progress and no message is waiting for them."""
         pending = self._pending.get(key)
         if pending is not None and not pending.waiting:
             del self._pending[key]
@@ -531,7 +545,7 @@ class Catalog:
         return decode_state(state) if cls is None else dict(await present_state(key, cls, state))
 
     async def load_state(self, state: Mapping[str, Any]) -> None:
-        """Restore the saved states; agents are activated if need be."""
+        """Load saved states, given by ``type/key``, into their agents. Skip the types that aren't hosted here."""
         for key, agent_state in state.items():
             if self.factories.hosts(parse_agent_id(key).type):
                 await self._restore(key, await self.get(key), agent_state)
@@ -574,7 +588,10 @@ class _PendingActivation:
             self._release(cancelled_itself(error))
 
     def _release(self, outcome: Agent | Exit | BaseException) -> None:
-        """Pass the outcome to the waiters. Repeats until all have resumed, so that no later message overtakes them."""
+        """Wake the messages that wait for this activation, with the agent or the error.
+
+        This repeats in each event loop iteration until none is waiting, so that no later message overtakes them.
+        """
         waiting = [waiter for waiter in self._waiting if not waiter.done()]
         for waiter in waiting:
             if isinstance(outcome, Exit):  # only the first message gets the request to exit

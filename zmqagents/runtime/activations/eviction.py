@@ -1,7 +1,7 @@
 """Deactivates persisted agents that are unused, so that memory doesn't grow with all agents ever seen.
 
-``idle_s`` applies to every persisted agent: whoever sets it accepts that an instance is rebuilt from its state. Without
-it, only ``Evictable`` agents leave, and only those that would lose nothing.
+If the runtime's ``idle_s`` is set, any persisted agent is evicted after that idle time. Otherwise only subclasses of
+``Evictable`` are: after their own ``idle_s``, or if too many are idle and their saved state fully restores them.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Evictor:
         asyncio.get_running_loop().call_later(interval_s, self._scan)
 
     def _retire_vacated(self) -> None:
-        """Remove from the node's table the agents whose instances were discarded, as after a failed job."""
+        """Tell the protocol node that agents whose instances were dropped, as after a failed job, are inactive."""
         catalog = self._catalog
         for key in list(catalog.vacated):
             is_back = key in catalog.instances or key in catalog.arrived or catalog.is_activating(key)
@@ -69,7 +69,7 @@ class Evictor:
                 catalog.vacated.remove(key)
 
     def _surplus(self) -> list[Activation]:
-        """Return the agents to evict: those past their own ``idle_s``, and the oldest beyond MAX_EVICTABLE."""
+        """Return the agents to evict: those idle for too long, and the least recently used if too many are idle."""
         now_s = asyncio.get_running_loop().time()
         is_crowded = len(self._catalog.evictable) > MAX_EVICTABLE
         expired = []

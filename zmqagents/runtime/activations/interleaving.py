@@ -39,26 +39,32 @@ class _ConflictError(Exception):
 
 @dataclass(slots=True, eq=False)
 class OtherHandler:
-    """A handler that runs without its agent's lock. It may begin before the lock's holder, and end after it."""
+    """An interleaved or re-entrant handler, which runs without its agent's lock.
+
+    It may begin before the handler that holds the lock, and end after it.
+    """
 
     lineage: Collection[int] = ()
     """The ids of the lock holders that are waiting for this handler, directly or through nested calls."""
     has_begun: bool = False
     is_cut_off: bool = False
     has_left_no_changes: bool = False
-    """Whether this handler ended while a call or a reminder held the lock, and changed no state during that time."""
+    """Whether this handler is known to have changed no state while a call or a reminder held the agent's lock.
+
+    It is set when this handler ends.
+    """
 
 
 class _Change(NamedTuple):
     author: OtherHandler | None
-    """The handler that made the change; None if all that is known is that the lock's holder did not."""
+    """The handler that changed the state; None if unknown. It is never the handler that holds the agent's lock."""
     before: bytes
     after: bytes
 
 
 @dataclass(slots=True)
 class _Observed:
-    """The observations of one concurrent handler since the current holder took the agent's lock."""
+    """What is known of one concurrent handler's state changes since another handler took the agent's lock."""
 
     steps: int = 0
     has_changes: bool = False
@@ -93,11 +99,17 @@ class OtherChanges:
         self.start_from(None)
 
     def start_from(self, base: bytes | None) -> None:
-        """Restart tracking from the state ``base``, when the lock's holder begins or has committed that state."""
+        """Forget all tracked changes, and track new ones relative to the encoded state ``base`` (None if unknown).
+
+        Called when a handler takes the agent's lock, and when it commits while holding the lock.
+        """
         self.base = base
-        """The agent's encoded state from before the lock's holder began; None until it is known."""
+        """The agent's encoded state from before the handler that holds its lock began; None until it is known."""
         self.state: bytes | None = None
-        """The ``base`` state plus the changes of the concurrent handlers that have ended; None if they made none."""
+        """The state to roll back to: without the lock holder's changes, but with those of finished handlers.
+
+        None if no concurrent handler has finished with changes.
+        """
         self.is_mixed = False
         """Whether the changes of the concurrent handlers can't be separated from those of the lock's holder."""
         self._stays_mixed = False  # whether is_mixed is final; otherwise the end of a handler may clear it
@@ -115,9 +127,10 @@ class OtherChanges:
                 self.base = await self._read_base()
 
     def with_running(self) -> bytes | None:
-        """Return the base state plus the changes of all concurrent handlers, including those still running.
+        """Return the agent's encoded state as it would be without the changes of the handler that holds its lock.
 
-        Returns None if there are no changes, or if they conflict.
+        It includes the changes of all other handlers, finished or still running. Returns None if they have made none,
+        or if the changes can't be separated.
         """
         with suppress(_ConflictError):
             return self._applied(self._settled, self._changes)
@@ -126,9 +139,10 @@ class OtherChanges:
     # -- observing ---------------------------------------------------------------------------------------------
 
     def begin_holder_step(self) -> EndStep:
-        """Note that the lock's holder resumes, and return the callback for when it next suspends, if any.
+        """Note that the handler with the agent's lock resumes, and return a callback for when it next suspends.
 
-        Observing the holder keeps its changes from being attributed to the suspended handlers.
+        Snapshots at both points keep its state changes from being attributed to other handlers. Returns None if no
+        snapshots are taken.
         """
         self._holder_steps = self._holder_steps + 1 if self.running else 0
         skips_snapshots = not self.running or self._stays_mixed or self._holder_steps > MAX_STEPS
@@ -138,7 +152,10 @@ class OtherChanges:
         return self._compare
 
     def begin_step(self, handler: OtherHandler) -> EndStep:
-        """Note that a concurrent handler starts or resumes, and return the callback for when it suspends, if any."""
+        """Snapshot the agent's state as a concurrent handler starts or resumes, to detect what the handler changes.
+
+        Returns the callback to run when the handler next suspends, or None if tracking has been given up.
+        """
         observed = self._observed.setdefault(handler, _Observed())
         observed.steps += 1
         skips_snapshots = self._stays_mixed or observed.is_in_doubt or observed.steps > MAX_STEPS
@@ -148,7 +165,7 @@ class OtherChanges:
         return partial(self._end_step, handler)
 
     def _end_step(self, handler: OtherHandler) -> None:
-        """Attribute all state changes since ``begin_step`` to this handler."""
+        """Record the state changes that a handler has made between resuming and suspending again."""
         before, after = self._compare()
         observed = self._observed[handler]
         if before is None or after is None:
@@ -158,7 +175,11 @@ class OtherChanges:
             self._changes.append(_Change(handler, before, after))
 
     def _end_suspension(self) -> None:
-        """Account for the state changes made while no handler was being observed, as by a background task."""
+        """Attribute the state changes made since the last snapshot, as by a background task.
+
+        They count as the concurrent handlers' changes, unless the handler with the agent's lock may have run meanwhile.
+        Then they are marked as inseparable from that handler's.
+        """
         position = self._last_position
         before, after = self._compare()
         suspended = [self._observed.setdefault(one, _Observed()) for one in self.running if one.has_begun]
@@ -185,7 +206,7 @@ class OtherChanges:
     # -- separating --------------------------------------------------------------------------------------------
 
     async def prepare_end(self, handler: OtherHandler) -> None:
-        """Observe a finished handler's last changes, and load the base state if ``end`` will need it.
+        """Record a finished handler's last state changes, and load the earlier state that they will be merged into.
 
         The handler counts as running until ``end``, which must be called even if this fails.
         """
@@ -197,7 +218,10 @@ class OtherChanges:
             await self.load_base()
 
     def end(self, handler: OtherHandler) -> None:
-        """Merge a finished handler's changes into ``state``. The caller has already removed it from ``running``."""
+        """Merge a finished concurrent handler's changes into the state that a rollback would restore.
+
+        The caller must first remove the handler from ``running``.
+        """
         observed = self._observed.pop(handler, _Observed())
         may_have_changes = self._stays_mixed or observed.has_changes or observed.is_in_doubt
         if not may_have_changes:
@@ -213,7 +237,10 @@ class OtherChanges:
         self._separate()
 
     def _separate(self) -> None:
-        """Recompute ``state`` by applying the finished handlers' changes in order; set ``is_mixed`` on a conflict."""
+        """Recompute the state that a rollback would restore, by applying the finished handlers' changes in order.
+
+        Sets ``is_mixed`` if they conflict with another handler's changes.
+        """
         try:
             while self._changes and self._changes[0].author not in self.running:
                 self._settled = self._applied(self._settled, [self._changes.popleft()])
@@ -229,7 +256,10 @@ class OtherChanges:
             self.is_mixed = True
 
     def _applied(self, state: bytes | None, changes: Iterable[_Change]) -> bytes | None:
-        """Return ``state`` with the changes applied. None stands for the base state. Raises _ConflictError."""
+        """Return the encoded ``state`` with the changes applied. Raises _ConflictError if they can't be merged.
+
+        None, as argument or result, means the agent's state from before the handler that holds its lock began.
+        """
         for _, before, after in changes:
             earlier = state or self.base
             if earlier is None:

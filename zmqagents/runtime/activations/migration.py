@@ -45,7 +45,7 @@ class Handoff:
         self._max_bytes = max_bytes
         self._releases = releases
         self.packers = Tasks(driver.changed)
-        """The tasks that save states. They outlast the handlers when this process stops."""
+        """The tasks that save the states of departing agents. During shutdown they run on after handlers have ended."""
         self._to_pack: deque[AgentKey] = deque()
         self._is_packer_starting = False
         self._to_activate: deque[AgentKey] = deque()
@@ -58,9 +58,9 @@ class Handoff:
         self._start_packer()
 
     def _start_packer(self) -> None:
-        """Start a task that saves the queued agents' states, unless one is starting or PACKERS are running.
+        """Start a task that saves departing agents' states, unless one is starting or the task limit is reached.
 
-        Each task starts the next, which finds work only if the earlier task has had to wait.
+        Each task starts another, so that a slow ``save_state`` doesn't delay the other agents.
         """
         needs_packer = self._to_pack and not self._is_packer_starting
         if needs_packer and len(self.packers) < PACKERS:

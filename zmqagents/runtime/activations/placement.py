@@ -45,7 +45,8 @@ _DISPATCH = ("on_message", "on_message_impl", "on_unhandled_message")
 def release_of(cls: type[Agent], name_of: Callable[[type[Any]], str]) -> Release | None:
     """Return the message types and state version that a host announces for an agent class.
 
-    Returns None for a class without handlers or a state, such as a gRPC worker's proxy.
+    ``name_of`` returns a message class's type name. The result is None for a class that is no ``RoutedAgent`` and has
+    no state, such as a gRPC worker's proxy.
     """
     if not issubclass(cls, RoutedAgent) and not has_state(cls):
         return None
@@ -68,7 +69,7 @@ def _handled_classes(cls: type[Any]) -> tuple[type[Any], ...] | None:
 
 
 class ReleaseMonitor:
-    """Handles messages that reach a host whose version of the agent's code can't load the state or handle them."""
+    """Detects that this host's code is too old for an agent's state or message, and migrates the agent or warns."""
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
@@ -78,10 +79,10 @@ class ReleaseMonitor:
         self._warned: set[tuple[str, str]] = set()
 
     def redirects(self, key: AgentKey, error: BaseException | None) -> bool:
-        """Start migrating an agent whose state is too new for this host, and return whether another host can load it.
+        """Migrate an agent whose state version is too new for this host, and return whether a capable host exists.
 
-        ``error`` is the exception of the failed activation. After True, the caller must hand its message back to the
-        node.
+        ``error`` is the exception from activating the agent; any unrelated error gives False. After True, the caller
+        must return its message to the protocol node, which redirects it.
         """
         if not isinstance(error, StateVersionError) or error.agent != key or error.stored_version <= error.host_version:
             return False
@@ -275,7 +276,7 @@ class ConflictLog:
         self._logged: set[tuple[str, NodeId, NodeId]] = set()
 
     def poll(self) -> None:
-        """Log new conflicts; cheap if there are none."""
+        """Log any new disagreement between hosts about an agent type's placement policy or store."""
         directory = self._node.directory
         if directory.version == self._version:
             return

@@ -43,10 +43,10 @@ class Rollbacks:
         self._warned: set[tuple[type[Agent], type[Any]]] = set()
 
     async def undo(self, activation: Activation, others: OtherChanges, message_class: type[Any], what: str) -> None:
-        """Discard the state changes of the handler that has just ended.
+        """Discard the state changes of a failed or interrupted handler, keeping the concurrent changes in ``others``.
 
-        If the activation survives, the caller must commit it. ``what`` describes the failure for the log, as in "was
-        cut off". Cancellation is ignored, because half a rollback would lose the changes of other handlers.
+        If the activation is still active afterwards, the caller must commit it. ``message_class`` and ``what`` (such as
+        "was cut off") are for the log. Cancellation is ignored, because half a rollback would lose the other changes.
         """
         with self._states.lock_extended(activation):
             undoing = create_task(self._undo(activation, others, message_class, what))
@@ -116,7 +116,7 @@ def _listed(keys: list[str] | None) -> str:
 async def _state_of(agent: Agent) -> bytes | None:
     """Return the agent's encoded state; None if ``save_state`` fails or hangs, as it may after an interrupted handler.
 
-    ``wait_for`` would suspend even if ``save_state`` doesn't, and let other handlers outdate the result.
+    The timeout avoids ``asyncio.wait_for``, which may yield to the event loop and let other handlers change the state.
     """
     task = asyncio.current_task()
     timer = None if task is None else asyncio.get_running_loop().call_later(SAVE_S, task.cancel)

@@ -103,8 +103,9 @@ class StateManager:
     ) -> None:
         """Connect to the store, if there is one. Raises StoreError if it fails or is read-only.
 
-        ``hosts_read_chunks`` returns whether every process that may load an agent can read a state in chunks.
-        ``wait_until_free`` delays an activation that would void the work of a process across a network partition.
+        ``hosts_read_chunks`` returns whether all of an agent's hosts can read a state that is stored in chunks.
+        ``wait_until_free`` is awaited before loading an agent, so that it isn't taken from a process that is still
+        working on it across a network partition.
         """
         if self.has_store:
             self.store_identity = await self.store.start(cluster)
@@ -148,9 +149,9 @@ class StateManager:
     ) -> None:
         """Claim the agent's row in the store, load its state into ``agent``, and persist it from now on.
 
-        ``every_s`` and ``is_pinned`` are fields of ``Activation``. ``migrated`` replaces the stored state: the previous
-        host has handed it over because it could not commit it. Raises StateError, StateVersionError, or whatever
-        ``load_state`` raises.
+        ``every_s`` is the delay between a change and its commit. ``migrated`` is a state that the previous host could
+        not commit, which replaces the stored one. ``is_pinned`` is whether the application has registered the instance
+        itself. Raises StateError, StateVersionError, or whatever ``load_state`` raises.
         """
         if key in self._restoring:
             await self._restoring[key].wait()
@@ -221,13 +222,16 @@ class StateManager:
             raise StateError(f"deleting the state of {key} failed: {error}", committed=error.committed) from error
 
     def is_fresh(self, activation: Activation, at_s: float | None = None) -> bool:
-        """Return whether the store confirmed the activation's version less than FRESH_S before ``at_s`` (or now)."""
+        """Return whether the store has confirmed the activation's version recently enough to skip another check.
+
+        The confirmation's age is measured at the event loop time ``at_s``, by default now.
+        """
         return (asyncio.get_running_loop().time() if at_s is None else at_s) - activation.checked_s < FRESH_S
 
     async def check(self, activation: Activation, *, even_if_fresh: bool = False) -> None:
-        """Ask the store whether the activation is still the latest, unless it has said so within FRESH_S.
+        """Ask the store whether the activation's version is still current, and end the activation if it isn't.
 
-        If it isn't, ``activation.ended`` is set. Raises StateError if the store fails.
+        A recently confirmed activation is skipped, unless ``even_if_fresh``. Raises StateError if the store fails.
         """
         if self.is_fresh(activation) and not even_if_fresh:
             return
@@ -276,11 +280,12 @@ class StateManager:
     ) -> None:
         """Commit the agent's current state, and wait for the store to confirm it. Raises StateError.
 
-        With ``message_id``, that call's ``outcome`` is committed too, and also under ``alias``. ``writes`` share the
-        state's transaction: if one of their conditions fails, nothing is committed and the activation ends.
+        A call's ``outcome`` is stored with it, under ``message_id`` and under a second id, ``alias``, if given.
+        ``writes`` share the transaction: if one of their conditions fails, nothing is committed and the activation
+        ends.
 
-        This returns early, and leaves the commit to a later snapshot, while a handler holds the agent's lock, or if the
-        agent has ``every_s`` and ``at_once`` is not set.
+        This only schedules the commit if a handler holds the agent's lock, or if the agent delays its commits
+        (``every_s``) and ``at_once`` is not set.
         """
         if activation.ended:
             raise activation.commit_error()
@@ -336,7 +341,10 @@ class StateManager:
                 self._request(activation).add(write)
 
     def attach(self, key: AgentKey, record_key: str, write: Callable[[], Write]) -> None:
-        """Include a record in the agent's commits, until one has succeeded or the record is detached."""
+        """Add a record write to each of the agent's commits, until one succeeds or ``detach`` is called.
+
+        ``write`` builds the write anew for each commit.
+        """
         self._attached.setdefault(key, {})[record_key] = write
 
     def detach(self, key: AgentKey, record_key: str) -> None:
@@ -352,7 +360,7 @@ class StateManager:
         return activation is not None and activation.saving is not None and record_key in activation.saving.writes
 
     async def commit_attached(self, key: AgentKey) -> None:
-        """Write the records that ``attach`` has queued for the agent now, without its state. Raises StoreError."""
+        """Write the records that are waiting for the agent's next commit now, without its state. Raises StoreError."""
         if attached := dict(self._attached.get(key, ())):
             await self.store.transact([Transaction([write()]) for write in attached.values()])
             for record_key in attached:
@@ -363,8 +371,9 @@ class StateManager:
     ) -> OtherChanges:
         """Start tracking other handlers' changes, so that the handler taking the lock can be rolled back alone.
 
-        This takes a snapshot only if the store may lack the state that the handler starts from. ``OtherChanges``
-        describes the arguments.
+        ``position`` returns a value that changes whenever that handler's code runs, or None if unknown.
+        ``contender_id`` identifies its message, if that is a call or a reminder. This takes a snapshot only if the
+        store may lack the agent's current state.
         """
         is_stored = activation.is_stored
         read_base = partial(self._read_base, activation.key, is_stored=is_stored)
@@ -376,7 +385,10 @@ class StateManager:
         return others
 
     async def _read_base(self, key: AgentKey, *, is_stored: bool) -> bytes | None:
-        """Read the agent's stored state; return None if there is none, or if it may be outdated (not ``is_stored``)."""
+        """Read the agent's state from the store, for a rollback; None if the store has none.
+
+        If ``is_stored`` is False, the stored state may be outdated, so this returns None without reading.
+        """
         rows = await self.store.rows(key, "", 1) if is_stored else []
         return next((row.value for row in rows if row.key == key), None)
 
@@ -444,7 +456,7 @@ class StateManager:
             self.discard(activation, reason)
 
     def touch(self, activation: Activation) -> None:
-        """Schedule a commit of the agent's state without waiting for it: at once, or after its ``every_s``."""
+        """Schedule a commit of the agent's state, after its configured delay if it has one, and return at once."""
         if activation.ended or activation.timer is not None:
             return
         if activation.every_s:
@@ -477,7 +489,7 @@ class StateManager:
 
     @contextmanager
     def lock_extended(self, activation: Activation | None) -> Iterator[None]:
-        """Postpone snapshots during the block, while the caller decides whether to commit a finished handler.
+        """Keep the agent locked during the block, so that a finished handler's changes aren't committed yet.
 
         An exception in the block discards the activation with its uncommitted changes.
         """
@@ -501,7 +513,7 @@ class StateManager:
             self._start_worker()
 
     def _is_due(self, activation: Activation) -> None:
-        """Request the snapshot that ``every_s`` has delayed."""
+        """Schedule a snapshot of the agent's state, now that the timer for its delayed commit has fired."""
         activation.timer = None
         if not activation.ended:
             self._request(activation)
@@ -541,9 +553,9 @@ class StateManager:
         self._flush()
 
     def _resume(self) -> None:
-        """Commit the snapshots taken so far, and start another worker for the remaining agents.
+        """Commit the snapshots taken so far, and start another task to take the remaining ones.
 
-        The previous worker may have reached its limit of SAVES, or be waiting in a ``save_state``.
+        The previous task may have reached its batch limit, or be waiting in an agent's ``save_state``.
         """
         self._is_watching = False
         self._flush()

@@ -1,7 +1,7 @@
 """The summary that is committed with each state of a conversation, so that a listing reads no states.
 
-Its records are among the row's chunks. So every release deletes them in the transaction that forgets the row, and none
-exports them. ``inspection/summary_index.py`` reads them.
+A summary is stored like a chunk of the agent's state. So even earlier releases delete it together with the state, and
+leave it out of exports. ``inspection/summary_index.py`` reads the summaries.
 """
 
 from __future__ import annotations
@@ -55,7 +55,10 @@ def summary_writes(agent: AgentKey, state: bytes, summarize: Summarize) -> list[
 
 
 def place_of(updated: str) -> int:
-    """Return a summary's sort key, which is stored as its due time: newest first, and those without a time last."""
+    """Return the sort key of a conversation last updated at ``updated`` (ISO 8601): newest first, undated last.
+
+    The key is stored as the due time of the summary's record, since the store orders records by that.
+    """
     if not updated:
         return MAX_NUMBER
     try:
