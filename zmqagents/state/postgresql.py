@@ -55,13 +55,15 @@ _LOCK = 0x7A6D71  # "zmq": held while the layout is changed
 _IS_READ_ONLY = "current_setting('transaction_read_only') = 'on'"
 
 # A dump creates the primary keys after it has loaded all rows.
+# to_regclass also finds a table that another process has created since the statement's snapshot, which lacks the
+# table's index. The join with pg_class leaves such a table out.
 _INSPECT = f"""
 SELECT {_IS_READ_ONLY}, to_regclass('zmqagents_data') IS NOT NULL,
     to_regproc('zmqagents_transact') IS NOT NULL AND to_regclass('zmqagents_records') IS NOT NULL,
     to_regproc('zmqagents_commit') IS NOT NULL,
     EXISTS (
-        SELECT FROM unnest(ARRAY{list(TABLES)}) AS name WHERE to_regclass(name) IS NOT NULL
-            AND NOT EXISTS (SELECT FROM pg_catalog.pg_index WHERE indrelid = to_regclass(name) AND indisunique)
+        SELECT FROM unnest(ARRAY{list(TABLES)}) AS name JOIN pg_catalog.pg_class ON pg_class.oid = to_regclass(name)
+        WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_index WHERE indrelid = pg_class.oid AND indisunique)
     )
 """
 

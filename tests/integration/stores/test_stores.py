@@ -151,6 +151,16 @@ async def test_older_layout_is_migrated_and_then_refused_by_older_versions(
         await store.close()
 
 
+async def test_tables_that_another_process_creates_during_the_inspection_are_not_incomplete(postgresql_server):
+    url = postgresql_server.fresh_url()
+    async with await psycopg.AsyncConnection.connect(url, autocommit=True) as inspector:
+        await inspector.execute("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1")  # holds the snapshot of the race
+        await (other := open_store(url)).open()
+        await other.close()
+        _, has_tables, *_, lacks_keys = await (await inspector.execute(postgresql._INSPECT)).fetchone()
+    assert (has_tables, lacks_keys) == (True, False)
+
+
 # Redis
 
 
