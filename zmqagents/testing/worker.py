@@ -8,12 +8,11 @@ is scheduled with ``call_soon``, and those in the worker's context are held back
 from __future__ import annotations
 
 import asyncio
-import inspect
 import sys
 import threading
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from contextlib import AsyncExitStack, contextmanager
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from itertools import takewhile
@@ -22,6 +21,7 @@ from typing import Any
 from unittest import mock
 
 from zmqagents._tasks import cancel_and_wait, create_task
+from zmqagents.runner.loading import enter_setup
 from zmqagents.runtime.durable.introspection import suspended_frames
 from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
 
@@ -50,8 +50,7 @@ class Worker:
         current_worker.set(self)
         self.internals.skip_crash_pauses()
         async with AsyncExitStack() as stack:
-            entered = (asynccontextmanager(setup) if inspect.isasyncgenfunction(setup) else setup)(runtime)
-            await (entered if inspect.isawaitable(entered) else stack.enter_async_context(entered))
+            await enter_setup(stack, setup, runtime, "setup")
             stack.push_async_callback(runtime.close)
             self.started.set_result(await self.internals.ensure_started())
             await self._stop_requested.wait()
