@@ -1,11 +1,12 @@
 """Commits a persisted agent's state with a step, and detects state changes that a replay would lose or repeat.
 
-With ``per_agent=1`` an unfinished attempt is rolled back, so what a step has changed is lost. Without it, the changes
-are committed, so a replay repeats those that were made outside steps. Both are found by comparing snapshots. A
-difference counts only where no other code can have made it, so a warning is never due to another handler.
+With ``per_agent=1``, an unfinished attempt's changes are rolled back. A replay skips finished steps, so changes made
+inside those steps are lost. Without ``per_agent=1``, the changes are committed, so a replay applies the changes made
+outside steps a second time. Both problems are detected by comparing snapshots of the state. To avoid false warnings, a
+difference is ignored if another handler could have caused it.
 
-A step that commits runs while neither its journal nor its agent can begin another write. Then its entry and the state
-share one transaction, and each is never stored without the other.
+While a step with ``commit=True`` runs, other writes of the journal and of the agent's state are blocked. The step's
+entry and the new state are then stored in one transaction.
 """
 
 from __future__ import annotations
@@ -65,8 +66,8 @@ class _Snapshots:
 class ChangeWatch:
     """Finds the keys of an agent's state that a step or a replaying handler changes, by comparing snapshots.
 
-    Args:
-        is_undisturbed: Returns False if another task of the job may have made changes that must not be counted.
+    The callback ``is_undisturbed`` returns False if another asyncio task of the same job may have changed the state
+    too.
     """
 
     def __init__(self, activation: Activation, snapshots: _Snapshots, is_undisturbed: Callable[[], bool]) -> None:
@@ -87,10 +88,10 @@ class ChangeWatch:
         return is_only_handler and self._is_undisturbed()
 
     def begin_resumption(self) -> EndStep:
-        """Start attributing state changes to the watched coroutine, which is about to run until it next yields.
+        """Attribute state changes to the watched coroutine from now until the coroutine next yields to the event loop.
 
-        Returns a callback to call when it yields. Returns None after ``MAX_RESUMPTIONS`` calls, to limit the cost of
-        snapshots.
+        Returns the callback that the caller must invoke at that yield. After ``MAX_RESUMPTIONS`` calls, does nothing
+        and returns None, to limit the cost of snapshots.
         """
         if self._resumptions >= MAX_RESUMPTIONS:
             return None
@@ -160,7 +161,7 @@ class AgentState:
         self._watches: list[ChangeWatch] = []
         self.replay_watch: ChangeWatch | None = None
         self._base = activation.digest
-        """The hash of the agent's state without the uncommitted changes of this handler or any other."""
+        """The hash of the agent's committed state, which is the baseline for detecting uncommitted changes."""
         if not is_exclusive and not activation.was_saved:  # a state may change as it is loaded, or be new
             if activation.initial_digest is None:
                 activation.initial_digest = hash(self._snapshots.take())
@@ -172,10 +173,9 @@ class AgentState:
     # -- changes ---------------------------------------------------------------------------------------------------
 
     def may_have_changed(self) -> bool:
-        """Return whether the agent's state may have changed since its last commit before this handler began.
+        """Return whether the agent's state differs from the last commit before this handler began, or can't be read.
 
-        Changes made by steps with ``commit=True`` don't count. Returns True if the state can't be inspected. In an
-        agent without a lock, a change isn't rolled back, so a replay would repeat it.
+        Changes made by steps with ``commit=True`` don't count.
         """
         state = self._snapshots.take()
         return state is None or hash(state) != self._base
@@ -196,9 +196,10 @@ class AgentState:
         return was_alone and self.may_have_changed() and self._snapshots.is_observable
 
     def mark(self) -> None:
-        """Snapshot the state for ``changes_since_mark``, before code whose changes a replay could repeat.
+        """Take the snapshot of the agent's state against which ``changes_since_mark`` compares.
 
-        A handler that holds its agent's lock needs no snapshot, since its changes are rolled back.
+        Does nothing if the handler holds the agent's lock, since that handler's changes are rolled back before a
+        replay.
         """
         if not self.is_exclusive:
             self._mark = _Mark(self._snapshots.take(), self._activation.solitude, _set_at_next_yield())
@@ -217,9 +218,9 @@ class AgentState:
 
     @contextmanager
     def still_running(self) -> Iterator[None]:
-        """Count the ended handler as running during the block, while its remaining steps finish.
+        """Keep counting the ended handler as running during the ``with`` block, while its remaining steps finish.
 
-        Otherwise another handler of the agent would mistake their changes for its own.
+        Otherwise the state changes of those steps could be attributed to another handler of the agent.
         """
         self._activation.handlers_running += 1
         try:
@@ -251,10 +252,10 @@ class AgentState:
     # -- steps that commit -----------------------------------------------------------------------------------------
 
     async def uncommitted_keys(self) -> list[str]:
-        """Return the state keys that this handler has changed under its agent's lock and not yet committed.
+        """Return the keys of the agent's state that this handler has changed and not yet committed.
 
-        First waits for any save of the state in progress, so that the caller can change the state next. Raises
-        StateError.
+        The list is empty unless the handler holds the agent's lock. Waits first for any save in progress. Raises
+        StateError if the current or the committed state can't be read.
         """
         activation = self._activation
         await self._until_no_snapshot()
@@ -278,9 +279,10 @@ class AgentState:
             await self._states.wait_for_snapshot(self._activation)
 
     async def without_snapshots(self, work: Callable[[], Awaitable[T]]) -> T:
-        """Run ``work`` while no other handler can commit the agent's state, and return its result.
+        """Await ``work`` and return its result, blocking all commits of the agent's state meanwhile.
 
-        This keeps a returned handler's last changes out of the store until its outcome is decided.
+        Used after a job's handler returns, so that its state changes aren't persisted before the job is known to
+        succeed.
         """
         await self._until_no_snapshot()
         with self._states.snapshots_held(self._activation):

@@ -1,4 +1,4 @@
-"""Compares an attempt with the earlier ones, and gives the job a warning where its own code defeats replay."""
+"""Adds a warning to a job whose handler doesn't replay correctly, for example because it skips a stored step."""
 
 from __future__ import annotations
 
@@ -23,9 +23,10 @@ T = TypeVar("T")
 
 
 class ReplayAudit:
-    """Checks one attempt for signs of a wrong replay, such as skipped steps or lost changes, and warns of them.
+    """Checks one attempt for signs of a wrong replay, such as skipped steps or lost state changes, and adds warnings.
 
-    A conversation's turn skips steps and changes its agent by design, and has its own checks.
+    Jobs that run conversation turns are exempt from several checks, since they skip steps and change state by design.
+    Conversations have their own checks.
     """
 
     def __init__(self, attempt: AttemptView, journal: Journal, control: Control) -> None:
@@ -44,7 +45,7 @@ class ReplayAudit:
     # -- the agent's state -----------------------------------------------------------------------------------------
 
     def check_caught_up(self) -> None:
-        """Warn if the replay has just caught up with the journal, and changed the agent's state again on the way."""
+        """Once the replay has reached the end of the journal, warn if the replayed code changed the agent's state."""
         state = self._attempt.state
         if state is not None and state.replay_watch is not None and not self.is_behind and (keys := state.end_replay()):
             self.warn(Doubt.REPEATED_CHANGE, keys)
@@ -103,9 +104,9 @@ class ReplayAudit:
                 self.warn(doubt, label_of(entry), _site_in(entry))
 
     def check_retries(self) -> None:
-        """Warn of failed steps that no retry ran again, because the handler had caught their exceptions.
+        """Warn of failed steps that the job's retries never ran again, because the handler caught their exceptions.
 
-        Call this when the job has used up its retries, and its last exception came from no step.
+        Call this when the job has used up its retries, and its final exception was raised outside any step.
         """
         standing = (one for one in self._journal.entries.within(()) if one.outcome == "failed" and not one.released)
         names = [repr(rerun_name_of(one)) for one in standing if len(one.path) == 1]
@@ -113,28 +114,31 @@ class ReplayAudit:
             self.warn(Doubt.FUTILE_RETRIES, f"step {', '.join(names[:10])}")
 
     def check_child_not_rejected(self, scope: Scope, step: Entry, error: BaseException | None) -> None:
-        """Warn if a retried step has failed again after getting the same, already successful child job as before.
+        """Warn if a retried step has failed again after reusing a child job that succeeded in an earlier try.
 
-        If the step fails because it rejects that child's result, no retry can help. Call this after the step's last
-        try.
+        Every retry gets the same result from that child, so retrying can't help if the result causes the failure. Call
+        this after the step's last try.
         """
         is_retry = step.tries > 0 or step.is_rerun
         if scope.has_reused_child and is_retry and error is not None and unavailable_in(error) is None:
             self.warn(Doubt.SAME_CHILD, label_of(step))
 
     def record_call(self, scope: Scope, step: Entry, call: CallInStep, message_class: type) -> None:
-        """Record an agent call in the journal, if it is the step's first with this message class.
+        """Record an agent call in the journal, if it is the step's first call with a message of this class.
 
-        This reveals if the step sends a different message when it runs again. The write isn't awaited, since events
-        that the step publishes later would then overtake the call.
+        If the step runs again and doesn't repeat the recorded call, the job gets a warning.
         """
         if message_class in scope.called_with or self._attempt.is_turn or not self._control.is_recording:
             return
         scope.called_with.add(message_class)
+        # Don't await the write: delaying the call would let events that the step publishes later arrive before it.
         self._store_calls(step, {call.name: replace(call.round, sent_ms=call.round.sent_ms or self._journal.now_ms())})
 
     def record_stale_calls(self, step: Entry) -> None:
-        """Flag a step so that running it again gives a warning: its agent calls would get old, stored responses."""
+        """Flag a step in the journal, so that the job gets a warning if the step runs again.
+
+        Used when a rerun's agent calls would be deduplicated and get outdated responses, as in a step that polls.
+        """
         if not step.has_stale_calls:
             step.has_stale_calls = True
             self._store_calls(step, {})
@@ -152,13 +156,16 @@ class ReplayAudit:
             journal.write_soon(at_once=True)
 
     def check_calls_repeated(self, scope: Scope, step: Entry) -> None:
-        """Warn if a step has succeeded without repeating an earlier try's call, which may have been applied."""
+        """Warn if a retried step has succeeded without repeating an agent call that an earlier try made.
+
+        The callee may already have acted on the earlier call.
+        """
         repeated = {call.name for call in scope.calls}
         if any(sent.sent_ms and name not in repeated for name, sent in (step.calls or {}).items()):
             self.warn(Doubt.OTHER_CALL, label_of(step))
 
     def check_not_expired(self, scope: Scope, step: Entry, call: CallInStep) -> None:
-        """Warn if a step repeats a call so late that the callee may no longer recognize it as a duplicate."""
+        """Warn if a step repeats an agent call so late that the callee's deduplication record may have expired."""
         journal = self._journal
         sent_ms = call.round.sent_ms
         # The journal has only some calls of a step that was cut off. Any step that follows no new outcome may be such a

@@ -1,13 +1,14 @@
-"""Decides when a job's handler may go on, and when it is suspended, handed over or cancelled.
+"""Decides when a job's handler may continue, and when it is suspended, handed over or cancelled.
 
-A job that only waits is suspended by cancelling its attempt. *Rejected:* raising from the wait, because agent
-frameworks swallow an ``Exception`` from a tool, and hang on anything else. If its replay would be costly, that
-cancellation is put off, in the hope that the wait ends first (``dormancy.py``).
+A job that is only waiting is suspended by cancelling its handler's asyncio task. Raising a special exception from the
+wait would not work: agent frameworks swallow an ``Exception`` from a tool, and hang on any other ``BaseException``. If
+a replay would be costly, the handler stays in memory for a while in case the wait ends soon (``dormancy.py``).
 
-The cancellation of a job is an outcome like those of its steps. It reaches the handler after the ones that precede it
-in the journal, so the handler cleans up exactly what it has done, and a replay of the clean-up sees the same.
+When the application cancels a job, the cancellation is stored in the journal like a step's outcome. The handler
+receives all earlier outcomes first, so it knows exactly which steps to clean up, also in a replay.
 
-A running handler cleans up in place, since a replay would repeat its calls outside steps.
+A handler that is running when its job is cancelled cleans up in the same attempt, since a replay would repeat the calls
+that the handler made outside steps.
 """
 
 from __future__ import annotations
@@ -55,7 +56,7 @@ class DormancyView(Protocol):
         """Suspend the job but keep its handler, which is later cancelled or continued by ``Control.resume``."""
 
     async def end(self) -> DurableMessage | None:
-        """Finish discarding a suspended job's in-memory handler, and return the job's last known record."""
+        """Finish storing a suspended job after its in-memory handler was cancelled, and return the job's record."""
 
 
 class AttemptView(Protocol):
@@ -77,7 +78,7 @@ class AttemptView(Protocol):
         """Move the handler to the phase that follows ``event``."""
 
     def evict_if_dormant(self) -> None:
-        """Cancel the handler if it is being kept in memory for a suspended job, whose code must not run."""
+        """Cancel the handler if it is dormant, that is, still in memory while its job is suspended."""
 
     def is_interrupted(self) -> bool:
         """Return whether the attempt has been asked to end at once."""
@@ -104,7 +105,11 @@ class AttemptView(Protocol):
         """
 
     def abandon(self) -> None:
-        """Cancel the handler because this attempt can no longer write the job's record."""
+        """Stop the handler and give up this attempt, unless the attempt is already interrupted.
+
+        Called when the attempt can no longer write the job's record, or when the job would block this process's
+        shutdown.
+        """
 
     def cancel_handler(self) -> None:
         """Cancel the handler's task and cancellation token. The handler may keep running to clean up."""
@@ -144,7 +149,7 @@ class Control:
         """The top-level steps and waits in progress, each mapped to the task that awaits it."""
         self.suspended_on: list[Wait] = []
         self._active = 0
-        """The number of steps and store requests that must finish before the job counts as idle."""
+        """The number of steps and store requests in progress. The job can be suspended only while this is 0."""
         self._children: list[Wait] = []
         """The jobs that the handler awaits without suspending."""
         self._timer: asyncio.TimerHandle | None = None
@@ -153,9 +158,10 @@ class Control:
         self._cancelling: asyncio.Task[None] | None = None
         self._cancellation: Entry | None = None
         self._bystanders: Collection[asyncio.Task[Any]] = ()
-        """The handler's other asyncio tasks that were in no step or wait when the job's cancellation arrived.
+        """The handler's spawned asyncio tasks that were outside any step or wait when the job was cancelled.
 
-        They may begin no further step unless they are cancelled too, or they would carry on with the job's work.
+        Such a task may be unaware of the job's cancellation, so it may begin new steps only once it is cancelled
+        itself.
         """
         if journal.job.is_closing:  # senders must not wait for a slow replay
             asyncio.get_running_loop().call_later(MAX_CLOSING_S / 2, self._reopen_mailbox)
@@ -164,7 +170,7 @@ class Control:
 
     @cached_property
     def has_begun_cleanup(self) -> asyncio.Event:
-        """An event that is set once a cancelled job begins its first clean-up step, submission or signal."""
+        """An event that is set when a job first runs a step, submits a job or sends a signal after being cancelled."""
         return asyncio.Event()
 
     @cached_property
@@ -194,7 +200,7 @@ class Control:
     def check_running(self) -> None:
         """Raise CancelledError if the attempt has ended, was interrupted or can no longer write its journal.
 
-        This stops a handler that suppresses its cancellation, and any task that it has left behind.
+        This stops code that is still running by then: a handler that caught CancelledError, or a background task.
         """
         if self._journal.is_lost:
             self.on_lost()
@@ -235,9 +241,10 @@ class Control:
             await self._park()
 
     async def force_replay(self) -> None:
-        """End the attempt so that the job is replayed, as the ``always_replay`` test mode does after each step.
+        """End the attempt so that the job is replayed. The ``always_replay`` test mode calls this after each step.
 
-        Does nothing if that would interrupt other steps or a clean-up, or undo another handler's changes.
+        Does nothing if ending the attempt would interrupt other steps or a cancelled job's clean-up, or roll back
+        another handler's state changes.
         """
         is_busy = self.running_steps or self.submitting or self.phase in WINDING_DOWN
         if self.phase not in CANCELLED and not is_busy and self._attempt.can_roll_back_alone():
@@ -247,8 +254,8 @@ class Control:
     def begin_effect(self) -> None:
         """Record that the job is starting a step, submitting a job or sending a signal.
 
-        A job that had blocked incoming signals in order to finish accepts them again. For a cancelled job, this marks
-        the start of its clean-up.
+        If the job was refusing signals because it was about to finish, it accepts signals again. If the job is
+        cancelled, ``has_begun_cleanup`` is set.
         """
         self._journal.reopen_mailbox()
         if self.phase in CANCEL_DELIVERED:
@@ -313,9 +320,10 @@ class Control:
                 task.cancel()
 
     async def _until_first_unfinished(self) -> None:
-        """Wait until the replay of a cancelled job reaches its first step or wait without a stored outcome.
+        """Wait until the replay of a cancelled job reaches the first step or wait that has no stored outcome.
 
-        A job that was cancelled between steps may reach none, so also return ``PAUSE_S`` after the replay catches up.
+        The handler may never reach such a step or wait, so also return about ``PAUSE_S`` after the last stored outcome
+        is replayed.
         """
         is_behind = True
         while is_behind and not self._has_parked.is_set():
@@ -324,7 +332,10 @@ class Control:
                 await asyncio.wait_for(self._has_parked.wait(), PAUSE_S)
 
     def is_behind(self) -> bool:
-        """Return whether the replay has yet to reach the point at which the job was cancelled or last stopped."""
+        """Return whether the replay still has stored outcomes to deliver, or an earlier attempt's open wait to reach.
+
+        For a cancelled job, outcomes that were stored after the cancellation don't count.
+        """
         return self.order.is_before(self._cancellation) or self.has_unreached_wait()
 
     def has_unreached_wait(self) -> bool:
@@ -346,9 +357,9 @@ class Control:
 
     @contextmanager
     def activity(self, count: int = 1) -> Iterator[None]:
-        """Count the job as busy during the ``with`` block, so that it is not suspended.
+        """Count the job as busy during the ``with`` block, so that the job is not suspended.
 
-        Inside such a block, ``activity(-1)`` lifts that again for code that only waits.
+        A nested ``activity(-1)`` block cancels out the enclosing block, for code that only waits.
         """
         self.add_active(count)
         try:
@@ -374,10 +385,10 @@ class Control:
             self._on_change()
 
     def position(self) -> int | None:
-        """Return the journal index of the latest outcome that the handler has received, or -1 if there is none.
+        """Return a marker of the handler's progress: the journal index of the latest outcome that it has received.
 
-        While this stays the same, the handler is still blocked in its steps or waits. Returns None if it is in none,
-        since its own code may then run at any time.
+        Returns -1 before the first outcome. Returns None if no step or wait is in progress, since the handler can then
+        advance without receiving an outcome.
         """
         return self.order.seen if self.asking else None
 
@@ -460,7 +471,10 @@ class Control:
     # -- the end of the attempt --------------------------------------------------------------------------------
 
     async def drain(self) -> None:
-        """Wait for the steps in other tasks after the handler has ended early, so that no retry repeats them."""
+        """Wait for the steps that are still running after the handler has raised or been cancelled.
+
+        This lets their outcomes be stored, so that a retry doesn't run those steps again.
+        """
         self._attempt.advance(HandlerEvent.DRAIN)
         self.waits.close()
         if self.phase not in CANCEL_DELIVERED:  # nothing new will begin, so the order no longer matters

@@ -1,10 +1,11 @@
-"""Digests of a step's arguments, by which a replay recognizes a concurrent step, and notices that any step has changed.
+"""Hashes a step's arguments, so that a replay can tell concurrent steps apart and detect changed arguments.
 
-A digest covers all plain data, however large. Any other value, such as a client, is *opaque*: it is not digested, and
-is equal only to itself within one attempt.
+The hash, or *digest*, covers all plain data, however large. Any other value, such as a client, is *opaque*: it is not
+hashed, and can only be compared by identity within one attempt.
 
-A function without arguments gets them through its closure. The variables of the job's own code count as arguments.
-Any others may be a cache or a log that outlives the attempt, so they serve only to tell concurrent steps apart.
+A step like ``lambda: charge(order)`` gets its inputs from its closure, so captured variables of the job's own code
+count as arguments. Other captured variables, such as a cache or a log, may differ between attempts. They are used only
+to tell concurrent steps apart.
 """
 
 from __future__ import annotations
@@ -66,11 +67,11 @@ def digest_of_value(value: Any) -> bytes:
 def digest_of_message(message: Any, encode: Callable[[Any], Payload]) -> bytes:
     """Return a hash of a message's content, by which a replay recognizes the same message.
 
-    A message that isn't all plain data is hashed as serialized by ``encode``. That is only the fallback, since it
-    writes sets in arbitrary order.
+    Plain data is hashed directly. A message that contains other objects is serialized with ``encode`` first.
     """
     digester = _Digester(None, covers_closures=False)
     digest = digester.digest((type(message).__name__, message))
+    # ``encode`` is only the fallback, because it writes the members of a set in arbitrary order.
     return digest_of(encode(message)[2]) if digester.opaque else digest
 
 
@@ -101,9 +102,10 @@ class Arguments:
         """The step's inputs that could not be hashed, such as clients. They are collected only for concurrent steps."""
 
     def describe(self, entry: Entry, *, is_concurrent: bool) -> None:
-        """Hash the step's arguments, and store the hash in its journal ``entry``.
+        """Hash the step's arguments, and store the hash in the step's journal ``entry``.
 
-        With ``is_concurrent``, also store the hashes that tell it from other running steps with the same name.
+        With ``is_concurrent``, also store extra hashes, such as that of the function's closure, to distinguish
+        concurrent steps with the same name.
         """
         call = self.call
         has_arguments = bool(call.args or call.keywords)
@@ -172,9 +174,10 @@ def _identity_of(function: Any) -> list[Any]:
 
 
 class _Digester:
-    """Hashes the plain data in arbitrary values, and collects what it can't hash in ``opaque``.
+    """Hashes the plain data in a value, and collects all other objects, such as clients, in ``opaque``.
 
-    With ``covers_closures``, it includes the closures of functions from outside the job, and the objects of methods.
+    With ``covers_closures``, the hash also covers a bound method's ``__self__``, and the variables captured by
+    functions that were defined outside the job's code.
     """
 
     def __init__(self, owner: asyncio.Task[Any] | None, *, covers_closures: bool) -> None:

@@ -32,7 +32,7 @@ class _Name(NameUse):
     """Whether release 0.4.0 stored steps with this name. If so, they are matched by arguments, as in that release."""
     has_waited: bool = False
     unreserved: list[Entry] = field(default_factory=list)
-    """The concurrent steps with this name that have begun, and may still need a placeholder in the journal."""
+    """The concurrent steps with this name that have begun, but may have no journal entry yet."""
     replayed: dict[bytes, tuple[asyncio.Task[Any] | None, list[Any]]] = field(default_factory=dict)
     """The concurrent steps replayed so far, as a map from argument hash to (task, inputs that can't be hashed).
 
@@ -45,9 +45,10 @@ class _Name(NameUse):
 
 
 class Identities:
-    """Matches the steps, waits and operations of one scope to journal entries, by assigning their paths.
+    """Matches a job's steps, waits, submissions and signals to their journal entries, at one nesting level.
 
-    A scope is the code directly inside one step, or outside all steps. Its ``owner`` is the task that runs that code.
+    ``scope`` is the journal path of the enclosing step, or empty for the handler's top level. ``owner`` is the asyncio
+    task that runs the enclosing step or the handler.
     """
 
     def __init__(
@@ -59,30 +60,30 @@ class Identities:
         self._names: dict[tuple[EntryKind, str], _Name] = {}
         self._owner = owner
         self._tasks: MutableMapping[asyncio.Task[Any], Round | None] = {}
-        """The extra asyncio tasks that the handler or enclosing step uses, each mapped to its first journal entry.
+        """A map from each asyncio task spawned by the handler or enclosing step to the task's first journal entry.
 
-        Tasks have no id that lasts across attempts, so that entry identifies the task in a replay.
+        The entry serves as the task's id, since asyncio tasks have no id that lasts across attempts.
         """
         self._origins: dict[Round, Round] = {}
-        """A map from each journal entry requested by a spawned task to the first entry of that task, its identifier."""
+        """A map from a journal entry to the spawned asyncio task that requested the entry.
+
+        Each task is identified by the key of its first entry.
+        """
         self._rounds: Rounds | None = None
         """The tracker of loop iterations; None until a step fails or runs again."""
         self.displaced: dict[Path, Entry] = {}
         """The unfinished steps that this replay is at risk of skipping, by journal path.
 
-        A call with such a step's arguments has got another step's stored result, as when a loop's list has changed
-        between attempts. A step is removed when the handler reaches its path.
+        For example, a loop over [A, B] fails at B and is retried over [B]. B then gets A's stored result, so B's
+        unfinished step is listed here. A step is removed when the handler reaches its path.
         """
 
     def tasks(self) -> list[asyncio.Task[Any]]:
-        """Return the tasks that have begun a step, wait or operation at this nesting level.
-
-        The task that runs the handler or the enclosing step itself is left out.
-        """
+        """Return the spawned asyncio tasks that have begun a step, wait, submission or signal at this nesting level."""
         return list(self._tasks)
 
     def clear(self) -> None:
-        """Drop the references to tasks, and to the attempt."""
+        """Drop references to asyncio tasks and to the ended attempt, so that they can be garbage-collected."""
         self._names.clear()
         self._owner = self._rounds = None
         self._warn = lambda _doubt, _name: None
@@ -94,14 +95,14 @@ class Identities:
         return use is not None and use.is_claimed(count) and not entry.is_set_aside
 
     def was_passed_over(self, entry: Entry) -> bool:
-        """Return whether a retried loop iteration has skipped this stored entry, taking it for a later iteration's."""
+        """Return whether a retried loop iteration skipped this stored entry as belonging to a later iteration."""
         return self._rounds is not None and entry.index in self._rounds.passed_over
 
     async def claim(self, entry: Entry, name: str, arguments: Arguments | None, *, is_sequential: bool) -> Entry | None:
-        """Match a step or wait that is beginning to its stored journal entry, and return that, or None if it is new.
+        """Return the stored journal entry for a step or wait that is beginning, or None if there is none.
 
-        Sets ``entry.path``. ``is_sequential`` says that only one task has run steps at this nesting level. A step that
-        raises keeps its path, or a loop's next iteration would take it.
+        Also assigns ``entry.path``. ``is_sequential`` says that only one asyncio task has run steps at this nesting
+        level.
         """
         use, stored = self._use_of(entry.kind, name)
         # Waits and the steps of adapters have no digest, and are matched by name and count alone.
@@ -134,13 +135,13 @@ class Identities:
     def _check_arguments(self, use: _Name, entry: Entry, found: Entry, *, has_changed: bool) -> None:
         """Warn if a replayed step (``entry``) has different arguments than its stored entry (``found``).
 
-        The warning is fatal if a loop's list has changed so that an unfinished item would be skipped: that item's
-        arguments got another step's result, and its own step is now called with different ones. A loop that passes the
-        same value to every step, such as today's date, skips nothing.
+        The warning makes the job a dead letter if a loop would skip an item. For example, a loop over [A, B] fails at B
+        and is retried over [B, C]: B gets A's stored result, and is never processed.
         """
         if not found.has_ended:
             was_displaced = self.displaced.pop(found.path, None) is not None
             use.unfinished.pop(entry.arguments, None)
+            # Both are required: a loop that passes one new value to every step, such as today's date, skips nothing.
             if was_displaced and has_changed:
                 self._warn(Doubt.SHIFTED_ITEMS, label_of(found))
         elif has_changed and found.outcome != "abandoned":
@@ -149,12 +150,11 @@ class Identities:
                 self.displaced[own.path] = own
 
     async def claim_operation(self, entry: Entry, name: str) -> Entry | None:
-        """Match a job submission or signal to the stored entry that it repeats, and return that, or None if new.
+        """Return the stored entry that a job submission or signal repeats, or None if the submission or signal is new.
 
-        Sets ``entry.path``; ``entry.arguments`` must hold the message's hash. A stored entry that a step or wait
-        follows is matched by call order even if the message differs, since the job may depend on it. Any other matches
-        only an equal message, since a handler without steps may rightly send different ones in each attempt. The same
-        goes for an entry made after a failure that the job has since got past.
+        Sets ``entry.path``. The caller must put the message's hash in ``entry.arguments``. A stored entry matches if it
+        has the same hash. If later stored steps or waits may depend on a stored entry, it also matches by call order,
+        whatever its hash.
         """
         use, stored = self._use_of(entry.kind, name)
         use.is_shared |= self._is_of_another_task(stored.get(use.next_count))
@@ -175,9 +175,9 @@ class Identities:
         return self._take(use, stored, entry, name, count)
 
     def _move(self, operation: Entry, place: Entry) -> Entry:
-        """Copy a stored submission or signal to the journal path of ``place``, and return the copy.
+        """Copy the stored submission or signal ``operation`` to the journal path of ``place``, and return the copy.
 
-        This attempt sends the same message at a different position, where later replays will look for it.
+        Used when the handler sends its messages in a new order, so that later replays find each entry in that order.
         """
         moved = replace(operation, path=place.path, round=place.round, is_set_aside=False)
         self._journal.append(moved, self._journal.body_of(operation) if operation.has_output else b"")
@@ -186,10 +186,10 @@ class Identities:
         return moved
 
     def _set_aside_others(self, use: _Name, stored: Mapping[int, Entry], entry: Entry) -> None:
-        """Mark unmatched stored submissions or signals to be matched by content from now on, not by call order.
+        """Switch the unmatched submissions or signals in ``stored`` from matching by call order to matching by content.
 
-        Called when the new ``entry`` has a different message than the next stored one. Entries on which later steps may
-        depend stay as they are.
+        Called when the message being sent (``entry``) differs from the next stored message. An entry is not switched if
+        later stored steps may depend on it.
         """
         followed_until = self._last_unclaimed_step_or_wait()
         rounds = self._rounds
@@ -199,6 +199,8 @@ class Identities:
             # An alert sent from an ``except`` block must not stand in for the message that follows a success.
             has_handled_failure = one.is_in_except and not entry.is_in_except
             has_followed_failure = rounds is not None and rounds.precedes_rerun(one)
+            # If no step or wait follows the entry, the handler may rightly send a different message in each attempt.
+            # The same holds for an entry that followed a failure which a retry has since undone.
             if one.index > followed_until or has_handled_failure or has_followed_failure:
                 one.is_set_aside = True
                 self._journal.amend(one)
@@ -206,11 +208,9 @@ class Identities:
                 use.set_aside.setdefault(one.arguments, []).append(one)
 
     def _last_unclaimed_step_or_wait(self) -> int:
-        """Return the index of the last stored step or wait that this attempt has not requested, or -1.
-
-        A requested entry comes earlier in the code, even if a retry has stored it later.
-        """
+        """Return the journal index of the last stored step or wait that this attempt has not reached, or -1."""
         entries = (one for one in self._journal.entries.directly_in(self._scope) if one.kind not in _NO_STEPS)
+        # An entry that this attempt has reached comes earlier in the code, even if a retry gave it a higher index.
         return max((one.index for one in entries if not self.is_claimed(one)), default=-1)
 
     def _use_of(self, kind: EntryKind, name: str) -> tuple[_Name, Mapping[int, Entry]]:
@@ -239,8 +239,9 @@ class Identities:
         return use.next_count if self._rounds is None else self._rounds.count_for(entry, name, stored)
 
     def _take(self, use: _Name, stored: Mapping[int, Entry], entry: Entry, name: str, count: int) -> Entry | None:
-        """Make ``entry`` occurrence number ``count`` of its name, and return the entry stored for that, or None."""
+        """Assign ``entry`` the journal path for (``name``, ``count``), and return the entry stored there, or None."""
         use.claim(count)
+        # The path stays claimed even if the step raises. Otherwise a loop's next iteration would get the same path.
         entry.path = (*self._scope, (name, count))
         entry.is_shared = use.is_shared
         # Tasks have no identity across attempts, so tag each entry with the first entry of its task.
@@ -261,14 +262,14 @@ class Identities:
         return task is not None and self._origins[stored.origin] != self._tasks.get(task)
 
     def rounds(self) -> Rounds:
-        """Return the tracker of loop iterations, which the first call creates and thereby switches on."""
+        """Return the tracker of loop iterations, creating it on first use. Until then, iterations are not tracked."""
         self._rounds = self._rounds or Rounds(self._journal, self._owner, self._names, self._warn)
         return self._rounds
 
     def reserve_running(self, ending: Entry) -> None:
-        """Add journal placeholders for the running steps that have the same name as the finishing step ``ending``.
+        """Add placeholder journal entries for the running steps with the same name as ``ending``, a finishing step.
 
-        Otherwise a replay after a crash could give the finished step's outcome to one of them.
+        Without placeholders, a replay after a crash could give the outcome of ``ending`` to the wrong step.
         """
         use = self._names.get((ending.kind, ending.path[-1][0]))
         while use is not None and use.unreserved:
@@ -277,9 +278,9 @@ class Identities:
                 self._journal.append(replace(other))
 
     def _note_task(self, use: _Name) -> None:
-        """Record that the current task uses a name, and mark the name as shared if another task has used it.
+        """Record that the current asyncio task uses a step name, and set ``use.is_shared`` if another task has too.
 
-        Even tasks that use it one after the other count, since their timing may differ in a replay.
+        The two tasks need not overlap in time, since a replay may run them in a different order.
         """
         task = asyncio.current_task()
         if task is not self._owner and task is not None:
@@ -309,9 +310,9 @@ class Identities:
         return match
 
     def _match_now(self, use: _Name, stored: Mapping[int, Entry], digests: list[bytes]) -> Match:
-        """Look a step up among the ``stored`` entries with its name, by its argument hashes or else by call order.
+        """Find a step's entry in ``stored`` by the step's argument hashes, or else by call order, without waiting.
 
-        Matching by order skips the entries of other tasks. Unlike ``_match``, this doesn't wait for those tasks.
+        Matching by call order skips the entries that belong to other asyncio tasks.
         """
         match = match_step(use, stored, digests, is_shared=use.is_shared or use.is_of_0_4_0)
         if match.kind is not MatchKind.AMBIGUOUS or not self._is_of_another_task(stored[match.count]):

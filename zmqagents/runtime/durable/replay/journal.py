@@ -69,11 +69,13 @@ class _Changes(Struct):
 class Journal:
     """One attempt's in-memory copy of its job's journal, which buffers changes and writes them in batches.
 
-    Requests are retried through a store outage, which is cheaper than running a step again, until ``is_abandoned``.
+    Reads and writes are retried during a store outage, since that is cheaper than running a step again.
 
     Args:
-        tokens: The deduplication tokens of the events that the handler publishes. Each write stores the new ones.
-        commit_events: Stores the published events ahead of a journal write, since a replay might not repeat them.
+        is_abandoned: Returns True once this process has left the job to other hosts, which ends the retries.
+        tokens: The deduplication tokens of the events that the handler publishes. Each write stores the new tokens.
+        commit_events: Persists the published events. Called before a journal write, since a replay doesn't publish
+            the events of a stored step again.
     """
 
     def __init__(
@@ -274,10 +276,7 @@ class Journal:
         self._end_write(callbacks)
 
     def _write_next(self, _previous: object = None) -> None:
-        """Start writing the pending changes.
-
-        To keep the common case cheap, a task is created only if the write must wait for events or has failed once.
-        """
+        """Start writing the pending journal changes to the store."""
         callbacks = self._after_next_write
         self._after_next_write = []
         self.writes_begun += 1
@@ -288,6 +287,7 @@ class Journal:
         elif changes.needs_events:
             self._writer = create_task(self._write_patiently(changes, callbacks))
         else:
+            # The common case avoids the cost of an asyncio task. ``_submitted`` creates one if the write fails.
             self._writer = self._records.submit(changes.writes)
             self._writer.add_done_callback(partial(self._submitted, changes, callbacks))
 
@@ -302,7 +302,7 @@ class Journal:
             self._writer = create_task(self._write_patiently(changes, callbacks))
 
     async def _write_patiently(self, changes: _Changes, callbacks: _Callbacks) -> None:
-        """Write the changes, retrying through an outage, and set ``is_lost`` unless they were applied."""
+        """Write the changes, retrying through a store outage. Sets ``is_lost`` if the write fails for good."""
         is_applied = False
         try:
             with suppress(StoreError):
@@ -370,9 +370,10 @@ class Journal:
         return changed.values()
 
     async def write(self, after: DurableMessage, *more: Write) -> Swap:
-        """Replace the job's record with ``after``, in one transaction with the pending changes and ``more``.
+        """Replace the job's record with ``after``, in one transaction with the pending journal changes and ``more``.
 
-        Raises StoreError if the attempt is abandoned.
+        Returns whether the write was applied, and the job's latest record. Raises StoreError if the store rejects the
+        write permanently, or the attempt is abandoned during an outage.
         """
         return await self._commit(self._changes(after, *more))
 
@@ -408,9 +409,10 @@ class Journal:
     async def suspend(
         self, waits: Sequence[Wait], has_finished_job: Callable[[], Awaitable[bool]] | None = None
     ) -> DurableMessage | None:
-        """Store the job as suspended on these waits, or as due if one has just ended. Returns the stored record.
+        """Store the job as suspended on ``waits``, and return its latest record, or None if the job was deleted.
 
-        ``has_finished_job``, if given, tells whether an awaited job has finished, which saves reading them all.
+        If an awaited signal has arrived or an awaited job has finished, the job is stored as ready to run instead.
+        ``has_finished_job`` optionally replaces the default check for finished jobs, which reads every awaited job.
         """
         applied, latest = False, None
         while not applied:
@@ -459,9 +461,9 @@ class Journal:
             self.write_soon()
 
     def _mailbox_guard(self, version: int | None) -> Write:
-        """Return a write that raises the version of the job's signal record, so that a concurrent sender's fails.
+        """Return a write that increments the version of the job's mailbox, to conflict with concurrent signal writes.
 
-        With ``version``, this write itself fails if a signal was stored since that version was read.
+        If ``version`` is given, the returned write succeeds only if the mailbox still has that version.
         """
         return owned_write(self._prefix + MAILBOX, self.job, self.now_ms(), version)
 

@@ -1,4 +1,4 @@
-"""Lets the adapters of agent frameworks store notes in a job's journal, copy a journal, and undo steps."""
+"""Lets framework adapters store their own data in a job's journal, copy another job's journal, and rerun steps."""
 
 from __future__ import annotations
 
@@ -35,7 +35,10 @@ class AdapterNotes:
         self._journal.release(entry for entry in found if entry is not None and entry.has_ended)
 
     def copy(self, entries: Sequence[tuple[Entry, bytes]]) -> None:
-        """Fill an empty journal with another job's finished steps and its notes, as if that job had been retried."""
+        """Copy another job's steps and notes into this job's empty journal, so that this job continues from there.
+
+        As in a retry, a failed step is marked to run again unless a successful step followed it.
+        """
         copied = [
             (entry, body)
             for entry, body in entries

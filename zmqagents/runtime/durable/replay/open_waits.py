@@ -1,12 +1,16 @@
-"""Decides when an attempt's open waits end: those for signals, for times and for other jobs.
+"""Decides when an attempt's waits for signals, deadlines and other jobs end.
 
-Several may be able to end at once, above all after a restart. They then end one at a time, in the order in which their
-causes occurred, so that the job decides as it would have if it had been running.
+Several waits may be ready at once, especially after a restart. They end one at a time, in the order in which their
+causes occurred, so that the job behaves as if it had been running all along.
 
-If each end of a child made its parent read all the others, a fan-out would cost the square of its width. So a child's
-home names the child (CHILD_FINISHED), and in a wide fan-out only that one is read. A notice can be lost, so all are
-still read before a signal or a deadline wins, when hosts have changed, when the job is woken without a notice, and once
-for as many notices as there are children.
+Reading all N child jobs from the store whenever one finishes would cost N * N reads. So the parent gets a
+CHILD_FINISHED notice that names the finished child, and a parent with many children reads only that child. Notices can
+be lost, so the parent still reads all its children:
+
+- before a signal or a deadline ends a wait;
+- when the cluster's hosts have changed;
+- when the parent is woken without a notice;
+- once in every N notices.
 """
 
 from __future__ import annotations
@@ -39,7 +43,7 @@ class WaitEnd(NamedTuple):
     signal: int | None = None
     """The index, among the job's received signals, of the signal that ended the wait; None if no signal did."""
     job: DurableMessage | None = None
-    """The awaited job's record, if its end has ended the wait. None otherwise, or if the store doesn't have the job."""
+    """The record of the awaited job that finished; None if that job doesn't exist or the wait ended another way."""
 
 
 class _OpenWait(Struct, eq=False):
@@ -86,7 +90,10 @@ class OpenWaits:
         self._hosts_version = view.version
         """The version of the cluster view when all awaited jobs were last read."""
         self._known_until_ms = 0
-        """The time of the latest check for signals and finished jobs. Only a deadline up to this time may expire."""
+        """The time of the latest check for signals and finished jobs.
+
+        A wait with a later deadline can't time out yet, since its signal or result may have arrived in time.
+        """
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -103,9 +110,10 @@ class OpenWaits:
         return all(one.is_checked for one in reversed(self._open))
 
     async def until_end(self, wait: Wait, entry: Entry | None = None) -> WaitEnd:
-        """Block until the wait ends, and return why it did.
+        """Block until the wait ends, and return when and why it ended.
 
-        The caller must record the outcome before it yields, or another wait could take the same signal.
+        The caller must append the outcome to the journal before its next ``await``. Otherwise a second wait could
+        consume the same signal.
         """
         one = _OpenWait(wait, entry, asyncio.get_running_loop().create_future())
         self._open[one] = None
@@ -142,7 +150,10 @@ class OpenWaits:
         return True
 
     async def has_finished_job(self) -> bool:
-        """Return whether an awaited job has finished, reading the store while checks are paused. Raises StoreError."""
+        """Check the store, and return whether any awaited job has finished. Raises StoreError.
+
+        For use after ``try_pausing`` has stopped the background checks.
+        """
         self._doubt_some_jobs()
         await self._read_jobs()
         return any(one.job_end is not None for one in self._open)

@@ -1,12 +1,14 @@
-"""Journals the jobs and signals that a job sends, so that a replay doesn't send them twice.
+"""Journals the child jobs and signals that a job sends, so that a replay doesn't send them twice.
 
-A submission or a signal to which the handler gives no id is an *operation*. Its generated id is stored in the journal
-before it is sent, so a replay sends the same id, or nothing if the request is known to have ended. The id is derived
-from the message, because a task that outlives a failed attempt can't write the journal, and the retry must not
-duplicate what that task sends.
+A submission or signal for which the handler gives no id is an *operation*. An id is generated and stored in the journal
+before the operation is sent. A replay sends the same id again, or sends nothing if the journal has the operation's
+outcome.
 
-Operations are stored as entries of the kind "note", which earlier releases skip. They aren't replayed in journal order,
-and don't keep an earlier failed step from running again.
+The id is derived from the message instead of being random. A background task may send an operation after its attempt
+has failed, when the journal can't be written. The retry then derives the same id, so the duplicate is recognized.
+
+Operations are stored as entries of the kind "note", which older zmqagents releases ignore. Unlike steps, operations
+aren't replayed in journal order, and don't keep an earlier failed step from running again.
 """
 
 from __future__ import annotations
@@ -61,7 +63,10 @@ class JobOperations:
             return await self._once(f"the submit to {agent}", digest, submit_as, child_of=agent)
 
     async def signal(self, subject: str, digest: bytes, request: Request) -> None:
-        """Send a signal under a generated id, unless an earlier attempt has. ``subject`` names signal and recipient."""
+        """Send a signal under a generated id, unless an earlier attempt has already sent it.
+
+        ``subject`` is a label that contains the signal's name and recipient, and ``digest`` is the payload's hash.
+        """
 
         async def send_as(signal_id: str) -> None:
             if self._control.is_recording:
@@ -140,7 +145,7 @@ class JobOperations:
         return False
 
     def _replayed(self, scope: Scope, entry: Entry, stored: Entry) -> str:
-        """Return the id of an operation that has already ended, or raise its stored exception."""
+        """Return the id of a submission or signal that the journal shows as sent, or raise its stored exception."""
         if stored.arguments != entry.arguments:
             self._steps.audit.warn(Doubt.OTHER_MESSAGE, entry.path[-1][0])
         if stored.outcome == "done":

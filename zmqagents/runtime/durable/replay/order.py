@@ -1,28 +1,31 @@
 """Delivers the outcomes of steps and waits in journal order, so that a replay takes the same branches.
 
-A handler's tasks react to each other, so it matters which step ends first, and which end together. Every
-outcome therefore reaches the handler through an ``Order``, in the first attempt as in a replay. It delivers one *batch*
-at a time, in the order of the journal, and then lets the handler's tasks *settle* for some iterations of the event
-loop. A batch is the outcomes that shared a write. Entries record what a replay needs in order to do the same:
+A handler with concurrent steps may branch on which step ends first, or on which steps end together. So every outcome
+reaches the handler through an ``Order``, both in the first attempt and in a replay. Outcomes that were stored in one
+write form a *batch*. The ``Order`` delivers one batch at a time, then pauses for some event loop iterations so that the
+handler's asyncio tasks can react. These fields of an entry let a replay do the same:
 
 ``batch``
-    The index of the first entry of its batch, if that is another one.
+    The index of the first entry in the batch; None for that first entry itself.
 ``is_sequential``
-    No other task had taken part, so there is nothing to settle. Most jobs never pay for more than this.
+    Only one task had run steps or waits, so delivery needs no pause. Most jobs take only this fast path.
 ``elapsed_ms``
-    How long the attempt had run when it asked for the entry, or cancelled it. Code outside steps takes its time again.
+    How long the attempt had run when the handler began or cancelled the step. A replay uses this to estimate how long
+    the code outside steps will take.
 ``overtakes``
-    Changed code asked for this entry and not for earlier ones. It has waited for them once, and need not again.
+    After a code change, the handler requested this entry but not some earlier entries. One replay has waited in vain
+    for those requests, so later replays don't wait.
 ``outlasts_timeout``
-    The handler's ``asyncio.wait``, or its ``wait_for`` around a shield, has timed out while this step ran on. That
-    leaves no entry, so a replay withholds the outcome until it has timed out again.
+    The handler's ``asyncio.wait`` or ``wait_for(shield(...))`` timed out while this step kept running. Such a timeout
+    has no entry, so a replay withholds the step's outcome until the timeout has expired again.
 
-Entries that were overtaken retain their order among themselves: a deploy that adds a step in front of a race must not
-change its winner. The new outcome of a step that was released waits for no entry that followed its old one, since the
-handler may have no reason to ask for that any more.
+Skipped entries keep their relative order if the handler requests them later: a deploy that adds a step before a race
+must not change the race's winner. When a failed step runs again, its new outcome doesn't wait for the entries that
+followed the failure, since the handler may never request those again.
 
-*Rejected:* a deterministic event loop, as Temporal has, because handlers run on the application's loop with its
-libraries; and detecting that the tasks are idle, which needs the loop's private queue and never holds on a busy one.
+A deterministic event loop like Temporal's is not an option, because handlers share the application's loop and
+libraries. Nor can the pause last until all tasks are idle: detecting that needs the loop's private queue, and a busy
+loop is never idle.
 """
 
 from __future__ import annotations
@@ -89,9 +92,9 @@ class Order:
         Delivery goes back there if the handler requests them after all.
         """
         self._open_write = -1
-        """The number of journal writes that had begun when the latest outcome was queued.
+        """The value of ``Journal.writes_begun`` when the latest outcome was queued.
 
-        If it is the same for the next outcome, both are stored in one write, and so are delivered together.
+        Outcomes queued at the same value are stored in one write, and so are delivered together.
         """
         self._ticks = 0
         self._pause: asyncio.TimerHandle | None = None
@@ -116,9 +119,10 @@ class Order:
         return [entry for entry in unasked if entry.kind == "step" and entry.outcome == "done"]
 
     def is_out_of_place(self, stored: Entry) -> bool:
-        """Return whether the stored entry was made on another branch of the code than this replay has taken.
+        """Return whether the stored entry comes from a branch of the handler's code that this replay has not taken.
 
-        That is so if it followed an outcome which the handler has skipped since a failed step ran again.
+        True if a failed step has been retried, and this replay has skipped the outcome that originally preceded
+        ``stored``.
         """
         is_owner = asyncio.current_task() is self._owner
         return self._has_diverged and is_owner and bool(stored.seen) and stored.seen[-1] in self._unasked
@@ -138,9 +142,10 @@ class Order:
         return self.is_replaying and (entry is None or self._slots[self._cursor].entry.index < entry.index)
 
     def enter(self) -> None:
-        """Record that the current task begins a step or wait.
+        """Record that the current asyncio task begins a step or wait.
 
-        Once a spawned task does so, steps can race, and each later delivery first gives all tasks time to react.
+        Once a spawned task has called this, steps may run concurrently. From then on, delivery pauses briefly between
+        batches of outcomes so that all tasks can react.
         """
         if self.is_sequential and asyncio.current_task() is not self._owner:
             self.is_sequential = False
@@ -153,10 +158,10 @@ class Order:
             self._settle()
 
     async def replay(self, entry: Entry) -> None:
-        """Wait until it is this stored outcome's turn to reach the handler.
+        """Wait until the stored outcome ``entry`` is the next, in journal order, to be delivered to the handler.
 
-        If the handler cancelled the step or wait in the earlier attempt, it gets time to do so again. A normal return
-        then means that it has not.
+        If the entry records that the handler cancelled the step or wait, wait long enough for the handler to cancel
+        again. This method returns normally if no such cancellation comes.
         """
         slot = self._unasked.pop(entry.index, None)
         if slot is None:
@@ -177,10 +182,10 @@ class Order:
         await self._await_delivery(slot)
 
     def record(self, entry: Entry, body: bytes = b"", *, must_write: bool = True) -> Awaitable[None]:
-        """Append a new outcome to the journal now, and return an awaitable for its write and its delivery.
+        """Append a new outcome to the journal, and return an awaitable that resolves when the handler may receive it.
 
-        Pass ``must_write=False`` if a replay would reach the same outcome by itself. The outcome then gets its own
-        write only if tasks are racing.
+        Normally the outcome is persisted first. Pass ``must_write=False`` if a replay could recompute the outcome. It
+        is then left for a later write, unless several asyncio tasks run steps or waits.
         """
         entry.is_sequential = self.is_sequential
         self._journal.append(entry, body)
@@ -199,9 +204,9 @@ class Order:
         return self._await_delivery(slot)
 
     async def barrier(self, wait: Entry | None) -> None:
-        """Wait until all outcomes so far are delivered, and the handler's tasks have had time to react.
+        """Wait until all queued outcomes are delivered, and the handler's asyncio tasks have had time to react.
 
-        ``wait`` is the entry of the wait on whose behalf this is called, if it has one.
+        ``wait`` is the journal entry of the durable wait that the caller is about to check, or None.
         """
         slot = self._add(wait or Entry("sleep", (), 0))
         slot.is_barrier = True
@@ -304,9 +309,10 @@ class Order:
             position += 1
 
     def _overtake(self, head: _Slot) -> bool:
-        """Skip stored outcomes that the handler has not requested, once a later outcome has waited long enough.
+        """Try to skip stored outcomes that the handler has not requested, to deliver a later outcome that it awaits.
 
-        Returns whether delivery has moved on to that later outcome.
+        Returns whether they were skipped. If another asyncio task may still request them, they are skipped only after a
+        grace period.
         """
         later = (self._slots[position] for position in range(self._cursor, len(self._slots)))
         waiter = next((slot for slot in later if slot.delivery is not None and not slot.delivery.done()), None)
@@ -334,10 +340,10 @@ class Order:
         return True
 
     def _lacks_only_sequels(self, waiter: _Slot) -> bool:
-        """Return whether a retried step's new outcome (``waiter``) is held up only by entries that may be obsolete.
+        """Return whether a retried step's new outcome (``waiter``) may skip the unrequested outcomes queued before it.
 
-        Those are entries that began after the step's earlier failure. The handler may never request them again, so
-        delivery need not wait for them.
+        True if all those outcomes are of steps or waits that began after the retried step's original failure. With the
+        failure undone, the handler may never request them.
         """
         replaced = waiter.entry.replaces
         missing = (slot.entry for slot in self._slots[self._cursor : waiter.position] if slot.delivery is None)

@@ -29,9 +29,10 @@ class StepPolicy(NamedTuple):
     is_ordered: bool = True
     commits: bool = False
     is_of_adapter: bool = False
-    """Whether a framework adapter runs the step.
+    """Whether the step was started by the adapter of an agent framework, not by application code.
 
-    Such a step is matched by name alone, and the adapter handles a result that can't be stored.
+    A replay ignores the arguments of such a step. If the step's result can't be stored, the error is raised to the
+    adapter instead of being stored as the step's failure.
     """
 
     async def call(self, function: Callable[[], Any], name: str) -> Any:

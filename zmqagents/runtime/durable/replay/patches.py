@@ -1,8 +1,11 @@
 """Implements ``patched(name)``, which tells a job whether to take the new or the old code path of a changed handler.
 
-The decision is stored as a note, which has no place in the order of outcomes and gives no warning when it goes unread.
-It needs no write of its own: it depends only on the journal, so a replay decides the same until the next write, which
-includes the note. Awaiting a write would also reorder the handler's tasks, and only in the attempt that decides.
+The decision is stored as a journal entry of the kind "note". Unlike a step, a note is not replayed in order, and a
+replay may skip it without a warning.
+
+The note is persisted with the journal's next write, which ``patched`` doesn't await. This is safe because the decision
+depends only on the journal: after a crash before that write, a replay decides the same. Awaiting the write would make
+the handler's asyncio tasks run in a different order in the deciding attempt than in its replays.
 """
 
 from __future__ import annotations

@@ -1,13 +1,17 @@
 """Tracks the iterations of a loop that continues after a failed step, so that a retry can finish the failed item.
 
-Steps with the same name are numbered in call order. If a loop catches a step's failure and skips the rest of that item,
-the next item's steps get the skipped numbers. When a retry makes the failed step succeed, the rest of its item must not
-get those steps' results. So each entry after a failure records its iteration, or *round*: the latest step with which
-its task came back to a code position at which a step had failed. A position is the application's whole call stack, so
-only a loop comes back to it. Positions are never stored, so a deploy may move the code.
+Steps with the same name are numbered in call order. Suppose a loop runs the steps ``charge`` and ``ship`` for each
+order. ``charge`` fails for order A, the loop moves on, and order B's ``ship`` gets number 0. When a retry charges A
+successfully, A's ``ship`` would get number 0 too, and so B's stored result.
 
-Rounds matter only while a failed item is retried, and only for steps that the source code has inside the loop. All
-other steps of one task are matched by name and number. If the source is missing, such a job becomes a dead letter.
+To prevent this, each journal entry after a failure records its iteration, or *round*. A new round begins whenever an
+asyncio task returns to a call site at which a step has failed, and is identified by the step that begins there. Call
+sites are compared by the application's whole call stack, so only a loop can return to one. They are never stored, so a
+deploy may move the code.
+
+Rounds affect matching only while a failed item is retried, and only for steps inside the loop. The task's other steps
+are matched by name and number. Telling whether a step is inside the loop requires the handler's source code. If the
+source is needed but missing, the job becomes a dead letter.
 """
 
 from __future__ import annotations
@@ -39,13 +43,13 @@ class _Progress(Struct):
     failed_at: set[_Position] = field(default_factory=set)
     round: Round | None = None
     rerun_at: _Position | None = None
-    """The code position of a failed step that has run again; None once the loop returns there for its next item."""
+    """The call site of the failed step whose loop iteration is being retried; None outside such an iteration."""
     rerun_index: int = 0
-    """The journal index that separates the entries made before a failed step's retry from those made since."""
+    """The journal index at which the failed step was retried. Entries with lower indexes predate the retry."""
     since_rerun: list[Round] = field(default_factory=list)
-    """The journal entries that the retried loop iteration has requested so far, starting with the retried step.
+    """The (kind, name, number) of each journal entry that the retried loop iteration has reached so far.
 
-    An earlier attempt may have recorded any of them as the start of this iteration.
+    A stored entry belongs to this iteration if its ``round`` is in this list.
     """
 
 
@@ -54,9 +58,9 @@ def _key_of(entry: Entry) -> Round:
 
 
 class Rounds:
-    """Assigns journal entries to loop iterations, so that a retried iteration doesn't get a later one's results.
+    """Assigns journal entries to loop iterations, so that a retried iteration gets no results of later iterations.
 
-    ``names`` tells which entries this attempt has already matched to its steps.
+    ``names`` maps each (entry kind, name) to a record of the entries that this attempt has already matched.
     """
 
     def __init__(
@@ -77,7 +81,7 @@ class Rounds:
         """The indexes of the entries that a retried loop item has skipped, because they belong to a later item."""
 
     def note_failure(self, entry: Entry) -> None:
-        """Record the code position at which the current task gets this step's exception."""
+        """Record the call site of a failed step, so that returning to that call site counts as a new loop iteration."""
         self._progress_of_task().failed_at.add(self._position(entry))
 
     def note_beginning(self, entry: Entry, stored: Entry | None) -> None:
@@ -121,9 +125,9 @@ class Rounds:
         return progress.rerun_at is not None and stored.index < progress.rerun_index
 
     def count_for(self, entry: Entry, name: str, stored: Mapping[int, Entry]) -> int:
-        """Return which use of ``name``, counting from 0, a beginning step is, and thus which stored entry it gets.
+        """Return the occurrence number for a starting step called ``name``, which is the step's key in ``stored``.
 
-        That is normally the next one, but a retried loop iteration skips the entries of later iterations.
+        This is normally the next unused number, but a retried loop iteration skips the numbers of later iterations.
         """
         use = self._names[entry.kind, name]
         following = stored.get(use.next_count)

@@ -1,13 +1,15 @@
 """Tracks the agent calls and the failures inside a running step, or at the handler's top level.
 
-**Calls.** When a step runs again, its agent calls get the same message ids, so a persisted callee applies each once. An
-id changes only if the callee responded and the step then failed, since the retry needs a new response. Reused responses
-are *stale* if the step polls, or undid a call while being interrupted. New ids would apply a debit twice, and nothing
-tells a debit from a poll, so such a step gets a warning when it runs again.
+**Calls.** When a step runs again, its agent calls get the same message ids, so a persisted callee returns its stored
+responses instead of applying the calls twice. An id changes only if the callee responded and the step then failed,
+since the retry needs a new response. A stored response can be outdated (*stale*): the step may be polling, or may have
+undone the call in a ``finally`` block when interrupted. Such a step gets a warning when it runs again. New ids would be
+unsafe, because the runtime can't tell a harmless poll from a payment.
 
-**Compensation.** After an outage a job is retried automatically, which is wrong if it has already reacted to the
-failure, as with a refund. Any step or child job that begins after the failure counts as a reaction, unless its task was
-already running and never saw the exception, like the other items of a concurrent batch.
+**Compensation.** A job that fails because of an outage is retried automatically. That is wrong if the job has already
+compensated for the failure, for example with a refund. So any step or child job that begins after the failure counts as
+a possible compensation. Steps are exempt if their asyncio task was already running and never saw the exception, like
+the other items of a concurrent batch.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ class Failure(NamedTuple):
     older_tasks: Collection[object]
     """The asyncio tasks that existed at the attempt's first outage; empty unless an outage caused this failure.
 
-    Their later steps don't count as reactions to the failure, unless the exception passes through them.
+    A later step in such a task is not taken for a compensation (such as a refund), unless the task saw the exception.
     """
 
 
@@ -54,9 +56,9 @@ class _Sequel(NamedTuple):
     entry: Entry
     seen: int
     first_seen: int
-    """The journal index of the latest delivered outcome when ``task`` began its first step or child job.
+    """The journal index of the latest outcome delivered before ``task`` began its first step or child job.
 
-    If it is below a failed step's index, the task was already running before that failure.
+    A step failure with a higher index happened when ``task`` was already running.
     """
     task: asyncio.Task[Any] | None
     frame: FrameType | None
@@ -100,19 +102,24 @@ class Scope(Struct, eq=False):
     """The failures of the steps nested directly in this step or handler, keyed by ``id(exception)``."""
     sequels: list[_Sequel] = field(default_factory=list)
     first_seen: dict[object, int] = field(default_factory=dict)
-    """For each asyncio task, the journal index of the latest delivered outcome when it began its first step.
+    """For each asyncio task, the journal index of the latest outcome delivered before the task's first step.
 
-    It shows whether a task began before or after a step's failure. Tasks from before the first failure have -1.
+    Used to tell whether a task began before or after a step's failure. The value is -1 for tasks that predate all
+    failures.
     """
     tasks_at_outage: Collection[object] = ()
-    """The asyncio tasks that existed when an outage first failed a step of this attempt. Set only at the top level."""
+    """The asyncio tasks that existed when a step of this attempt first failed because of an outage.
+
+    Set only on the handler's top-level ``Scope``.
+    """
     has_reused_child: bool = False
     """Whether a ``submit`` in this step has returned an existing child job that succeeded in an earlier try."""
     calls: list[CallInStep] = field(default_factory=list)
     handled_at_call: BaseException | None = None
     """The exception that the step was handling when it last called an agent from ``except`` or ``finally``.
 
-    Such a call may undo an earlier one, for example by releasing a lock. The step's first call doesn't count.
+    Used to detect clean-up calls, such as an "unlock" after a "lock". Not set by the step's first call, which has
+    nothing to clean up.
     """
     called_with: set[type] = field(default_factory=set)
     """The classes of the messages that the step has sent to agents."""
@@ -138,12 +145,13 @@ class Scope(Struct, eq=False):
             control.add_active(1)
 
     def new_id(self, subject: str, content: bytes) -> bytes:
-        """Derive an id for an outgoing call, submission or signal, the same in every attempt until ``retry()``.
+        """Derive a deterministic id for an outgoing agent call, job submission or signal.
 
-        ``subject`` identifies the target, and ``content`` is the message's hash. Only equal requests are numbered in
-        call order, since concurrent tasks may send theirs in a different order in a replay.
+        ``subject`` identifies the target, and ``content`` is the message's hash. Every attempt derives the same ids,
+        but a manual ``retry()`` of the job changes them.
         """
         self.counts = self.counts or Counter()
+        # Count per target and content, since concurrent tasks may send their messages in another order in a replay.
         self.counts[subject, content] += 1
         job = self.journal.job
         identity = job.key, job.created_us, job.planned_ms, self.path, subject, content, self.counts[subject, content]
@@ -163,7 +171,11 @@ class Scope(Struct, eq=False):
         return self.calls[-1], is_repeat
 
     def end_calls(self, step: Entry, error: BaseException) -> None:
-        """Record in a failed or cancelled step's entry which message ids its calls use in the next try."""
+        """Choose the message ids for the agent calls of a failed or cancelled step's next try.
+
+        The choice is recorded in ``step``. Answered calls get new ids if the step failed for a reason other than a
+        missing response. All other calls keep their ids, so that the callee can deduplicate them.
+        """
         if self.calls:
             # A step that has failed for want of one response has not rejected the others.
             unanswered = {id(call.error) for call in self.calls if not call.has_outcome}
@@ -194,7 +206,7 @@ class Scope(Struct, eq=False):
         return self.tasks_at_outage
 
     def note_beginning(self, entry: Entry, seen: int) -> None:
-        """Remember a step or child job that begins after a failure, since it may compensate for it, as a refund does.
+        """Record a starting step or child job as a possible compensation (such as a refund), if a failure preceded it.
 
         ``seen`` is the journal index of the latest outcome that the calling code has received.
         """

@@ -1,7 +1,8 @@
-"""Collects the parts that a step streams, which are stored with it so that a replay can send them again.
+"""Collects a step's streamed parts, which are stored with the step so that a replay can stream them again.
 
-A model's consecutive text fragments are stored as one part, since a part's overhead is some twenty times the size of a
-token. Every release can replay such a part. Readers are unaffected, since each attempt numbers its parts anew.
+Consecutive text fragments from a model are merged into one stored part, since the overhead of a part is about twenty
+times the size of a token. The merged part has the ordinary format, so older zmqagents releases can replay it. A replay
+thus streams fewer parts than the original attempt, which is safe because each attempt numbers its parts separately.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ class TextPiece(Struct, gc=False):
 
 
 class _Stored(Struct, eq=False, gc=False):
-    """One streamed part, and its size, as it will be stored with the step."""
+    """One item of a step's streamed output, with its size, waiting to be stored in the step's journal entry."""
 
     part: Payload | TextPiece
     """The encoded part, or the still unencoded text of several joined parts."""
@@ -38,7 +39,7 @@ class _Stored(Struct, eq=False, gc=False):
 
 
 class _OpenText(Struct, gc=False):
-    """A stored text to which later fragments may still be appended."""
+    """A text part of a step's streamed output, to which later text fragments may still be appended."""
 
     stored: _Stored
     joined: TextPiece
@@ -54,7 +55,7 @@ class StepParts:
         self._parts: deque[_Stored] = deque()
         self._size_bytes = 0
         self._open: dict[object, _OpenText] = {}
-        """The streamed texts to which more fragments may be appended, keyed by the function that makes each a part."""
+        """The text parts to which more streamed fragments may be appended, keyed by ``TextPiece.wrap``."""
 
     def add(self, part: Payload, piece: TextPiece | None, sender: Path) -> None:
         """Record a streamed part, joining its text to the previous one if possible.
@@ -103,10 +104,10 @@ class StepParts:
         return True
 
     def _close_texts_before(self, sender: Path) -> None:
-        """Stop appending fragments to the texts streamed by the step ``sender``, or by a step around or inside it.
+        """Stop merging new text fragments into the earlier parts of the step ``sender``, its ancestors and descendants.
 
-        This keeps a step's texts in order when it begins a new one. Concurrent steps have no order among themselves, so
-        their texts may still grow.
+        Called when ``sender`` starts a new part, since extending an earlier part would then reorder the text. The parts
+        of other, concurrent steps may still be extended.
         """
         self._open = {wrap: text for wrap, text in self._open.items() if not _are_nested(text.sender, sender)}
 

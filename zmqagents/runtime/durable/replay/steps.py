@@ -267,10 +267,10 @@ class StepRunner:
         *,
         may_refuse: bool = False,
     ) -> BaseException | None:
-        """Store the outcome of a step or an awaited job, and wait for its turn to reach the handler.
+        """Store the outcome of a step or an awaited job, and wait until earlier outcomes have reached the handler.
 
-        Returns the exception to raise, or None. A result that can't be serialized is stored as a failure, unless
-        ``may_refuse`` is set: then the error is raised, and nothing is stored.
+        Returns the exception that the caller must raise, or None on success. If the result can't be serialized, the
+        serialization error is stored as the outcome. With ``may_refuse``, that error is raised and nothing is stored.
         """
         try:
             body = self._encode(entry, result, error, parts)
@@ -299,7 +299,10 @@ class StepRunner:
         return body
 
     def _ended(self, scope: Scope, entry: Entry, error: BaseException | None) -> Entry:
-        """Return a copy of the entry marked as done or, given ``error``, as failed. ``scope`` remembers a failure."""
+        """Return a copy of ``entry`` marked as done, or as failed if ``error`` is given.
+
+        A failure is also added to ``scope.failures``.
+        """
         order, identities = self.inside(scope)
         # A crash could leave only this outcome, which a replay must not give to a sibling with the same name.
         if not order.is_sequential or entry.digest:
@@ -325,9 +328,9 @@ class StepRunner:
         self._has_finished_step |= entry.kind == "step"
 
     def _retain_result(self, entry: Entry, body: bytes) -> None:
-        """Keep a step's encoded result that the handler has not received yet.
+        """Keep a finished step's encoded result in memory, in case the handler cancels the step before receiving it.
 
-        If the handler cancels the step, the result is stored anyway, so that no retry calls the function again.
+        The result is then stored with the cancellation, so that a retry doesn't call the step's function again.
         """
         entry.has_result = True
         self._undelivered[entry.path] = body
@@ -398,9 +401,9 @@ class StepRunner:
     def note_unrecorded_effect(self) -> None:
         """Record that the handler has caused a side effect outside any step, which a replay would repeat.
 
-        The job is then not handed over to another host until one more step has finished, since a replay can only warn
-        of the repetition if a stored step follows it.
+        This postpones any hand-over of the job to another host until one more step has finished.
         """
+        # A replay can warn of the repeated effect only if a stored step follows the effect.
         if self.current_scope() is self.root:
             self._has_finished_step = False
 
@@ -409,7 +412,10 @@ class StepRunner:
         await self.send_encoded(self.codec.encode(part))
 
     def send_encoded(self, part: Payload, piece: TextPiece | None = None) -> Awaitable[None]:
-        """Stream and record an already encoded part. With ``piece``, its text is stored joined to the previous text."""
+        """Stream an encoded part to the job's readers, and record the part in the enclosing steps for their replay.
+
+        For a text fragment, pass the text as ``piece`` too, so that consecutive fragments are stored as one part.
+        """
         scope = self.current_scope()
         self._add_part(scope, part, piece)
         is_replayed = scope is self.root
@@ -442,7 +448,7 @@ class StepRunner:
 
     @property
     def is_repeating(self) -> bool:
-        """Whether the caller is handler code outside any step that an earlier attempt has already run."""
+        """Whether the calling code is being replayed: it is outside all steps, and an earlier attempt got past it."""
         return self.journal.loaded_count > 0 and self.is_outermost(self.current_scope()) and self.audit.is_behind
 
     def asked(self, scope: Scope) -> AbstractContextManager[None]:
@@ -520,7 +526,10 @@ class StepRunner:
 
     @contextmanager
     def abandonable(self, scope: Scope, entry: Entry) -> Iterator[None]:
-        """Record in the journal if the handler cancels the wait during the block, so that no replay completes it."""
+        """Wrap a durable wait, and record in the journal any cancellation of the wait by the handler.
+
+        A replay then gives the handler time to cancel the wait again.
+        """
         phase = self.control.phase
         try:
             yield
@@ -562,9 +571,10 @@ class StepRunner:
     # -- releasing failures ------------------------------------------------------------------------------------
 
     def release(self, error: BaseException, releasing: Releasing) -> bool:
-        """Mark the failed steps that the next attempt runs again, after the handler has raised ``error``.
+        """Mark failed steps to run again in the next attempt, after the handler has raised ``error``.
 
-        Returns whether the error came from a step; always False with ``Releasing.NOTHING``.
+        ``releasing`` selects the steps. Returns whether ``error`` came from a step. With ``Releasing.NOTHING``, marks
+        nothing and returns False.
         """
         return releasing is not Releasing.NOTHING and self._release(self.root, error, releasing)
 

@@ -34,9 +34,10 @@ from zmqagents.state.records import Write
 
 
 def final_timeouts(journal: Journal) -> list[Entry]:
-    """Return the timed-out waits at the end of the journal, which a late signal can still reopen.
+    """Return the signal waits that timed out and were followed by no other step or wait.
 
-    Waits with approvers are left out, since their deadlines are binding.
+    If a signal arrives late for such a wait, the job can still be replayed to receive the signal. Waits for approvals
+    are left out, since a late approval doesn't count.
     """
     if journal.mailbox is None:
         return []
@@ -56,9 +57,10 @@ class WaitRunner:
     async def wait(
         self, kind: WaitKind, name: str, deadline_of: Callable[[int], int], asked: ApprovalAsked | None = None
     ) -> Payload | None:
-        """Wait for a signal or sleep, and return the signal's payload, or None at the deadline.
+        """Sleep or wait for a signal, depending on ``kind``. Returns the signal's payload, or None at the deadline.
 
-        ``deadline_of`` computes the deadline from the time at which the wait first began.
+        ``deadline_of`` computes the deadline from the time at which the wait first began. ``asked`` is the request to
+        show to approvers, if the wait is for an approval.
         """
         with self._asked_to_wait(f"the wait {name!r}") as scope:
             entry, ended = await self._steps.begin(scope, kind, name)
@@ -85,9 +87,9 @@ class WaitRunner:
 
     @contextmanager
     def _asked_to_wait(self, subject: str) -> Iterator[Scope]:
-        """Count a wait as in progress during the block, and yield the handler's top-level context, which stores it.
+        """Count a durable wait as in progress during the ``with`` block, and yield the handler's top-level ``Scope``.
 
-        Raises RuntimeError, naming ``subject``, inside a step that has not called ``allow_waits``.
+        Raises RuntimeError inside a step that has not called ``allow_waits``. ``subject`` names the wait in that error.
         """
         innermost = scope = self._steps.current_scope()
         while scope.outer is not None and scope.on_wait is not None:
@@ -165,7 +167,10 @@ class WaitRunner:
     # -- other jobs --------------------------------------------------------------------------------------------
 
     async def result(self, key: str, fetch: Callable[[], Awaitable[Payload]]) -> Payload:
-        """Await another job without suspending. What ``fetch`` returns or raises is stored, as for a step."""
+        """Return another job's result without suspending this job.
+
+        ``fetch`` waits for the result. Its return value or exception is stored in the journal for later replays.
+        """
         if self._control.phase in WINDING_DOWN or not self._control.is_recording:
             return await fetch()
         scope = self._steps.current_scope()
@@ -196,7 +201,7 @@ class WaitRunner:
                 return await self._fetch(scope, entry, partial(read, await self._until_end(wait, entry)))
 
     async def _fetch(self, scope: Scope, entry: Entry, fetch: Callable[[], Awaitable[Payload]]) -> Payload:
-        """Await ``fetch`` for another job's outcome, and store that if the journal has room."""
+        """Await ``fetch`` and return another job's result, storing the result or exception if the journal has room."""
         control, journal = self._control, self._journal
         # Steps need the rest of the journal. Without an entry, a replay looks the job up again.
         has_capacity = journal.entries.count < MAX_STEPS and journal.entries.size_bytes < MAX_JOURNAL_BYTES // 2
