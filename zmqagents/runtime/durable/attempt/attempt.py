@@ -1,7 +1,7 @@
-"""Runs one attempt at a job or reminder on its agent's host: take the lock, record the start, run, commit.
+"""Runs one attempt at a job or reminder: takes the agent's lock, records the start, runs the handler and commits.
 
-It gathers the facts of how its handler (``handler.py``) has ended, lets ``core/`` decide what they mean, performs the
-effects, and writes the result (``record.py``).
+When the handler (``handler.py``) ends, the pure rules in ``core/`` decide the message's next state. This module then
+performs the side effects, such as a rollback, and writes the result through ``record.py``.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ logger = logging.getLogger("zmqagents")
 Dispatch: TypeAlias = Callable[[RunningHandler, Delivery], Awaitable[Outcome]]
 """A function that runs a message's handler and returns its outcome, normally ``Dispatcher.dispatch``.
 
-A substitute is used if the agent's host can't run attempts itself.
+If a reminder's agent is hosted by zmqagents 0.1.0, the function sends the reminder there as an ordinary call instead.
 """
 
 _ROLLED_BACK = "a job has ended early, and its changes were rolled back"
@@ -100,9 +100,9 @@ class Attempt:
         self.handler = AttemptHandler(services, self.record)
         self.key, self.agent = self.handler.key, message.agent
         self._blocked = message.blocked
-        """Why and until when the message was waiting for a host that can handle it; None if it wasn't.
+        """The reason and deadline of the message's earlier wait for a suitable host; None if it had no such wait.
 
-        This copy keeps the deadline, which starting the attempt erases from the record.
+        Starting an attempt clears these from the record. This copy keeps the deadline in case the message blocks again.
         """
         self.is_returned = False
         """Whether the executor has handed the message back to its scheduler before the attempt started."""
@@ -148,7 +148,10 @@ class Attempt:
         return latest
 
     async def abandon_if_superseded(self) -> None:
-        """Abandon a job whose record shows that another process has ended this attempt. Raises StoreError."""
+        """Reread the job's record, and interrupt the handler if the record no longer shows this attempt as running.
+
+        That happens when another process has taken the job over or cancelled it. Raises StoreError.
+        """
         if self.record.message.kind is Kind.JOB:
             latest = await self.record.storage.get(self.key)
             is_ours = latest is not None and latest.is_running and latest.starts == self.handler.stored.starts
@@ -258,7 +261,11 @@ class Attempt:
             await handler.load_journal()
 
     async def _not_started(self, queued: DurableMessage, body: Body, outcome: Outcome) -> DurableMessage | None:
-        """Handle a dispatch that ended before the start was recorded, and return the stored record."""
+        """Conclude an attempt whose handler never started, and return the message's stored record.
+
+        An unreadable or refused message is recorded as a failure. After a shutdown or a migration, the record is left
+        unchanged. Raises StoreError if writing the attempt's start failed.
+        """
         error = outcome.error
         if isinstance(error, _NotStartedError):
             if error.failure is not None:
@@ -275,10 +282,7 @@ class Attempt:
     # -- facts -------------------------------------------------------------------------------------------------
 
     async def _conclude(self, body: Body, outcome: Outcome) -> t.Transition:
-        """Return the transition of the stored message that follows from how its handler ended.
-
-        Facts that cost a store request are gathered only where they matter.
-        """
+        """Return the transition to store for the handler's ``outcome``, such as success, a retry or cancellation."""
         handler, message = self.handler, self.record.message
         has_result = outcome.error is None and message.kind is Kind.JOB and not message.is_cleaning_up
         if has_result:
@@ -295,6 +299,7 @@ class Attempt:
             is_cut_off=self._services.runtime_tasks.cut_off,
             is_leaving=error is not None and self._is_leaving(error),
         )
+        # Checks that cost a store request are made only in the branches that need them.
         match end_of(message, end):
             case AttemptEnd.RETURNED:
                 return await self._success(body)
@@ -352,11 +357,12 @@ class Attempt:
         return self._apply(self.record.message, t.GivenUp(reason))
 
     def _warn_of_changes(self) -> None:
-        """Warn if an attempt that ended early leaves state changes behind, which its replay will make again.
+        """Add a warning to a requeued job if this attempt changed the agent's state without being rolled back.
 
-        The replay itself can't detect changes that were made after the last stored outcome.
+        The next attempt's replay will apply those changes a second time.
         """
         state, steps = self.handler.state, self.handler.steps
+        # Warn now, because the replay can't detect changes that were made after the last stored step or wait.
         if state is not None and steps is not None and steps.has_begun_step and state.has_changed():
             self.handler.warn(Doubt.COMMITTED_CHANGE, "an attempt that ended early")
 
@@ -387,9 +393,10 @@ class Attempt:
         return self._apply(message, t.Failed(cause, str(error)))
 
     async def _has_run_on_stale_state(self) -> bool:
-        """Return whether another process has taken over the agent on which this job has just failed.
+        """Return whether another process has taken over the failed job's agent, making the state here outdated.
 
-        A success would find out at its commit. A failure is rolled back and commits no state, so it must check.
+        A takeover is normally detected when the state is committed. A failed job commits no state, so this method asks
+        the store.
         """
         activation = self.handler.activation
         if activation is None or not self.handler.running.is_exclusive or self.record.message.kind is not Kind.JOB:
@@ -400,9 +407,10 @@ class Attempt:
         return activation.replaced
 
     async def _await_callee(self, postponed: t.Transition, error: BaseException) -> t.Transition:
-        """Return a transition that blocks the message until the agent type that it failed to call has a host.
+        """Return a transition that blocks the message if ``error`` says that a called agent type has no host.
 
-        If ``error`` has another cause than a missing host, the ordinary retry in ``postponed`` applies.
+        The message then waits for that type to get a host. For any other error, this returns ``postponed``, the
+        transition for an ordinary delayed retry.
         """
         needed = unavailable_in(error) or ""
         if not needed.startswith("@"):  # else it is the store or a peer, and no agent type
@@ -438,9 +446,10 @@ class Attempt:
     def _apply(
         self, message: DurableMessage, event: t.JobEvent, error: BaseException | None = None, *, jitter: float = 0.0
     ) -> t.Transition:
-        """Return the transition for ``event``, after logging it and marking the failed steps that must run again.
+        """Apply ``event`` to the message, and return the transition for the caller to store.
 
-        ``error`` is the exception that caused the event. The caller writes the transition to the store.
+        This also emits the transition's log line, and marks the failed steps that must run again. ``error`` is the
+        exception that caused the event.
         """
         transition = apply(message, event, now_ms=self._now_ms(), jitter=jitter)
         if error is not None and (steps := self.handler.steps) is not None:
@@ -460,11 +469,13 @@ class Attempt:
         return transition
 
     async def _pause(self, steps: StepRunner, activation: Activation | None) -> DurableMessage | None:
-        """Store the job as suspended, or as ready for another host, and return the stored record.
+        """Store the job as suspended, or as queued for another attempt, and return its stored record.
 
-        This write is separate from the commit of the agent's state. An arriving signal can make it fail, and a failed
-        commit would end the activation.
+        The handler's changes to a persisted agent are first rolled back if the job holds the agent's lock, and
+        otherwise kept.
         """
+        # The job's record and the agent's state are written separately. An arriving signal can make the record's write
+        # fail, and in a shared transaction that failure would end the activation.
         states, record = self._services.states, self.record
         # The replay will make the handler's changes again, so roll them back if the lock makes that possible.
         if activation is not None and self.handler.running.is_exclusive:
@@ -484,7 +495,10 @@ class Attempt:
         return await steps.journal.suspend(steps.control.suspended_on)
 
     async def _commit_shared(self, steps: StepRunner, activation: Activation) -> None:
-        """Save the state changes of a pausing job that doesn't hold its agent's lock, and so can't be rolled back."""
+        """Commit the agent's state, or schedule that commit, when a job is suspended or handed over.
+
+        This is for jobs that don't hold their agent's lock, whose state changes can't be rolled back.
+        """
         if self.handler.state is not None and (keys := self.handler.state.changes_since_mark()):
             self.handler.warn(Doubt.CHANGE_OF_SUSPENSION, keys)
         if (step := steps.audit.changing_step) is None:
@@ -496,9 +510,10 @@ class Attempt:
             steps.audit.warn_of_loss(step)
 
     def _roll_back(self, activation: Activation | None) -> Activation | None:
-        """Discard the handler's state changes, unless other handlers' changes may be mixed in.
+        """Discard the handler's changes to the agent's state, provided that the handler holds the agent's lock.
 
-        Returns the activation if its state must still be committed, and otherwise None.
+        Without the lock, a rollback could lose other handlers' changes, so this returns ``activation`` for the caller
+        to commit. Otherwise it returns None.
         """
         if activation is None or not self.handler.running.is_exclusive:
             return activation
@@ -507,7 +522,11 @@ class Attempt:
         return None
 
     async def _commit(self, transition: t.Transition, activation: Activation | None) -> DurableMessage | None:
-        """Write the outcome, in one transaction with the agent's state if that is persisted."""
+        """Write the attempt's outcome, and return the message's stored record (None if deleted).
+
+        If ``activation`` is given, the agent's state is normally committed in the same transaction. If that commit
+        fails, the attempt is recorded as failed instead.
+        """
         record = self.record
         # An interleaved handler's changes are committed by the lock's holder, which may be waiting for it.
         if activation is None or activation.defers_snapshots:

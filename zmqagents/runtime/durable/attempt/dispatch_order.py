@@ -1,12 +1,13 @@
-"""Keeps an agent's durable messages in order from its scheduler (home) to its host, even while either changes.
+"""Keeps an agent's durable messages in order between its scheduler and its host, even when either role moves.
 
-A stopping or lost host's messages return to the home one by one, whereas a new message could go to the next host at
-once. So the home sends a message only to the host that has all earlier ones. A host that has handed a message back
-refuses later ones, since the home may not know of that yet.
+When a host stops or is lost, its messages return to the scheduler one by one. A new message could overtake them by
+going straight to the next host. Two rules prevent that. The scheduler sends a message only to the host that has all the
+agent's earlier messages (``DispatchOrder``). A host that has handed a message back refuses the agent's later messages,
+which may already be in flight (``ReturnedMessages``).
 
-For a *serial* agent (``per_agent=1``), a message stays first in line until the store shows it as finished or postponed.
-If it is still pending after a local attempt, another process may be running it, as after a network split. Starting the
-next message would activate the agent here, and so make that process's commit fail.
+If an agent handles one message at a time (``per_agent=1``), its next message also waits until the store shows the
+previous one as finished or postponed. Until then, another process may be running the previous message, as after a
+network split. Activating the agent here would make that process's commit fail.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ class DispatchOrder:
         self._by_agent: dict[AgentKey, dict[str, _Entry]] = {}
 
     def hold(self, message: DurableMessage) -> None:
-        """Mark the message as not yet sent, so that its agent's later messages wait until it is admitted or removed."""
+        """Register ``message`` as unsent, which blocks its agent's later messages until it is sent or removed."""
         key = message.key
         agent = message.agent
         self.remove(key)
@@ -81,8 +82,9 @@ class DispatchOrder:
     def admit(self, message: DurableMessage, host: NodeId, *, is_serial: bool = False) -> bool:
         """Return whether the message may be sent to ``host`` now, and if so, mark it as dispatched.
 
-        Earlier messages at other hosts must come back first. Those hosts may be running them, so this rule lapses after
-        ``RETURN_S``, unless the agent handles one message at a time (``is_serial``).
+        Returns False while an earlier message of the same agent is unsent or is at a different host. A message at a
+        different host blocks this one for at most ``RETURN_S``, since it may be running there. With ``is_serial`` (the
+        agent handles one message at a time), there is no such time limit.
         """
         entry = self._entries.get(message.key) if self._entries else None
         if entry is None:
@@ -113,7 +115,10 @@ class ReturnedMessages:
         self._timers: dict[AgentKey, asyncio.TimerHandle] = {}
 
     def add(self, message: DurableMessage) -> None:
-        """Mark a message as handed back, and refuse its agent's later ones until it is resent or a timeout passes."""
+        """Record that this host has handed ``message`` back to the scheduler.
+
+        ``admit`` then refuses the same agent's later messages, until ``message`` arrives again or ``RESEND_S`` passes.
+        """
         agent = message.agent
         self._ranks.setdefault(agent, {})[message.key] = message.rank
         if agent in self._timers:
@@ -121,9 +126,10 @@ class ReturnedMessages:
         self._timers[agent] = asyncio.get_running_loop().call_later(RESEND_S, self._forget, agent)
 
     def admit(self, message: DurableMessage) -> bool:
-        """Return whether the message may run, which it may not while an earlier message of its agent is handed back.
+        """Return whether ``message`` may run now without overtaking an earlier message of the same agent.
 
-        A refused message is recorded as handed back too.
+        Returns False while an earlier message that this host handed back to the scheduler has not been resent.
+        ``message`` is then recorded as handed back too.
         """
         ranks = self._ranks.get(message.agent)
         if ranks is None:

@@ -1,20 +1,20 @@
 """Keeps the handler of a waiting job in memory for a while, so that a job which waits often is not replayed each time.
 
-The job is suspended in the store as usual, so schedulers, callers and earlier releases see no difference. Only the
-cancellation of its handler is put off. Such a *dormant* handler continues without a replay if the job's next attempt
-comes to this process, and nothing but a wake-up has changed the record.
+The job is suspended in the store as usual, so other processes see no difference, but its handler is not cancelled yet.
+Such a *dormant* handler continues without a replay if the job's next attempt comes to this process, and nothing but a
+wake-up has changed the job's record.
 
-Any work that needs the handler's agent (``Catalog``), lock or slot (``Pool``) *evicts* the handler first: it is
-cancelled and rolled back, as it would have been at the suspension. A handler stays only if its agent has no uncommitted
-changes, so the result doesn't depend on whether that rollback happens.
+If other work needs the handler's agent, lock or concurrency slot, the handler is first *evicted*: cancelled and rolled
+back, as in an ordinary suspension. A handler becomes dormant only if its agent has no uncommitted changes, so the
+agent's state is the same with or without an eviction.
 
-A handler stays for ``STAY_S`` times its journal's length times its job's starts, up to ``MAX_STAY_S``. The stay thus
-grows with the work spent on replays, until it outlasts the job's waits. A job is still replayed whenever its age has
-doubled, so that a handler which polls inside ``async with lock`` can't starve others for ever. At a steady pace, those
-replays read each entry twice.
+A handler stays dormant for ``STAY_S * journal entries * attempts started`` seconds, up to ``MAX_STAY_S``. So the more a
+job's replays have cost, the longer its handler stays. A replay is still forced each time the job's age doubles, so that
+a handler which polls inside ``async with lock`` can't hold that lock for ever. If the journal grows steadily, the
+forced replays together read at most about twice its length.
 
-*Rejected:* delaying the suspension itself. The record would say ``running``, and everything that treats a waiting job
-differently would need a third case, which earlier releases lack.
+*Rejected:* delaying the suspension itself. The record of a waiting job would then say ``running``. All code that tells
+waiting jobs from running jobs would need a third case, which older zmqagents versions lack.
 """
 
 from __future__ import annotations
@@ -76,10 +76,10 @@ class DormantJobs:
         return self._by_key[key].attempt if key in self._by_key else None
 
     async def recheck(self, job: DurableMessage) -> Swap | None:
-        """Postpone a suspended job if its handler is still in memory and the jobs that it awaits are unfinished.
+        """Postpone a suspended job again if its handler is in memory and the jobs that it awaits are unfinished.
 
-        Returns the write's result, or None if nothing was written. This is cheaper than ``journal_records.recheck``,
-        which reads the journal and all children.
+        Returns the result of that compare-and-set write, or None if the job was not postponed. Asking the in-memory
+        handler saves reading the journal and all child jobs from the store.
         """
         dormancy = self._by_key.get(job.key)
         return await dormancy.recheck(job) if dormancy is not None and dormancy.can_continue(job) else None
@@ -98,11 +98,8 @@ class DormantJobs:
         return Dormancy(self, attempt, job)
 
     def has_room(self, size_bytes: int) -> bool:
-        """Return whether the memory budget allows keeping another suspended job's handler of this size.
-
-        If not, that job is replayed later. Evicting the oldest handler instead would drop each one just before its job
-        is due.
-        """
+        """Return whether the memory budget allows keeping another suspended job's handler of this size."""
+        # No handler is evicted to make room: the oldest one tends to belong to the job that is due next.
         return not self._is_closed and size_bytes <= self._free_bytes
 
     def add(self, dormancy: Dormancy, size_bytes: int) -> None:
@@ -120,7 +117,7 @@ class DormantJobs:
             )
 
     def discard(self, dormancy: Dormancy) -> None:
-        """Unregister a suspended job's handler that continues or has ended, and free its share of the memory budget."""
+        """Unregister a handler that was kept in memory, once it resumes or ends, and free its memory budget."""
         self._free_bytes += self._sizes.pop(dormancy, 0)
         if self._by_key.get(dormancy.attempt.key) is dormancy:  # else a slow eviction has outlasted a later attempt
             del self._by_key[dormancy.attempt.key]
@@ -133,9 +130,9 @@ class DormantJobs:
 
 
 class Dormancy:
-    """Runs an attempt in its own task, so that the handler can stay in memory while the job is suspended.
+    """Runs a job's attempt in a separate asyncio task, so that its handler can stay in memory during a suspension.
 
-    The same handler then serves the job's next attempts, without a replay.
+    When the job wakes, the handler continues where it paused, without a replay.
     """
 
     def __init__(self, jobs: DormantJobs, attempt: Attempt, job: DurableMessage) -> None:
@@ -148,24 +145,24 @@ class Dormancy:
         self._has_stopped = asyncio.Event()
         """An event that is set when the handler has ended, or has paused in memory for its job's suspension."""
         self._is_stored = asyncio.Event()
-        """An event that is set once the write of the job's suspension, or of its next start, has ended.
+        """An event that is clear while the job's suspension, or its next attempt's start, is being stored.
 
-        Discarding the handler waits for it, because those writes need the journal and the agent's lock.
+        ``end`` waits for this event, so that the journal and the agent's lock aren't released during such a write.
         """
         self._is_out_of_the_way = asyncio.Event()
         now_ms = attempt.record.storage.clock.now_ms()
         self._replay_due_ms = now_ms + max(now_ms - job.created_us // 1_000, MAX_STAY_S * 1_000)
         self._is_evicted = False
         self._timer: asyncio.TimerHandle | None = None
-        """The timer that limits how long a suspended job's handler stays in memory.
+        """The timer that cancels a suspended job's handler once it has stayed in memory for too long.
 
-        Once the handler is cancelled, it limits how long other messages wait for the agent. It is set exactly while
-        ``Catalog.dormant`` lists the handler.
+        When the handler is cancelled, a second timer takes this place, and frees the agent for other messages if the
+        handler is slow to end. None whenever the handler is not listed in ``Catalog.dormant``.
         """
         self._steps: StepRunner
         """The handler's step runner, set by ``is_possible``.
 
-        It is kept here because an ending handler drops its reference while a store write may still need the runner.
+        ``handler.steps`` becomes None when the handler ends, so pending store writes use this reference instead.
         """
         self._task = jobs.tasks.spawn(self._run_attempt(job), jobs.tasks.context)
 
@@ -225,7 +222,7 @@ class Dormancy:
         return runs is not None and len(runs.running(agent)) == 1
 
     def _has_no_changes(self) -> bool:
-        """Return whether the agent has no state changes that a replay would lose, repeat or warn of."""
+        """Return whether the agent has no uncommitted state changes, so that a rollback would make no difference."""
         state = self._handler.state
         is_unchanged = state is None or state.is_unchanged()
         return is_unchanged and self._steps.audit.changing_step is None and self._handler.can_roll_back_alone()
@@ -289,14 +286,19 @@ class Dormancy:
     # -- continuing --------------------------------------------------------------------------------------------
 
     def can_continue(self, job: DurableMessage) -> bool:
-        """Return whether the handler kept in memory can resume: it is intact, and ``job`` was at most woken since."""
+        """Return whether the suspended job's in-memory handler can resume without a replay.
+
+        The handler must not have been cancelled. ``job``, the current record, must be unchanged since the suspension,
+        apart from being woken or rescheduled.
+        """
         is_dormant = self._handler.is_dormant and not self._handler.is_interrupted()
         return is_dormant and job.is_idle and job.was_at_most_woken_since(self._steps.journal.job)
 
     async def recheck(self, job: DurableMessage) -> Swap | None:
-        """Postpone the job if it is due only to check on other jobs, and those are unfinished.
+        """Postpone a suspended job again, without waking its handler, if the jobs that it awaits are unfinished.
 
-        Returns the write's result, or None if nothing was written. Raises StoreError.
+        Returns the result of that compare-and-set write. Returns None, without writing, if the job awaits no jobs, one
+        of its waits is over, or its in-memory handler can't resume. Raises StoreError.
         """
         journal, waits = self._steps.journal, self._steps.control.waits
         is_for_jobs = any(wait.kind == "job" for wait in waits.open) and job.waits[0].deadline_ms > journal.now_ms()
@@ -316,9 +318,9 @@ class Dormancy:
         self._is_stored.clear()
 
     async def _resume(self) -> Swap:
-        """Store the next attempt's start, and wake the handler that was kept in memory. On failure, cancel it.
+        """Record the start of the job's next attempt in the store, and wake the handler that was kept in memory.
 
-        Returns whether the attempt has started, with the job's latest record.
+        Returns (whether the attempt started, the job's latest record). If it did not start, the handler is cancelled.
         """
         handler, record = self._handler, self._record
         try:

@@ -78,9 +78,9 @@ class _Admission(NamedTuple):
     message: DurableMessage | None
     """The latest stored version of the message; None if it was deleted."""
     is_reserved: bool = False
-    """Whether the message's agent was reserved for this process, so that the attempt can begin."""
+    """Whether the attempt may begin, because this process has reserved the agent (``Liveness.reserve``)."""
     dormancy: Dormancy | None = None
-    """The runner that continues a previously suspended job, with or without a replay; None for other messages."""
+    """The object whose ``run`` continues the job if it was suspended before; None for other messages."""
 
 
 class Executor:
@@ -119,7 +119,7 @@ class Executor:
         self._closed = False
 
     def handlers(self, storages: Iterable[MessageStore]) -> list[Handler]:
-        """Return the handlers of requests to run, cancel or notify the messages in these storages."""
+        """Return the RPC handlers through which peers run, cancel, notify and query the messages in ``storages``."""
         by_name = {storage.name: storage for storage in storages}
         return [
             RUN_MESSAGE.served_by(partial(self._serve_run, by_name)),
@@ -145,9 +145,10 @@ class Executor:
     async def run(
         self, storage: MessageStore, message: DurableMessage, dispatch: Dispatch | None = None
     ) -> DurableMessage | None:
-        """Run the message once, or wait for the attempt under way, and return its latest version (None if deleted).
+        """Run one attempt at the message, and return the message's latest record (None if deleted).
 
-        A message that this process can't run now is returned unchanged. Raises StoreError.
+        If an attempt at the message is already running here, this waits for that attempt instead. A message that this
+        process can't run now is returned unchanged. Raises StoreError.
         """
         key = message.key
         # This process has lost the store, so the agent must move to a host that still reaches it.
@@ -181,9 +182,10 @@ class Executor:
         return await asyncio.shield(self._attempts[key][1])
 
     def _attempt_before_detaching(self, occurrence: DurableMessage) -> asyncio.Future[DurableMessage | None] | None:
-        """Return the future of the attempt that is running this reminder occurrence under its original key, if any.
+        """Return the future of the local attempt that is already running this reminder occurrence, or None.
 
-        A running occurrence gets a key of its own when its reminder is set again. The attempt writes its outcome there.
+        If a reminder is set again while its handler runs, the running occurrence's record moves to a new key. Its
+        attempt is still registered under the reminder's original key, so this method looks there.
         """
         key = key_of(occurrence.agent, Kind.REMINDER, occurrence.reminder_name)
         asked = self._asked.get(key)
@@ -191,7 +193,10 @@ class Executor:
         return self._attempts[key][1] if is_under_way else None
 
     async def _run(self, attempt: Attempt, storage: MessageStore, asked: DurableMessage) -> DurableMessage | None:
-        """Reserve the agent, run the attempt, and return the message's latest version."""
+        """Run the attempt once it may begin, and return the message's latest record (None if deleted).
+
+        ``asked`` is the copy of the message that the scheduler sent.
+        """
         if self._last_spawned is attempt:
             self._last_spawned = None
         agent = asked.agent
@@ -229,9 +234,9 @@ class Executor:
                 self._client.left(agent)
 
     async def _admit_in_order(self, attempt: Attempt, storage: MessageStore, asked: DurableMessage) -> _Admission:
-        """Read the message and reserve its agent, after the agent's earlier messages have done so.
+        """Load the message and decide whether its attempt may begin, taking an agent's messages in arrival order.
 
-        This keeps a message from overtaking an earlier one that is waiting for the store.
+        The agent's earlier messages are decided first, so that a slow store read can't reorder messages.
         """
         with self._order.enter(asked.agent) as is_first:
             message = asked if asked.body is not None else await self._read(attempt, storage)
@@ -253,7 +258,10 @@ class Executor:
         return _Admission(message if is_reserved or message is None else message.header(), is_reserved)
 
     async def _continue(self, attempt: Attempt, job: DurableMessage) -> Dormancy:
-        """Resume a job that was suspended in a wait, reusing its handler if that is still in memory."""
+        """Return the ``Dormancy`` whose ``run`` continues a suspended job, and register its attempt as current.
+
+        The job's handler is reused if it is still in memory. Otherwise the job is replayed in ``attempt``.
+        """
         dormancy = self._dormant.continuation(attempt, job)
         self._attempts[job.key] = dormancy.attempt, self._attempts[job.key][1]
         if dormancy.attempt is attempt:
@@ -263,17 +271,18 @@ class Executor:
     async def _read(self, attempt: Attempt, storage: MessageStore) -> DurableMessage | None:
         """Read the attempt's message from the store, or return None if it was deleted.
 
-        Retries through an outage, so that the agent's next message can't overtake this one, until the attempt is
-        interrupted or this process leaves its work to other hosts.
+        The read is retried during a store outage, because giving up would let the agent's next message run first.
+        Retrying stops if the attempt is interrupted, or if this process leaves its work to other hosts.
         """
         return await storage.get_despite_outage(
             attempt.key, lambda: not (attempt.handler.is_interrupted() or attempt.record.is_withdrawn)
         )
 
     async def _admit(self, attempt: Attempt, storage: MessageStore, message: DurableMessage) -> Swap:
-        """Try to reserve the message's agent, and return whether that succeeded, with the latest record.
+        """Try to reserve the message's agent, so that no process across a network split works on it concurrently.
 
-        This waits while a process on the other side of a network split is working on the agent.
+        If such a process already has the agent, this polls the store until the agent is free. Returns (whether the
+        agent was reserved, the message's latest record).
         """
         liveness = self._liveness
         while True:
@@ -360,22 +369,25 @@ class Executor:
         return steps is not None and steps.control.phase in CANCEL_PENDING and steps.control.submitting > 0
 
     def cancel_outdated(self, message: DurableMessage) -> None:
-        """Cancel the attempt at this version of a message, which an operator has replaced or deleted."""
+        """Cancel the local attempt at ``message``, if that attempt is based on the same record version.
+
+        This is called when an operator has replaced or deleted the record, or when inserting a new job has failed.
+        """
         running = self._attempts.get(message.key)
         if running is not None and running[0].handler.stored.version == message.version:
             running[0].handler.interrupt(Interruption.CANCEL)
 
     async def abandon_superseded(self) -> None:
-        """Interrupt the running jobs that other processes have taken over.
+        """Interrupt the jobs running here that another process has taken over.
 
-        They can't commit, but might hold their agents' locks for hours.
+        The local attempts can no longer commit, and could otherwise hold their agents' locks for hours.
         """
         running = [attempt for attempt, _ in self._attempts.values() if attempt.has_started]
         with suppress(StoreError):  # the next heartbeat tries again
             await gather_all(attempt.abandon_if_superseded() for attempt in running)
 
     def abandon_withdrawn(self) -> None:
-        """Interrupt the attempts that this process has left to other hosts because it lost access to the store."""
+        """Interrupt the attempts that other hosts must take over because this process can't reach the store."""
         for attempt, _ in list(self._attempts.values()):
             if attempt.record.is_withdrawn:
                 attempt.handler.interrupt(Interruption.STOP)
@@ -386,9 +398,10 @@ class Executor:
             self._tasks.spawn(self._release_misplaced(), self._tasks.context)
 
     async def _release_misplaced(self) -> None:
-        """Hand back the unstarted messages of agents that belong on another host, in several rounds.
+        """Hand back to the scheduler the unstarted messages of agents that now belong on another host.
 
-        One round is not enough: the new scheduler resends a message here until it learns that the agent has left.
+        This repeats for a few seconds, because the scheduler keeps resending the messages here until it learns that
+        their agent has left this process.
         """
         agents: set[AgentKey] = set()
         for pause_s in RELEASE_PAUSES_S:
@@ -409,7 +422,7 @@ class Executor:
                 self._view.node.agents.retire(agent)
 
     def _is_misplaced(self, agent: AgentKey) -> bool:
-        """Return whether the agent is assigned to this process but has no instance yet, and belongs on another host."""
+        """Return whether the agent is placed in this process but not instantiated yet, and its home is elsewhere."""
         view = self._view
         catalog = self._catalog
         if agent in catalog.instances or agent in catalog.arrived or catalog.is_activating(agent):
@@ -432,7 +445,10 @@ class Executor:
                 self._return(attempt)
 
     async def _release_stalled_parents(self) -> None:
-        """Hand over the jobs that would stall a shutdown by awaiting children that can't start until it ends."""
+        """During a shutdown, interrupt and requeue the jobs that await a child job which only this process could run.
+
+        A stopping process starts no new jobs, so such a parent would only hold up the shutdown.
+        """
         suspects: set[tuple[str, str]] = set()
         while self._attempts:
             await asyncio.sleep(STALL_CHECK_S)
@@ -463,7 +479,7 @@ class Executor:
 
 
 def is_void(storage: MessageStore, message: DurableMessage | None) -> bool:
-    """Return whether the message is the in-memory copy of a new job whose insertion failed, and so must not run."""
+    """Return whether ``message`` is a new job that could not be inserted into the store, and so must not run."""
     return storage.has_rejected and message is not None and not message.version
 
 

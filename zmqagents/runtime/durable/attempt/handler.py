@@ -72,7 +72,7 @@ class AttemptHandler:
         self._has_returned = False
         self.standing_back_ms: int | None = None
         self.missed_entry = ""
-        """The label of a stored step or wait that a cancelled job's replay never reached; empty if there is none."""
+        """The label of a stored step or wait that was not reached when replaying a cancelled job; otherwise empty."""
         self.fatal_warning: str | None = None
         self.is_turn = False
         """Whether the job is a conversation turn, which a cancellation ends at once, even during a replay."""
@@ -124,9 +124,10 @@ class AttemptHandler:
             self._timer.cancel()
 
     async def load_journal(self) -> None:
-        """Load the job's journal, and start delivering the cancellation if the job is cancelled.
+        """Load the job's journal and, if the job was cancelled, arrange for the replay to receive the cancellation.
 
-        Call this before the handler runs: waiting for the journal later would change the order of its tasks.
+        Call this before the handler runs. Loading at the first step instead would add an ``await`` that could reorder
+        the handler's asyncio tasks.
         """
         journal = self._record.new_journal(self.published_tokens)
         await journal.load()
@@ -135,9 +136,10 @@ class AttemptHandler:
             self._begin_cleanup(steps, is_replay=True)
 
     def observed(self, activation: Activation, invocation: Invocation) -> Awaitable[Outcome]:
-        """Start tracking the persisted agent's state, and return the handler's invocation to await.
+        """Start tracking changes to the persisted agent's state, and return an awaitable that runs ``invocation``.
 
-        In a replay without the agent's lock, the invocation is wrapped to detect repeated state changes.
+        A job that doesn't hold its agent's lock is not rolled back, so its replay could apply a state change twice. In
+        that case the awaitable also watches for such changes.
         """
         contender, is_exclusive = self.running.contender, self.running.is_exclusive
         is_interleaved = contender is not None and contender.per_agent == 1 and not is_exclusive
@@ -241,7 +243,7 @@ class AttemptHandler:
             self.steps.control.abort_drain()
 
     def evict_if_dormant(self) -> None:
-        """Cancel the handler if it is being kept in memory for a suspended job, whose code must not run."""
+        """Cancel the handler if it is paused in memory while its job is suspended; otherwise do nothing."""
         if self.is_dormant:
             self.interrupt(Interruption.SUSPEND)
 
@@ -268,9 +270,10 @@ class AttemptHandler:
             self.token.cancel()
 
     def suspend(self) -> bool:
-        """Cancel the handler so that the job waits in the store.
+        """Cancel the handler in order to suspend its job, and return True.
 
-        Returns False, and does nothing, if the rollback would lose another handler's state changes.
+        Suspending rolls back the job's changes to the agent's state. If that would also lose another handler's changes,
+        this does nothing and returns False.
         """
         if can_suspend := self.can_roll_back_alone():
             self.interrupt(Interruption.SUSPEND)
@@ -283,7 +286,10 @@ class AttemptHandler:
         self.interrupt(Interruption.SUSPEND)
 
     def should_hand_over(self) -> bool:
-        """Return whether this process is stopping, and another host can replay the job without repeating a change."""
+        """Return whether the job should move to another host because this process is stopping.
+
+        Returns False if no other host can take the job, or if replaying it there would apply a state change twice.
+        """
         if self.view.is_active or not self.view.can_take_over(self.agent, self._record.message.type_name):
             return False
         if self.state is None:  # a state that isn't persisted migrates as it is, with the job's changes
@@ -298,9 +304,9 @@ class AttemptHandler:
         self.interrupt(Interruption.HAND_OVER)
 
     def can_roll_back_alone(self) -> bool:
-        """Return whether the job's state changes can be undone without undoing those of other handlers.
+        """Return whether the job's state changes can be undone without undoing those of the agent's other handlers.
 
-        Logs a warning the first time that both have changed the same state.
+        If the job and another handler have changed the same state, this also logs a warning, once.
         """
         others = None if self.activation is None else self.activation.other_changes
         if others is not None and others.is_mixed and not others.has_warned:
@@ -313,12 +319,16 @@ class AttemptHandler:
         return others is None or not (others.is_mixed or others.running)
 
     def abandon(self) -> None:
-        """Stop the handler because this attempt can no longer write the job's record."""
+        """Cancel the handler without failing the job, unless the attempt is already interrupted.
+
+        This is called when the attempt can no longer write the job's record, and during a shutdown for a job that
+        awaits a child job which can't start.
+        """
         if self.interruption is None:
             self.interrupt(Interruption.STOP)
 
     def report_idle(self) -> None:
-        """Notify the job's scheduler that the running job is only waiting, as its stored record now shows."""
+        """Make the scheduler reread the job's record, which now says that the running handler is blocked in a wait."""
         self._services.notify_home(self._record.message)
 
     def timers(self) -> list[Timer]:
@@ -333,13 +343,14 @@ class AttemptHandler:
 
     @property
     def run_of_job(self) -> JobRun:
-        """The identity of the job since its submission or last ``retry()``. An approval is valid only for that run."""
+        """An identifier of the job that changes with each manual ``retry()``, so that earlier approvals expire."""
         return JobRun.of(self._record.message)
 
     def runs_this_code(self) -> bool:
-        """Return whether the caller is this job's handler or one of its tasks.
+        """Return whether the calling code runs in this job's handler, or in an asyncio task that the handler started.
 
-        Tasks left behind by a failed or interrupted attempt still count; those left by a successful one don't.
+        For a task that outlives the handler, this stays True if the handler failed or was interrupted, and becomes
+        False if the handler returned normally.
         """
         is_over = self._has_returned and self.phase in CLOSED and self.interruption is None
         return self._record.message.kind is Kind.JOB and running_handler() is self.running and not is_over
@@ -349,7 +360,10 @@ class AttemptHandler:
         return self._record.message.kind is Kind.REMINDER and running_handler() is self.running
 
     def will_continue(self) -> bool:
-        """Return whether the caller is being cancelled only so that a later attempt continues its job."""
+        """Return whether the calling job's handler is being cancelled for a suspension, a hand-over or a shutdown.
+
+        In those cases a later attempt continues the job. Returns False if the calling code is not part of this job.
+        """
         if not self.runs_this_code():
             return False
         self.evict_if_dormant()
@@ -395,9 +409,10 @@ class AttemptHandler:
         return Site.of(own_frames()) or Site.of(suspended_frames(self.running.task))
 
     def reason_to_halt(self) -> str | None:
-        """Return why a replay warning must make the job a dead letter, or None if the job may continue.
+        """Return the text of a replay warning that must make the job a dead letter, or None if the job may continue.
 
-        A fatal warning halts the job. With ``strict_replay``, so does any that an operator has not accepted.
+        Warnings in ``FATAL`` always stop the job. With ``strict_replay``, every warning does, until an operator
+        acknowledges it by resuming or retrying the job. A cancelled job's clean-up is never stopped.
         """
         if self.steps is None or self.steps.journal.is_cancelled:  # a clean-up can't wait for an operator
             return None
@@ -407,9 +422,10 @@ class AttemptHandler:
 
 
 def _owner_of_timer(context: Context) -> object:
-    """Return the handler that owns an asyncio timer with this context, or None if it was set inside a step.
+    """Return the job handler that set the asyncio timer with this context, or None if it was set inside a step.
 
-    Timers that steps leave behind, as connection pools do, must not keep the job from being suspended.
+    A handler's pending timers can delay its job's suspension. Timers set inside steps, such as a connection pool's
+    keep-alive, must not do so.
     """
     return None if context.get(current_step) else context.get(timer_owner)
 

@@ -69,7 +69,7 @@ class AttemptRecord:
         self._services = services
         self.storage = storage
         self.message = message
-        """The message's stored record, without the updates that the journal writes while the handler runs."""
+        """The message's stored record. While the handler runs, ``journal.job`` may hold a newer version."""
         self.journal: Journal | None = None
         """The job's journal, if it has one. Its pending changes are written together with the outcome."""
         self._has_failed_start = False
@@ -97,9 +97,10 @@ class AttemptRecord:
     def write_start(
         self, queued: DurableMessage, group_size: int, *, is_exclusive: bool, is_interrupted: Callable[[], bool]
     ) -> Awaitable[Swap]:
-        """Mark the message as running in the store, and return whether that was applied, with the latest record.
+        """Mark the message as running in the store, and return (whether the write was applied, the latest record).
 
-        An attempt that holds its agent's lock retries through an outage, so that the next message can't overtake it.
+        With ``is_exclusive`` (the attempt holds its agent's lock), the write is retried during an outage, because
+        giving up would let the agent's next message run first.
         """
         if not is_exclusive:
             return self._try_start(queued, group_size)
@@ -120,7 +121,10 @@ class AttemptRecord:
         return swap
 
     async def commit(self, transition: Transition, activation: Activation) -> DurableMessage | None:
-        """Write the outcome in one transaction with the agent's state. Raises StateError."""
+        """Write the attempt's outcome in one transaction with the agent's state.
+
+        Returns the message's updated record, or None if the record was deleted. Raises StateError.
+        """
         after = transition.message if transition.is_retained else None
         if self.journal is not None and after is not None:
             writes, after = self.journal.writes_for(after)
@@ -132,11 +136,11 @@ class AttemptRecord:
         return after
 
     def write(self, transition: Transition, *, is_last_resort: bool = False) -> Awaitable[DurableMessage | None]:
-        """Write the attempt's outcome without the agent's state, and return the stored record.
+        """Write the attempt's outcome without the agent's state, and return the message's stored record.
 
-        Retries through an outage, which is cheaper than running the handler again. For a job, a permanent rejection
-        raises StoreError, so that the caller can ``give_up``. It is retried too with ``is_last_resort``, and for a
-        reminder, whose schedule would otherwise end.
+        The write is retried during an outage, which is cheaper than running the handler again. If the store permanently
+        rejects a job's write, this raises StoreError, unless ``is_last_resort`` says to keep retrying. A reminder's
+        rejected write is always retried, because giving up would end its schedule.
         """
         message = self.message
         if self.is_withdrawn:
@@ -148,9 +152,9 @@ class AttemptRecord:
         )
 
     async def give_up(self, rejection: StoreError) -> DurableMessage | None:
-        """Make a started job a dead letter after the store has permanently rejected one of its requests.
+        """Make a started job a dead letter because the store has permanently rejected a read or write for the job.
 
-        Running the job again would repeat its effects for ever. Returns the stored record.
+        Every retry would repeat the handler's side effects and then be rejected again. Returns the stored record.
         """
         if self.journal is not None and self.journal.job.version != self.message.version:  # as after a suspension
             self.message = self.journal.job

@@ -1,9 +1,10 @@
-"""Cron schedules, and what a change of daylight saving time does to them.
+"""Computes the occurrences of cron schedules, handling daylight saving time as Debian's cron does.
 
-A schedule that names its hour and minute follows the wall clock, and so occurs once a day also on those days: a time
-that is skipped occurs when the gap ends, and one that is repeated occurs the first time. A schedule whose hour or
-minute starts with ``*`` follows elapsed time: it has no occurrence in the gap, and has some in both repeated hours.
-These are the rules of Debian's cron.
+A schedule with a fixed hour and minute, such as ``30 2 * * *``, follows the wall clock. If the clocks jump from 02:00
+to 03:00, it fires at 03:00. If 02:30 occurs twice, it fires only the first time.
+
+A schedule whose hour or minute starts with ``*`` follows elapsed time. It doesn't make up for a skipped hour, and fires
+in both passes of a repeated hour.
 """
 
 from __future__ import annotations

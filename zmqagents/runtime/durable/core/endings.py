@@ -42,7 +42,10 @@ class AttemptEnd(Enum):
     RETURNED = auto()
     CLEANED_UP = auto()
     CANCELLED = auto()
-    """The job was cancelled before its journal was loaded or after its handler ended, so no clean-up has run."""
+    """The job was cancelled, and its handler has not run any clean-up steps in this attempt.
+
+    For example, the cancellation arrived before the journal was loaded, or after the handler had ended.
+    """
     TIMED_OUT = auto()
     INTERRUPTED = auto()
     FAILED = auto()

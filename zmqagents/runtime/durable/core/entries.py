@@ -1,8 +1,8 @@
-"""The entries of a job's journal, and the rules for which failed steps run again.
+"""Defines the entries of a job's journal, and the rules for which failed steps run again.
 
-A replay raises a step's stored exception again, so that the handler takes the same branch. A failed attempt may
-*release* (undo) that failure, and the step then runs again. A failure that the job has acted on is released only if its
-exception ended the attempt.
+A replay normally raises a failed step's stored exception again, so that the handler takes the same branch. When an
+attempt fails, stored failures may be *released* (discarded), so that the next attempt runs those steps again. If a
+successful step or a child job followed a failure, that failure is kept, unless its exception also ended the attempt.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ Path: TypeAlias = tuple[tuple[str, int], ...]
 The count is the number of earlier uses of the name at that level. A child job's name is its key.
 """
 Round: TypeAlias = tuple[EntryKind, str, int]
-"""A reference to the journal entry that began an asyncio task or a loop iteration.
+"""A reference to a journal entry: its kind, its name, and the number of earlier uses of that name.
 
-It holds the entry's kind, its name, and the number of earlier uses of that name.
+A loop iteration or an asyncio task is identified across replays by such a reference to its first entry.
 """
 
 
@@ -67,14 +67,14 @@ class Entry(Struct, omit_defaults=True, gc=False):
     index: int = 0
     """The entry's position in the journal."""
     seen: tuple[int, ...] = ()
-    """The journal indexes of the latest outcomes that the job's code had received when this entry began.
+    """For each nesting level, the journal index of the last outcome that the job had received when this entry began.
 
-    There is one index for the handler's top level and one for each enclosing step; -1 means no outcome yet.
+    The first item is for the handler's top level, followed by one for each enclosing step. -1 means no outcome yet.
     """
     tries: int = 0
     """The number of failed tries so far, for a step with a retry policy."""
     released: int = 0
-    """Nonzero if this outcome was undone so that the step runs again. The value is the journal's length then."""
+    """The journal's length at the moment when this outcome was discarded so that the step runs again; otherwise 0."""
     is_final: bool = False
     """Whether the step failed because its result can't be stored. Only an operator can make it run again."""
     has_result: bool = False
@@ -84,13 +84,16 @@ class Entry(Struct, omit_defaults=True, gc=False):
     of calling the function again.
     """
     replaces: int | None = None
-    """For a step that has run again, the journal index of its first outcome that was undone."""
+    """For a step that was run again, the journal index of the entry that holds its original, discarded outcome."""
     round: Round | None = None
-    """The loop iteration that the entry belongs to, tracked once a step has failed; see ``replay/rounds.py``."""
-    origin: Round | None = None
-    """The first entry made by the same asyncio task, by which a replay recognizes the task.
+    """The loop iteration that the entry belongs to, identified by the step that began the iteration.
 
-    None for that first entry itself, and in the task that runs the handler or the enclosing step.
+    It is recorded only after a step has failed, so that retrying the failed item doesn't reuse a later item's results.
+    """
+    origin: Round | None = None
+    """Identifies the asyncio task that made this entry, by referring to that task's first journal entry.
+
+    None if this is the task's first entry, or if the task is the main one of the handler or of the enclosing step.
     """
     compensation: str = ""
     """For a failed step, the label of an inner step that reacted to the failure, such as a refund."""
@@ -98,8 +101,8 @@ class Entry(Struct, omit_defaults=True, gc=False):
     has_stale_calls: bool = False
     """Whether running the step again would get outdated responses to its agent calls.
 
-    A persisted agent answers a repeated call with its stored response, which is wrong for a step that polls, for
-    example. See ``replay/scopes.py``.
+    A step that runs again reuses its calls' message ids, so a persisted agent returns its stored responses. A step that
+    polls an agent, for example, would see the old values.
     """
     changed: str = ""
     """The comma-separated keys of the agent's state that the step changed without committing them."""
@@ -112,32 +115,33 @@ class Entry(Struct, omit_defaults=True, gc=False):
     is_in_except: bool = False
     """For a job submission or a sent signal, whether the handler made it while handling an exception."""
     is_set_aside: bool = False
-    """Whether a replay matches this job submission or sent signal by its message only, not by call order.
+    """Whether a replay matches this ``submit`` or ``signal`` entry by message content instead of by call order.
 
-    This is set when a later attempt sends a different message at the same position. If an equal message follows, the
-    entry is copied to the new position, and the original's ``arguments`` are cleared.
+    For example, this entry records sending A, but a retry sends B at that point, so the entry is set aside. If the
+    retry sends A later, the entry is copied to that later position, and this original's ``arguments`` are cleared.
     """
     is_accepted: bool = False
     """For a child job, whether its submission has succeeded."""
     has_failed: bool = False
     """For a child job, whether the handler has seen it end without success."""
     arguments: bytes = b""
-    """The digest of a step's arguments or an operation's message; see ``replay/digests.py``."""
+    """A hash of a step's arguments, or of the message passed to ``submit`` or ``signal``, which a replay compares."""
     closure: bytes = b""
-    """A hash of the step's arguments plus the values that its function captures from outside the job.
+    """A hash of the step's arguments plus its function's closure variables that were defined outside the job's code.
 
-    A replay uses it to tell apart concurrent steps with the same name. It is empty unless the step is concurrent and
-    captures such values.
+    A replay uses this hash to tell apart concurrent steps with the same name. It is empty unless the step is concurrent
+    and has such variables.
     """
     digest: bytes = b""
-    """The digest of a concurrent step's arguments in the format of release 0.4.0."""
+    """The hash of a concurrent step's arguments in the older format of zmqagents 0.4.0."""
     is_shared: bool = False
     """Whether several asyncio tasks use this entry's name, so that a replay matches by arguments, not call order."""
     is_ordered: bool = True
-    """Whether the handler must receive this outcome in journal order, relative to other steps and waits.
+    """Whether this outcome is delivered to the handler in journal order, relative to other steps and waits.
 
-    ``replay/order.py`` explains that order, and the remaining fields of this class.
+    That order makes concurrent steps finish in the same sequence in a replay as in the original run.
     """
+    # ``replay/order.py`` explains the remaining fields.
     is_sequential: bool = False
     batch: int | None = None
     elapsed_ms: int = 0
@@ -157,7 +161,7 @@ class Entry(Struct, omit_defaults=True, gc=False):
 
     @property
     def is_operation(self) -> bool:
-        """Whether the entry records a job submission or a signal for which the runtime generated the id."""
+        """Whether the entry records a ``submit`` or ``signal`` call that the handler made without an explicit id."""
         return bool(self.token)
 
     @property
@@ -172,7 +176,7 @@ class Entry(Struct, omit_defaults=True, gc=False):
 
     @property
     def is_failure(self) -> bool:
-        """Whether the step or wait failed or was cancelled by the handler, and no retry has undone that yet."""
+        """Whether the step or wait failed or was cancelled by the handler, and has not been marked to run again."""
         return self.outcome in ("failed", "abandoned") and not self.released
 
     @property
@@ -187,11 +191,11 @@ class Entry(Struct, omit_defaults=True, gc=False):
 
     @property
     def name(self) -> str:
-        """The entry's name after those of its enclosing steps: ``plan/model#2`` is the second "model" in "plan"."""
+        """The entry's full name, including enclosing steps: ``plan/model#2`` is the second "model" inside "plan"."""
         return "/".join([f"{name}#{count + 1}" if count else name for name, count in self.path])
 
     def follows(self, failure: Entry) -> bool:
-        """Return whether this is a successful step or a child job that began after the code had seen ``failure``."""
+        """Return whether this is a successful step or a child job that began after the job received ``failure``."""
         level = len(failure.path) - 1
         is_beside = self.path[:level] == failure.path[:level] and self.path[: level + 1] != failure.path
         return self.is_effect and is_beside and level < len(self.seen) and self.seen[level] >= failure.index
@@ -208,7 +212,10 @@ class EntryIndex:
         self._names: dict[Path, Names] = {}
         self.count = 0
         self.operations = 0
-        """The number of entries for job submissions and signals with generated ids, which have their own limit."""
+        """The number of entries that record a ``submit`` or ``signal`` call made without an explicit id.
+
+        These are counted apart from ``count``, because the journal's size limit applies to each number separately.
+        """
         self.tokens: set[str] = set()
         """The ids generated so far for submitted jobs and signals."""
         self.size_bytes = 0
@@ -233,7 +240,7 @@ class EntryIndex:
             self.consumed.add(entry.signal)
 
     def names_in(self, scope: Path) -> Names:
-        """Return the entries directly inside the step with this path, grouped by kind and name, then by count."""
+        """Return the entries directly inside the step at ``scope``, as ``{(kind, name): {occurrence: entry}}``."""
         return self._names.get(scope, {})
 
     def directly_in(self, scope: Path) -> Iterator[Entry]:
@@ -274,6 +281,7 @@ def label_of(entry: Entry) -> str:
 # -- the job's header ----------------------------------------------------------------------------------------------
 
 
+# This update is not a ``JobEvent`` of its own, because new entries may be written together with any event.
 def with_entries(
     job: DurableMessage,
     appended: Sequence[Entry],
@@ -284,8 +292,8 @@ def with_entries(
 ) -> DurableMessage:
     """Return a copy of the job's record with its entry count, flags and warnings updated for a journal write.
 
-    ``has_cleaned_up`` says that the cancelled job has begun to undo its work, and ``has_approvals`` that the job has
-    waited for an approver. This is not a life-cycle event, since any event may share a write with new entries.
+    ``has_cleaned_up`` says that the job was cancelled and has begun to undo its work. ``has_approvals`` says that the
+    job has waited for an approver.
     """
     # ``retry()`` cuts the journal at ``first_outcome``. After a clean-up, no step's effect can be relied on.
     first_outcome = 0 if has_cleaned_up else job.first_outcome
@@ -316,10 +324,10 @@ def is_progress(entry: Entry) -> bool:
 
 
 def outlasts_requeueing(entry: Entry) -> bool:
-    """Return whether an entry that was stored before the job's ``retry()`` still applies afterwards.
+    """Return whether a journal entry that was written before a manual ``retry()`` of its job stays valid.
 
-    Finished steps, results of awaited jobs, child jobs and notes still apply. Waits, unfinished steps and the job's
-    cancellation don't.
+    Finished steps, results of awaited jobs, child jobs and bookkeeping entries (kind "note") stay valid. Waits,
+    unfinished steps and the job's cancellation don't.
     """
     if entry.kind in ("step", "result"):
         return entry.outcome in ("done", "failed", "abandoned")
@@ -332,10 +340,11 @@ def outlasts_requeueing(entry: Entry) -> bool:
 def released_by(
     releasing: Releasing, raised: Sequence[Entry], entries: Sequence[Entry], outages: Sequence[Entry] = ()
 ) -> list[Entry]:
-    """Return the entries whose steps must run again after the handler, or an enclosing step, has failed.
+    """Return the entries whose steps must run again after the handler, or an enclosing step, has raised an exception.
 
-    ``entries`` are all entries inside the code that failed. ``raised`` are the failures that its exception contains,
-    and ``outages`` the failures caused by an unavailable store or peer.
+    ``entries`` are all journal entries of that handler or step. ``raised`` are the step failures that led to the
+    exception, and ``outages`` are the step failures caused by an unavailable store or peer. ``releasing`` selects which
+    failures are returned besides ``raised``.
     """
     # A task group cancels the siblings of a step that fails. Nothing would cancel them once it succeeds.
     first = min((entry.index for entry in raised if entry.outcome == "failed"), default=NEVER_MS)
@@ -349,7 +358,10 @@ def released_by(
 
 
 def unused_failures(entries: Iterable[Entry]) -> list[Entry]:
-    """Return the failures that no successful step or child job has followed, whose steps may safely run again."""
+    """Return the failed entries after which the job neither ran a successful step nor submitted a child job.
+
+    Nothing has been done in reaction to these failures, so the failed steps can safely run again.
+    """
     failures: list[Entry] = []
     latest: dict[tuple[Path, int], Entry] = {}
     for entry in entries:
@@ -366,10 +378,11 @@ def unused_failures(entries: Iterable[Entry]) -> list[Entry]:
 
 
 def released_by_resuming(job: DurableMessage, entries: Sequence[Entry], names: Collection[str]) -> list[int]:
-    """Return the indexes of the failed entries that ``resume(rerun=names)`` makes run again.
+    """Return the journal indexes of the failed steps that ``resume(rerun=names)`` marks to run again.
 
-    These add to what the job's last attempt has released. Raises JobError if a name matches no failure, or if later
-    steps have acted on a failure that would be undone without being named.
+    Raises JobError if a name matches no failed step. Also raises it if resuming would rerun a step that is not in
+    ``names`` although the job has reacted to that step's failure, as with a refund. That can happen because the job's
+    last attempt may already have marked other steps to run again.
     """
     failures = [one for one in entries if one.outcome in ("failed", "abandoned")]
     finished = {one.path for one in entries if one.kind == "step" and one.outcome == "done" and not one.released}

@@ -1,10 +1,10 @@
-"""A handler's life within one attempt: its phases, and the one table of the events that change them.
+"""Defines the state machine of a handler within one attempt: its phases, events and transition table.
 
-``life_cycle.py`` does the same for the stored job. This phase exists only in the memory of the attempt's process.
+A handler's phase exists only in memory. The state machine of the stored job is in ``life_cycle.py``.
 
-An ``Interruption``, such as a suspension or a timeout, is not a phase. It can be requested in any phase, cancels the
-handler's task in an ``INTERRUPTIBLE`` one, and takes effect here when that task ends. The cancellation of the job does
-have phases, because the handler keeps running to clean up.
+An ``Interruption``, such as a suspension or a timeout, can be requested at any time and has no phase of its own. It
+cancels the handler's asyncio task if the current phase is in ``INTERRUPTIBLE``, and the phase changes when that task
+ends. Cancelling the job itself does have phases, because the handler keeps running to clean up.
 """
 
 from __future__ import annotations
@@ -13,19 +13,19 @@ from enum import IntEnum, auto
 
 
 class HandlerPhase(IntEnum):  # every step looks the phase up in sets, and an IntEnum hashes faster than an Enum
-    """Where the handler of one attempt is in its life."""
+    """The life-cycle phases of a job's or reminder's handler within one attempt."""
 
     NEW = auto()
     """The attempt is reading the message, or has ended without recording a start."""
     QUEUED = auto()
-    """The handler waits for its agent's lock or a slot or, if suspected of causing a crash, for its turn to run."""
+    """The handler is waiting for its agent's lock or a concurrency slot, or is delayed as a suspect after a crash."""
     STARTING = auto()
     """The attempt's start is being written to the store."""
     RUNNING = auto()
     DORMANT = auto()
     """The job is suspended in the store, but its handler stays in memory; see ``attempt/dormancy.py``."""
     CANCELLING = auto()
-    """The job is cancelled, but the handler is told only after it has received the outcomes of earlier steps."""
+    """The job is cancelled, but its handler gets CancelledError only after the outcomes of earlier steps."""
     CLEANING_UP = auto()
     """The handler has received its job's cancellation, and may run steps in ``except`` and ``finally`` blocks."""
     DRAINING = auto()
@@ -33,9 +33,12 @@ class HandlerPhase(IntEnum):  # every step looks the phase up in sets, and an In
     DRAINING_CANCELLED = auto()
     """The handler has ended before receiving its job's cancellation, and running steps may finish."""
     DRAINING_CLEANUP = auto()
-    """The handler has ended its clean-up, and its other tasks may finish theirs."""
+    """A cancelled job's handler has ended its clean-up, and the attempt waits for steps that are still running."""
     ENDED = auto()
-    """The handler has ended, and no running steps were awaited: it returned, was interrupted, or used no steps."""
+    """The handler has ended, and the attempt did not wait for any of its steps to finish.
+
+    This is the case if the handler returned normally, was interrupted, or used no steps.
+    """
     DRAINED = auto()
     EVICTED = auto()
     """The handler, which was kept in memory while its job was suspended, has ended. The job remains suspended."""
@@ -45,7 +48,7 @@ class HandlerPhase(IntEnum):  # every step looks the phase up in sets, and an In
 
 
 class HandlerEvent(IntEnum):
-    """Something that moves a handler to another phase."""
+    """The events that move an attempt's handler from one ``HandlerPhase`` to the next."""
 
     DISPATCH = auto()
     ADMIT = auto()
@@ -80,19 +83,19 @@ TABLE: dict[HandlerPhase, dict[HandlerEvent, HandlerPhase]] = {
 UNSTARTED = frozenset([P.NEW, P.QUEUED, P.STARTING])
 """The phases before the store has recorded the attempt's start."""
 INTERRUPTIBLE = frozenset([P.QUEUED, P.RUNNING, P.DORMANT, P.CANCELLING, P.CLEANING_UP])
-"""The phases in which the attempt's task may be cancelled. In the others, that could abort a write of its record."""
+"""The phases in which the attempt's asyncio task can be cancelled without aborting a write of the message's record."""
 CANCEL_PENDING = frozenset([P.CANCELLING, P.DRAINING_CANCELLED, P.CANCEL_MISSED])
 """The phases in which the job is cancelled but the handler doesn't know. No new step or wait begins."""
 CANCEL_DELIVERED = frozenset([P.CLEANING_UP, P.DRAINING_CLEANUP, P.CLEANED_UP])
 """The phases after the handler has received its job's cancellation. Steps may run, but the job can't suspend."""
 CANCELLED = CANCEL_PENDING | CANCEL_DELIVERED
 WINDING_DOWN = frozenset([P.DRAINING, P.DRAINING_CANCELLED, P.DRAINING_CLEANUP, P.DRAINED, P.CANCEL_MISSED])
-"""The phases after the handler has raised, or has ended in a cancelled job, while its other tasks may still run.
+"""The phases in which a failed or cancelled job's handler has ended, but asyncio tasks that it started may still run.
 
-Those tasks may finish their running steps, but may begin new ones only to clean up after a cancellation.
+Those tasks may finish their running steps. They may begin new steps only to clean up after a cancellation.
 """
 CLOSED = frozenset([P.ENDED, P.DRAINED, P.EVICTED, P.CANCEL_MISSED, P.CLEANED_UP])
-"""The final phases, in which tasks that the handler has left behind can't change the journal."""
+"""The handler's final phases, in which any asyncio tasks that outlive it can no longer write to the journal."""
 
 
 def next_phase(phase: HandlerPhase, event: HandlerEvent) -> HandlerPhase:

@@ -1,11 +1,12 @@
 """Defines which events are allowed in each phase of a job or reminder, and applies them.
 
-Every writer of a job's record calls ``apply``, and stores the result with a compare-and-set on the version that it has
-read. So two processes can't both finish a job: no scheduler has to be elected, and a second one only wastes work.
+Every writer of a job's record calls ``apply``, and stores the result with a compare-and-set. So two processes can't
+both finish a job, and no leader election is needed: a duplicate scheduler only wastes work.
 
-Whichever process sees the stored phase reports a dead letter, or wakes a finished job's parent. The parent is not woken
-in the child's transaction, which would have to cover every way in which a job can end, in every release. If a crash
-loses the wake-up, the parent's periodic check (``Rechecked``) finds the finished child.
+Follow-up actions, namely reporting a dead letter and waking a finished job's parent, are done after the write by
+whichever process sees the new record. Waking the parent in the child's transaction would need support in every code
+path that ends a job, including those of older zmqagents versions. If a crash loses the wake-up, the parent's periodic
+poll (``Rechecked``) finds the finished child.
 """
 
 from __future__ import annotations

@@ -1,12 +1,15 @@
 """Matches the steps, submissions and signals of a replay to their stored journal entries.
 
-A step is identified by its name, and the count of equal names within the enclosing step. Arguments can't serve, since
-prompts contain timestamps; nor can the position among other names, since deploys reorder code. But the count of a name
-that concurrent tasks share depends on their timing outside steps, so there a digest of the arguments decides.
-If none is equal, the order does, among the entries that no other task is known to have made.
+A step is identified by its name and occurrence number within the enclosing step, such as the second "search". Arguments
+would be an unstable identity, since prompts contain timestamps. So would the position among all steps, since deploys
+reorder code.
 
-*Rejected:* matching the items of one task's loop by their arguments. A loop that passes today's date is not reordered,
-and nothing tells it from one that is.
+When concurrent asyncio tasks use the same step name, the numbering depends on timing, so those steps are matched by a
+hash of their arguments. If no hash matches, they are matched in call order, skipping entries known to belong to another
+task.
+
+*Rejected:* matching the steps of a sequential loop by their arguments too. A loop whose arguments have merely changed
+(today's date, say) can't be told from a loop whose items were reordered.
 """
 
 from __future__ import annotations
@@ -40,7 +43,10 @@ class Match(Struct, frozen=True, gc=False):
 
     kind: MatchKind
     count: int
-    """Which use of its name the step is, counting from 0. For an ambiguous match, the next one in call order."""
+    """The step's occurrence number among the steps with its name, counting from 0.
+
+    If ``kind`` is AMBIGUOUS, this is the lowest number that is not assigned yet.
+    """
 
 
 class NameUse(Struct):
@@ -84,9 +90,9 @@ class NameUse(Struct):
 
 
 def match_arguments(use: NameUse, stored: Mapping[int, Digested], digest: bytes) -> Match:
-    """Match a step to a stored entry by the digest of its arguments alone.
+    """Match a replayed step to an unmatched entry in ``stored`` whose argument hash equals ``digest``.
 
-    This serves conversation turns, whose steps all store their digests when they begin.
+    Conversation turns use this instead of matching by call order, since each of their steps stores that hash.
     """
     if (count := use.find(stored, digest)) is not None:
         return Match(MatchKind.STORED, count)
@@ -95,10 +101,10 @@ def match_arguments(use: NameUse, stored: Mapping[int, Digested], digest: bytes)
 
 
 def match_step(use: NameUse, stored: Mapping[int, Digested], digests: Collection[bytes], *, is_shared: bool) -> Match:
-    """Match a job's step to a stored entry with the same name, normally the next unclaimed one.
+    """Match a job's step to a stored journal entry with the same name, normally the next one not matched yet.
 
-    If concurrent tasks share the name (``is_shared``), an entry with equal arguments takes precedence. ``digests``
-    holds the step's digest in each format that an entry may have.
+    If concurrent asyncio tasks use the name (``is_shared``), an entry with equal arguments takes precedence.
+    ``digests`` holds the hashes of the step's arguments, one for each hash format that stored entries may use.
     """
     following = stored.get(use.next_count)
     if following is not None and (not following.fingerprint or following.fingerprint in digests):

@@ -1,9 +1,9 @@
 """Defines the stored form of a durable message: a job, a reminder or a stored event.
 
-A message's phase is derived from its fields rather than stored, so that every release can read and write the same
-records. A *waiting* job is stored as a queued job that is due at its deadline: the scheduler needs no special case, and
-callers of release 0.2.0 can decode its status. A cancelled job that is *cleaning up* is queued or running for the
-scheduler, but cancelled for everyone else.
+A message's life-cycle phase is derived from its fields rather than stored, so that all zmqagents versions can share the
+same records. For example, a *waiting* job is stored as "queued", with its wait's deadline as its due time. The
+scheduler thus needs no special case, and version 0.2.0 can decode the status. A cancelled job that is still *cleaning
+up* looks queued or running to the scheduler, but is reported to callers as cancelled.
 
 The history of a job's attempts is in its header, so a job without steps needs no journal.
 """
@@ -133,7 +133,7 @@ class JobWarning(Struct, frozen=True, array_like=True, gc=False):
     """A warning, stored with a job, that a replay may have been incorrect; see ``warnings.py``."""
 
     subject: str
-    """The warning's deduplication key: a job stores at most one warning per subject."""
+    """The warning's kind plus its source line or step name. A job stores at most one warning per subject."""
     text: str
     is_accepted: bool = False
     """Whether the warning was acknowledged by resuming or retrying the job."""
@@ -142,7 +142,7 @@ class JobWarning(Struct, frozen=True, array_like=True, gc=False):
 class JobReference(Struct, frozen=True, array_like=True, gc=False):
     """Identifies a job and one of its attempts.
 
-    The creation time distinguishes it from a later job with the same id.
+    ``created_us`` distinguishes the job from a later job that reuses its id. ``starts`` is the attempt's number.
     """
 
     key: str
@@ -190,9 +190,9 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     cron: Cron | None = None
     """The reminder's cron schedule, if it has a schedule instead of a fixed period."""
     planned_ms: int = 0
-    """For a reminder, the occurrence's due time before any retry. For a job, the time of the last ``retry()``.
+    """For a reminder, the occurrence's original due time. For a job, the time of the last manual ``retry()``.
 
-    A job ignores signals that were stored under another value, so ``retry()`` discards them.
+    Each signal is stamped with the job's value of this field, so that the job can ignore signals from before a retry.
     """
     state: State = "queued"
     dead: bool = False
@@ -205,9 +205,9 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     crashes: int = 0
     lost_runners: tuple[NodeId, ...] = ()
     group_size: int = 0
-    """The size of the group in which the latest attempt ran, while the message was suspected of causing crashes.
+    """If this message is suspected of causing crashes, how many suspects ran together during its latest attempt.
 
-    Messages that were running in two crashes run in shrinking groups to find the cause; see ``dispatch/ordering.py``.
+    Messages that were running during two crashes are retried in ever smaller groups, to find the one at fault.
     """
     lost_commits: int = 0
     losses: int = 0
@@ -238,19 +238,20 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     They are kept until an attempt starts, so that unblocking and blocking again doesn't extend the deadline.
     """
     cleanup: State | None = None
-    """The scheduling state of a cancelled job that still has to clean up; None for any other message.
+    """The scheduling state ("queued" or "running") of a cancelled job that still has to clean up; otherwise None.
 
-    In memory, it only matters whether this is None. In the store it says "queued" or "running", while ``state`` says
-    "cancelled" so that older releases don't run the job; see ``encode_header``.
+    The stored header has ``state="cancelled"``, so that older zmqagents versions don't run the job, and keeps the real
+    state in this field. Decoding restores ``state``, so other code only checks whether this field is None.
     """
     is_closing: bool = False
     """Whether the job has made its last check for signals and is about to commit. New signals wait for that commit."""
     has_approvals: bool = False
     """Whether the job has ever called ``wait_for_signal`` with ``approvers``."""
     has_operations: bool = False
-    """Whether the journal is known to record the job's ``submit`` and ``signal`` calls.
+    """Whether the job's ``submit`` and ``signal`` calls have been recorded in its journal from the start.
 
-    Releases that don't record these calls drop this field, ``warnings`` and ``rerun`` when they rewrite the header.
+    Older zmqagents versions don't record these calls. If such a version rewrites the job's record, it drops this field
+    (along with ``warnings`` and ``rerun``), which then reads as False.
     """
     warnings: tuple[JobWarning, ...] = ()
     rerun: tuple[int, ...] = ()
@@ -365,7 +366,8 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     def reminder_name(self) -> str:
         """The name that the application gave the reminder.
 
-        It equals ``id``, except for an occurrence that was moved to its own record when its reminder was replaced.
+        This normally equals ``id``. If a reminder is set again while running, the running occurrence is stored
+        separately as ``<name>@occurrence-<number>``, and this property strips that suffix.
         """
         name, _, number = self.id.rpartition(DETACHED)
         return name if name and number.isdecimal() else self.id
@@ -407,8 +409,8 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     def was_interrupted(self) -> bool:
         """Whether this is a job whose last attempt was cut short by a crash, a shutdown or a brief outage.
 
-        Such a job may restart ahead of the round robin among agents. A job that was suspended, is backing off or was
-        requeued waits like a new job.
+        Such a job gets priority when it waits for a concurrency slot. False for a job that was suspended, is waiting
+        out a retry delay, or was restarted with ``retry()``.
         """
         if self.kind is not Kind.JOB or not self.starts or self.failures:
             return False
@@ -417,10 +419,9 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         return not (self.was_suspended or is_backing_off or was_requeued)
 
     def was_at_most_woken_since(self, earlier: DurableMessage) -> bool:
-        """Return whether nothing but a wake-up or a rescheduled check has changed the job since ``earlier``.
+        """Return whether this record equals the snapshot ``earlier``, apart from the job being woken or rescheduled.
 
-        The comparison ignores the fields that those change (``waits``, ``due_ms``, ``changed_ms``), the version and the
-        body.
+        The comparison ignores ``waits``, ``due_ms``, ``changed_ms``, ``version`` and ``body``.
         """
         woken = replace(earlier, waits=self.waits, due_ms=self.due_ms, changed_ms=self.changed_ms)
         return replace(woken, version=self.version, body=self.body) == self
@@ -428,7 +429,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     def was_lost_since(self, time_ms: int) -> bool:
         """Return whether an attempt may have lost uncommitted agent state at or after ``time_ms``.
 
-        Crashes count from that time on. Failed commits have no timestamp, so they always count.
+        True if a crash was recorded since then, or if any commit has failed, since failed commits have no timestamp.
         """
         return self.lost_commits > 0 or any(one.outcome == LOST and one.ended_ms >= time_ms for one in self.history)
 
@@ -453,14 +454,18 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def has_setbacks(self) -> bool:
-        """Whether any crashes, outages or failed activations are on record. Completing a step resets those counters."""
+        """Whether the message has had a crash, an outage or a failure to activate its agent since its last progress.
+
+        Progress means that a step, a wait or a child job has finished.
+        """
         return bool(self.crashes or self.lost_runners or self.outages or self.failed_activations)
 
     @property
     def max_group(self) -> float:
-        """The maximum size of the group of crash suspects in which the message may run next.
+        """The largest group in which this message may run next, if it is suspected of causing crashes.
 
-        Halving the group after each crash isolates the message that causes the crashes.
+        The limit is half the previous group's size, which narrows down the culprit. It is infinite if the previous
+        attempt was not in a group.
         """
         return self.group_size // 2 if self.group_size > 1 else math.inf
 
@@ -490,7 +495,8 @@ _WRAPPER = b"\x91"  # a msgpack array of one item
 def encode_header(message: DurableMessage) -> bytes:
     """Serialize a message without its body.
 
-    A message that an earlier release would run incorrectly is encoded so that such a release skips it.
+    If the message uses a feature that older zmqagents versions would mishandle, such as steps or a cron schedule, it is
+    deliberately encoded in a form that those versions skip.
     """
     if message.cleanup is not None:  # release 0.3.0 would run it as if nobody had cancelled it
         return encode(replace(message, body=None, state="cancelled", cleanup=message.state))

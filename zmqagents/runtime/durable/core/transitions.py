@@ -1,28 +1,29 @@
 """Defines the events that change a durable message. Apply them through ``life_cycle.apply``.
 
-A message counts its failures here, and ``dispatch/failures.py`` decides what follows. *Progress* is a step, a wait or a
-child job that finishes for the first time. ``Retried`` and ``Resumed`` reset every counter except ``starts`` and
-``attempts``.
+The events update the message's counters below, from which ``dispatch/failures.py`` decides whether to retry.
+``Retried`` and ``Resumed`` reset every counter except ``starts`` and ``attempts``. In the table, *progress* means that
+a step, a wait or a child job finishes for the first time.
 
 ====================== ================================================== ========================== =============
 Counter                Counts                                             Limit                      Also reset by
 ====================== ================================================== ========================== =============
 ``starts``             attempts that began
-``attempts``           the same, except those that a wait, an outage, a                              a new period
-                       block or a graceful stop ended
+``attempts``           attempts that began, unless ended by a wait, an                               a reminder's
+                       outage, a missing host or a graceful stop                                     next period
 ``failures``           attempts that raised, timed out or were refused    ``retry.attempts``
 ``outages``            attempts that lacked the store or a host           none; sets the backoff     progress
 ``raised_outages``     those outages that the handler saw as exceptions   none; see ``attempt_id``
 ``failed_activations`` exceptions of the factory or of ``load_state``     ``MAX_FAILED_ACTIVATIONS`` progress
-``lost_commits``       states of a job's agent that a working store       ``MAX_LOST_COMMITS``
-                       could not load or commit
-``crashes``            lost processes that it is blamed for, which        ``MAX_CRASHES``            progress
+``lost_commits``       failures to load or commit the agent's state       ``MAX_LOST_COMMITS``
+                       while the store was reachable
+``crashes``            process crashes blamed on the message, which       ``MAX_CRASHES``            progress
                        ``lost_runners`` lists
 ``losses``             all processes lost during its attempts, including  ``MAX_LOSSES``
                        those that its handler had called
 ====================== ================================================== ========================== =============
 
-A stored event's ``failures`` counts the holders that it has lost. Its handler's failures are counted in its token.
+For a stored event, ``failures`` instead counts the processes that were lost while responsible for delivering the event.
+Failures of the event's handler are counted in the event's deduplication token.
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ class Releasing(Enum):
     RAISED = auto()
     """Discard only the step failure that ended the attempt. Used when the job is not at fault, as in an outage."""
     UNUSED = auto()
-    """Discard the step failure that ended the attempt, and every other failure that the job has not acted on."""
+    """Discard the step failure that ended the attempt, and any failure with no later successful step or child job."""
 
 
 class LogLine(Struct, frozen=True, gc=False):
@@ -85,9 +86,9 @@ class LogLine(Struct, frozen=True, gc=False):
 
 
 class Transition(Struct, frozen=True, gc=False):
-    """The result of applying an event: the updated message, and side effects for the caller to perform.
+    """The result of applying a life-cycle event: the updated message, and side effects for the caller to perform.
 
-    Only the events of an attempt have side effects.
+    Side effects, such as logging, come only from events that an attempt applies. Other callers just store ``message``.
     """
 
     message: DurableMessage
@@ -205,7 +206,10 @@ class Interrupted(JobEvent, frozen=True):
     """
 
     has_raised: bool = False
-    """Whether the interruption reached the handler as an exception, which a step may have stored as its failure."""
+    """Whether the handler raised an exception caused by the shutdown or migration, rather than being cancelled.
+
+    If a step has stored that exception as its failure, the failure is discarded so that the step runs again.
+    """
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         releasing = Releasing.RAISED if self.has_raised else Releasing.NOTHING
@@ -215,9 +219,9 @@ class Interrupted(JobEvent, frozen=True):
 class Crashed(JobEvent, frozen=True):
     """Records that the process running the message was lost, and requeues the message or makes it a dead letter.
 
-    ``survivor`` is the process that noticed the loss. The sides of a network partition repeatedly consider each other
-    lost, so each process counts only once, and the survivor not at all. A job is not blamed for the crash if it was
-    only waiting, or ran in a group of crash suspects.
+    ``survivor`` is the process that noticed the loss. The message's ``crashes`` counts distinct lost processes other
+    than ``survivor``, because the two sides of a network partition may report each other as lost again and again. The
+    count doesn't rise if the job was only waiting, or ran together with other messages suspected of causing crashes.
     """
 
     survivor: NodeId
@@ -248,9 +252,12 @@ class Failed(JobEvent, frozen=True):
     classes: AbstractSet[str] = frozenset()
     """The qualified names of the exception's class and base classes, to match against the retry policy."""
     body: bytes | None = None
-    """The encoded ``Body`` with the exception. It is stored only if the failure is final and charged to the message."""
+    """The encoded ``Body`` that holds the exception.
+
+    It is stored only if the failure counts against the retry policy (an outage doesn't), and no retry follows.
+    """
     has_raised: bool = False
-    """Whether the outage that failed the attempt was raised as an exception by the handler."""
+    """For a failure caused by an outage, whether the exception came from the handler rather than from the runtime."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         after = self._decided(message, now_ms, jitter)
@@ -361,9 +368,10 @@ class StoodBack(JobEvent, frozen=True):
 
 
 class Rechecked(JobEvent, frozen=True):
-    """Schedules a suspended job's next check of the jobs that it awaits, which are still unfinished.
+    """Schedules the next time at which a suspended job polls the unfinished jobs that it awaits.
 
-    Children wake their parent unless a crash loses the notification, so with ``is_parent`` the checks can be rare.
+    ``is_parent`` means that all the awaited jobs are its children. Polling can then be rare: a finishing child wakes
+    its parent, so polling is only a fallback for a wake-up lost in a crash.
     """
 
     is_parent: bool
@@ -461,9 +469,10 @@ class CleanedUp(JobEvent, frozen=True):
     is_late: bool = False
     """Whether the handler returned before it saw the cancellation, and so cleaned nothing up."""
     missed: str = ""
-    """The name of a stored step or wait that the clean-up replay failed to reach; empty if there is none.
+    """The name of a stored step or wait that a cancelled job's replay never reached; empty if there is none.
 
-    This happens if a deploy has added an earlier step, because the replay is cancelled at the first new step.
+    A cancelled job is replayed so that it can clean up, and gets CancelledError at the first step that is not in its
+    journal. If a deploy has inserted a new step, the stored steps after that one are never reached.
     """
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:

@@ -106,13 +106,16 @@ class Doubt(Enum):
 
 
 FATAL = (Doubt.SHIFTED_ITEMS, Doubt.NO_SOURCE)
-"""The warnings that make a job a dead letter, even after ``resume()``, since it would skip or repeat a loop item."""
+"""The replay warnings that always make a job a dead letter, because continuing could skip or repeat a loop item.
+
+Unlike other warnings, these can't be overridden by calling ``resume()``.
+"""
 
 
 def with_warning(warnings: tuple[JobWarning, ...], new: JobWarning) -> tuple[JobWarning, ...]:
-    """Return ``warnings`` with ``new`` appended, or unchanged if it is full or ``new`` is a duplicate.
+    """Return ``warnings`` with ``new`` appended, unless ``new`` is a duplicate or ``MAX_WARNINGS`` is reached.
 
-    When only one place is left, a notice that further warnings are in the log is appended instead of ``new``.
+    The last item allowed is always a fixed notice that further warnings are in the log, appended in place of ``new``.
     """
     subjects = [one.subject for one in warnings]
     if new.subject in subjects or _MORE.subject in subjects:
