@@ -1,9 +1,11 @@
-"""Frees a stored event whose record names a live process that isn't delivering it (SPEC.md section 8.4.4).
+"""Requeues a stored event whose record names a live process that isn't delivering it (SPEC.md section 8.4.4).
 
-Nobody else takes an event while its holder lives. But a holder's writes can be applied without its knowledge: a claim
-whose response was lost, or a write that lands after the deletion of its record. Only the holder knows what it is
-delivering. So whoever reads a held event that is no longer new asks its holder, and releases the record if the holder
-denies it. That covers every cause, at worst with a duplicate delivery, which receipts absorb.
+A stored event's record names the process that is delivering it: the *holder*. No other process takes the event while
+the holder is alive. But a record can name a holder that is unaware of it: the response to the holder's write may be
+lost, or a delayed write may recreate a deleted record. Such an event would be stuck.
+
+So a scheduler that finds an event still held after a few seconds asks the holder, and requeues the event if the holder
+isn't delivering it. At worst the event is delivered twice, and persisted agents discard the duplicate by its receipt.
 """
 
 from __future__ import annotations
@@ -45,7 +47,10 @@ The response maps the key of each such event to whether the event has been sent.
 
 
 class Holdings:
-    """Answers requests about which stored events this process is delivering. ``held`` has the keys in its outbox."""
+    """Answers requests about which stored events this process is delivering.
+
+    ``held`` is a live view of the store keys of the events in this process's outbox.
+    """
 
     def __init__(self, held: Container[str]) -> None:
         self._held = held
@@ -57,7 +62,7 @@ class Holdings:
 
     @contextmanager
     def claiming(self, key: str) -> Iterator[None]:
-        """Report an event as held during the ``with`` block, while it is being claimed and is not yet in the outbox."""
+        """Report an event that is not in the outbox yet as being delivered here, during the ``with`` block."""
         self._claimed.add(key)
         try:
             yield
@@ -131,10 +136,11 @@ class HolderAudit:
             del self._unchecked[holder]
 
     async def _release_in_order(self, denied: list[DurableMessage]) -> None:
-        """Requeue stored events that the process named in their records has denied delivering, oldest first.
+        """Requeue, oldest first, stored events whose holder has reported that it isn't delivering them.
 
-        All must name the same recipient and process. If that process is an event's publisher and is still delivering
-        earlier events, the event is skipped, so that it doesn't overtake them.
+        The holder is the process named in an event's record. All events in ``denied`` must have the same recipient and
+        holder. An event is skipped if the holder is its publisher and is still delivering earlier events to the
+        recipient, because the requeued event would overtake them.
         """
         first = denied[0]
         keys = {event.key for event in denied}

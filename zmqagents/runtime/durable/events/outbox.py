@@ -1,10 +1,11 @@
 """Tracks the events that this process is delivering and that must survive its crash, with a record per recipient.
 
-They travel as any event does. The record is a fallback: it names this process as its ``runner``, which *holds* it, and
-is deleted when the recipient has finished. If the holder is lost, or *releases* the record, ``EventRelay`` takes over.
+These events are sent like any others; the stored record is only a fallback. The record's ``runner`` field names this
+process, the event's *holder*. The record is deleted once the recipient has handled the event. If the holder dies, or
+*releases* the event by clearing ``runner``, ``EventRelay`` delivers the event from the store.
 
-Writes have no conditions, so they can't fail an agent's commit. A late one may restore a record that nobody holds any
-more. ``holders.py`` releases that, and a copy is delivered.
+Records are written without a version check, so that a conflict can't fail an agent's commit. A delayed write may
+therefore recreate a deleted record. ``holders.py`` detects and requeues such a record, so its event is delivered again.
 """
 
 from __future__ import annotations
@@ -48,18 +49,19 @@ class HeldEvent:
     """
     is_finished: bool = False
     is_deferred: bool = False
-    """Whether the event is held back unsent, to be left to the scheduler after its recipient's earlier events."""
+    """Whether the event is unsent, and will be handed to the scheduler once its recipient's earlier events are done."""
     writing: asyncio.Task[None] | None = None
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     is_first: asyncio.Event | None = None
-    """A flag that is set once the recipient's earlier events have been handed to the scheduler, to keep their order.
+    """A flag that is set once the recipient's earlier events have been handed to the scheduler.
 
-    It is None unless this event is itself being handed to the scheduler.
+    Waiting for the flag keeps events in order. The field is None unless this event is being handed to the scheduler
+    too.
     """
     place: ExitStack | None = None
-    """Keeps the event in the ordered list of events that are being handed to the scheduler, until it is closed.
+    """The event's place in its recipient's queue of events that are being handed to the scheduler, or None.
 
-    It is None unless the event is being handed over.
+    Closing the ``ExitStack`` removes the event from that queue.
     """
 
     @property
@@ -69,7 +71,7 @@ class HeldEvent:
 
     @property
     def is_ending(self) -> bool:
-        """Whether the event is finished or left to the scheduler, so that only its last write to the store remains."""
+        """Whether the event was handled or handed to the scheduler, so that only updating its record remains."""
         return self.is_finished or self.is_released
 
 
@@ -91,7 +93,10 @@ class Outbox:
         self._failing: dict[AgentKey, set[HeldEvent]] = {}
         """The events whose writes to the store are being retried, by recipient."""
         self.left_behind: set[tuple[str, AgentKey]] = set()
-        """The (token, recipient) pairs of the events that were left to other processes at shutdown."""
+        """The events that were still in the outbox at shutdown, as (event token, recipient) pairs.
+
+        Their records stay in the store, for other processes to deliver.
+        """
 
     def is_delivering(self, token: str, recipient: AgentKey) -> bool:
         """Return whether the event is in the outbox and on its way to the recipient."""
@@ -143,8 +148,8 @@ class Outbox:
     def withdraw(self, held: HeldEvent) -> None:
         """Stop delivering an event because the call that published it has failed.
 
-        If the event may be in the store already, it is left to the scheduler rather than deleted, because an earlier,
-        successful publication of the same event may share its record.
+        If the event's record may already be stored, the record is kept and the scheduler delivers it. Deleting the
+        record could lose an earlier, successful publication of the same event, which has the same key.
         """
         if held.is_written:
             self.release_in_order(held)
@@ -161,7 +166,10 @@ class Outbox:
         return self._write_soon(held)
 
     def release(self, held: HeldEvent, crashes: int | None = None) -> asyncio.Task[None]:
-        """Leave the event's delivery to its recipient's scheduler, and return the task that stores this change."""
+        """Stop delivering the event, so that its recipient's scheduler delivers it from the store instead.
+
+        Return the asyncio task that updates the stored record. A nonzero ``crashes`` replaces the event's crash count.
+        """
         held.is_deferred = False
         held.message = replace(held.message, runner=b"", crashes=crashes or held.crashes)
         if held.place is None:  # now, because its write may be asleep between two retries
@@ -170,7 +178,7 @@ class Outbox:
         return self._write_soon(held)
 
     def release_in_order(self, held: HeldEvent) -> None:
-        """Leave an unsent event to the scheduler, once its recipient's earlier events have left the outbox."""
+        """Hand an unsent event to the scheduler, once the outbox has no earlier event for the same recipient."""
         held.is_deferred = True
         self._release_deferred(held.message.agent)
 
@@ -179,7 +187,10 @@ class Outbox:
             self.release(held)
 
     def release_all(self) -> Sequence[asyncio.Task[None]]:
-        """Leave all events to their schedulers at shutdown, without counting a crash, and return the writing tasks."""
+        """Stop delivering all events at shutdown, so that their recipients' schedulers deliver them from the store.
+
+        Return the asyncio tasks that update the stored records. The interrupted deliveries don't count as crashes.
+        """
         self.left_behind.update(self._held)
         return [self.release(held) for held in self._held.values()]
 
@@ -217,9 +228,10 @@ class Outbox:
             held.place = held.is_first = None
 
     async def _try_write(self, held: HeldEvent, written: EventRequest | None) -> EventRequest:
-        """Try once to write or delete the event's stored record, and return the request that the store now reflects.
+        """Try once to bring the event's stored record up to date, and return the put or delete request that did so.
 
-        ``written`` is the last request that succeeded, if any. Nothing is sent if it still matches the event's state.
+        ``written`` is the last request that succeeded for this event, if any. If the event still needs exactly that
+        request, ``written`` is returned without accessing the store.
         """
         agent = held.message.agent
         if written is not None and written == _request_for(held):  # it has changed back while a write was failing

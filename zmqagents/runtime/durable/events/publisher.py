@@ -1,10 +1,11 @@
 """Stores the events that must outlive their publisher: durable events, those of persisted agents, and dead letters.
 
-An event for a recipient that has a host is *held* (``outbox.py``) and sent at once. One for a recipient without a host
-is *parked*: stored for the scheduler. Later events for that recipient are parked behind it until it is under way.
+If the recipient has a host, the event is sent at once and is *held*: tracked in the outbox (``outbox.py``) until it is
+handled. If the recipient has no host, the event is *parked*: stored for the scheduler to deliver later. To keep their
+order, further events for that recipient are parked too, until delivery of the last parked event has begun.
 
-A subscriber that can't finish a stored event stores it again and acknowledges it, so the retry holds no window, lock or
-drain, and the publisher needs to know nothing of it.
+A subscriber that fails to handle a stored event stores a copy for the retry, and acknowledges the original. A pending
+retry therefore causes no back-pressure, locks no agent, delays no shutdown, and doesn't involve the publisher.
 """
 
 from __future__ import annotations
@@ -64,7 +65,10 @@ class Upkeep(Protocol):
     """The interface to the periodic maintenance of stored events; see ``EventUpkeep`` in ``housekeeping.py``."""
 
     def wake(self, *, has_lost_member: bool = False) -> None:
-        """Run the maintenance soon, because hosts or subscriptions have changed."""
+        """Run the maintenance of stored events soon, because hosts or subscriptions have changed.
+
+        With ``has_lost_member``, that run also looks for events that a departed member was delivering.
+        """
 
     async def save(self) -> None:
         """Store this process's subscriptions and handled message classes one last time before it stops."""
@@ -80,7 +84,8 @@ class _Parked(NamedTuple):
 class DurableEvents:
     """Stores durable events when they are published, and stores failed events for a retry or as dead letters.
 
-    This implements ``EventStorage``. ``upkeep`` is None if the process has no store.
+    This implements ``EventStorage``. ``upkeep`` runs the periodic maintenance of stored events, and is None if this
+    process has no store.
     """
 
     def __init__(
@@ -108,12 +113,13 @@ class DurableEvents:
         self._tasks = tasks
         self._last_parked: OrderedDict[AgentKey, _Parked] = OrderedDict()
         self._last_certain: dict[AgentKey, _Parked | None] = {}
-        """The newest event confirmed to wait in the store, for each recipient with a newer event still being written.
+        """Each recipient's newest event that is known to be stored for later delivery; None if there is no such event.
 
-        If that write fails, the recipient's later events wait behind this event instead.
+        An entry exists only while a newer event is being written. If that write fails, ``_last_parked`` is rolled back
+        to the entry's value.
         """
         self._unannounced: set[AgentKey] = set()
-        """The agents whose latest event was stored for later delivery without notifying their scheduler."""
+        """The agents whose scheduler has not been told that a new event is waiting for them in the store."""
         self._absent: dict[str, list[str]] = {}
         self._absent_version = -1
         self._unwritten: set[asyncio.Task[None]] = set()
@@ -127,10 +133,11 @@ class DurableEvents:
         self._subscribers.warn(topic_type)
 
     async def accept(self, event: Event, publisher: AgentKey | None) -> Accepted:
-        """Store an event for each recipient: with the next state commit of ``publisher``, or at once if that is None.
+        """Persist a newly published event, with one record per recipient.
 
-        The result lists the recipients that will get the event from the store; the caller sends it to the others. For a
-        durable event, raises StateError or MessageTooLargeError.
+        The records are written with the next state commit of ``publisher``, or at once if ``publisher`` is None. The
+        result lists the recipients that a scheduler will deliver to later; the caller must send the event to all other
+        recipients. Raises StateError or MessageTooLargeError if a durable event can't be stored.
         """
         token = event.token or ""
         added = list[HeldEvent]()
@@ -207,7 +214,8 @@ class DurableEvents:
     async def _must_park(self, agent: AgentKey) -> bool:
         """Return whether a new event for the agent must wait in the store instead of being sent at once.
 
-        It must if the agent has no host, or if an earlier event is still waiting there.
+        The event must wait if the agent has no host, or if an earlier event for the agent is still waiting in the
+        store.
         """
         if not self._records.has_host(agent):
             return self._view.node.agents.event_target(agent) is None  # a process that stops still serves itself
@@ -224,9 +232,10 @@ class DurableEvents:
     async def _park(
         self, token: str, message: DurableMessage, publisher: AgentKey | None, added: list[HeldEvent]
     ) -> None:
-        """Store an event for the scheduler to deliver later, behind its recipient's earlier events.
+        """Store an event for the scheduler to deliver later, after its recipient's earlier events.
 
-        Outbox entries that the caller must withdraw after a failure are appended to ``added``.
+        If this raises, it may have appended an outbox entry to ``added``. The caller must pass that entry to
+        ``Outbox.withdraw``.
         """
         agent = message.agent
         rescan = agent in self._unannounced
@@ -247,10 +256,10 @@ class DurableEvents:
     async def _park_behind_held(
         self, token: str, message: DurableMessage, publisher: AgentKey | None, added: list[HeldEvent]
     ) -> None:
-        """Queue an event behind its recipient's earlier events in the outbox, for the scheduler to deliver later.
+        """Add an event to the outbox unsent, to be handed to the scheduler after its recipient's earlier events.
 
-        It is stored with the next state commit of ``publisher``, or at once if that is None. If storing fails, its
-        outbox entry is left in ``added`` for the caller to remove.
+        The event is stored with the next state commit of ``publisher``, or at once if ``publisher`` is None. If storing
+        raises, the new outbox entry is left in the list ``added``, so that the caller can clean it up.
         """
         was_sent = self._outbox.is_delivering(token, message.agent)  # by an earlier publication, which then ends it
         held = self._outbox.hold(token, message, publisher)
@@ -302,10 +311,10 @@ class DurableEvents:
     # -- how deliveries end ------------------------------------------------------------------------------------
 
     async def count_attempt(self, event: Event) -> None:
-        """Raise an event's stored crash count before it is handled again, in case its handler kills this process.
+        """Increment an event's stored crash count before it is handled again, in case its handler kills this process.
 
-        This is for events that were running during an earlier crash. It updates only those in this process's outbox,
-        and waits at most ``COUNT_S`` seconds for the store.
+        Call this for an event that was being handled during an earlier crash. It does nothing unless the event is in
+        this process's outbox, and waits at most ``COUNT_S`` seconds for the store.
         """
         found = filter(None, (self._outbox.get((event.token or "", key)) for key in event.recipients))
         if writes := [self._outbox.count_attempt(held, event.crashes or 0) for held in found]:
@@ -318,7 +327,7 @@ class DurableEvents:
             self._outbox.finish(held)
 
     def is_stored(self, event: Event) -> bool:
-        """Return whether a single-recipient event is stored or could be, so that its delivery can be postponed."""
+        """Return whether an event with a single recipient can be kept in the store for later delivery."""
         return self._can_have_record(event, event.recipients[0])
 
     def _can_have_record(self, event: Event, recipient: AgentKey) -> bool:
@@ -327,9 +336,10 @@ class DurableEvents:
         return self._records.has_store or self._outbox.get((event.token, recipient)) is not None
 
     def give_up(self, event: Event, reason: str, *, may_wait: bool = False) -> list[asyncio.Task[Any]]:
-        """Turn an undeliverable event into a dead letter or, if it ``may_wait``, leave it in the store where possible.
+        """Stop delivering an event, and return the asyncio tasks that write the result to the store.
 
-        Return the tasks that write to the store.
+        The event becomes a dead letter with this ``reason``. With ``may_wait``, an event that can be stored is kept in
+        the store for later delivery instead.
         """
         writes: list[asyncio.Task[Any]] = []
         can_store = self._can_store()
@@ -352,9 +362,10 @@ class DurableEvents:
         return writes
 
     async def must_block(self, recipient: AgentKey, type_name: str, token: str) -> bool:
-        """Return whether a stored event that this process has no handler for should wait for a host that has one.
+        """Return whether a stored event that has no handler in this process should wait for a host with a handler.
 
-        The lookup is retried during an outage of the store.
+        The event should wait if it has waited for a host before, or if a current or recent host handles ``type_name``.
+        Finding that out may need the store, and is retried during an outage.
         """
         if EventHistory.of(token).was_blocked:
             return True
@@ -399,9 +410,9 @@ class DurableEvents:
         await self._store_copy(event, message)
 
     def _next_copy(self, event: Event, history: EventHistory) -> DurableMessage:
-        """Return a storable copy of an event for its next delivery, carrying the ``history`` of its failed deliveries.
+        """Return a copy of the event to store for redelivery, with the ``history`` of its failed deliveries.
 
-        The copy has a new key, because the sender deletes the current record once the event is acknowledged.
+        The copy gets a new store key, so that it survives when the sender deletes the original event's record.
         """
         token = history.token(event.token or "")
         return self._records.message_of(replace(event, token=token), event.recipients[0], token)
@@ -437,12 +448,13 @@ class DurableEvents:
         await self._store(event, apply(message, GivenUp(reason), now_ms=self._records.now_us() // 1_000).message)
 
     async def _store(self, event: Event, message: DurableMessage) -> None:
-        """Store ``message``, the retry copy or dead letter of an event, and then mark the original event as finished.
+        """Store ``message``, the retry copy or dead letter of ``event``, and then mark ``event`` as finished.
 
-        A retry copy is written through its scheduler if possible. If the write fails for good, a warning is logged.
+        Failed writes are retried. If the retries are given up, a warning is logged and ``event`` is not marked.
         """
         key = message.agent
         tries = 0
+        # Write a retry copy through the recipient's scheduler if possible, so that it is scheduled at once.
         at = None if message.dead else self._records.scheduler_of(key)
 
         def should_retry(error: Exception) -> bool:
@@ -470,7 +482,10 @@ class DurableEvents:
     # -- the cluster and this process --------------------------------------------------------------------------
 
     def member_changed(self, change: MemberChange) -> None:
-        """Track a change of membership: remember a departing member's subscriptions, and recover its events."""
+        """Record which message classes a changed member handles and, if the member is departing, its subscriptions.
+
+        If the member has left or died, also trigger a search for the stored events that it was delivering.
+        """
         record = change.previous or change.record
         is_gone = change.change in (MemberEvent.LEFT, MemberEvent.DIED)
         has_store = self._records.has_our_store(record)
@@ -484,7 +499,10 @@ class DurableEvents:
             self._upkeep.wake(has_lost_member=True)
 
     async def flush(self) -> None:
-        """Leave all undelivered events to other processes at shutdown, and wait for writes while they make progress."""
+        """At shutdown, leave all undelivered events in the store for other processes, and wait for the pending writes.
+
+        The wait ends early if no write finishes for ``FLUSH_S`` seconds.
+        """
         writes: Collection[asyncio.Task[None]] = [*self._unwritten, *self._outbox.release_all()]
         if self._upkeep is not None:
             writes = [*writes, self._tasks.spawn(self._upkeep.save(), self._tasks.context)]

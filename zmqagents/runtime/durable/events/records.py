@@ -36,7 +36,7 @@ MAX_DRIFT_US = 1_000_000  # a smaller change of the offset doesn't disturb the o
 class EventRequest(Struct, omit_defaults=True):
     """A request to store an event (``put``), delete it (``delete``), or ask if it awaits delivery (``is_parked``).
 
-    Exactly one of those fields is set. The last two hold the key of the event's record.
+    Exactly one of those three fields is set. ``delete`` and ``is_parked`` hold the key of the event's record.
     """
 
     put: DurableMessage | None = None
@@ -52,9 +52,9 @@ STORE_TIME = OperationSpec[None, int](Operation.STORE_TIME, NoneType, int, backg
 
 
 class EventRecords:
-    """A client for stored events, which uses this process's store or that of another member.
+    """A client that reads and writes stored events, directly or through a cluster member that has the store.
 
-    ``identity`` identifies this process's store. It is None if there is no store that supports records.
+    ``identity`` is the id of this process's store, or None if this process has no store that can hold events.
     """
 
     def __init__(
@@ -74,7 +74,10 @@ class EventRecords:
         self._created_us = 0
 
     def has_our_store(self, record: Record) -> bool:
-        """Return whether a member uses the same store as this process, or any store if this process has none."""
+        """Return whether the member described by ``record`` uses the same store as this process.
+
+        If this process has no store, return whether the member has any store.
+        """
         return any(feature.startswith(self._feature) for feature in record.features)
 
     def members(self) -> set[NodeId]:
@@ -123,10 +126,11 @@ class EventRecords:
         return min(filterfalse(is_cut_off, self.members()), default=node_id) if is_cut_off(node_id) else node_id
 
     async def ask(self, agent: AgentKey, request: EventRequest, at: NodeId | None = None) -> bool:
-        """Store, delete or query an event for ``agent``, through the process ``at`` or any process with the store.
+        """Send a request to store, delete or query an event for ``agent``, and return the response.
 
-        A query returns whether the event is waiting in the store with no process delivering it; a write returns True.
-        Raises ZmqAgentsError or UndeliverableException on failure.
+        The request goes to the process ``at``, by default to any process with the store. The response to a write is
+        True. The response to a query is whether the event is waiting in the store with no process delivering it. Raises
+        ZmqAgentsError or UndeliverableException on failure.
         """
         node_id = at or self.any_store(agent)
         limit = limit_bytes(self._max_message_bytes, self._view.member(node_id)) // 2  # it travels in JSON

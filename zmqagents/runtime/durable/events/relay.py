@@ -1,6 +1,7 @@
-"""Delivers stored events for the scheduler: claims each record, and sends the event as its publisher would have.
+"""Delivers stored events for the scheduler: marks each as taken by this process, and sends it as an ordinary event.
 
-So stored and live events share one path to their handlers, and a subscriber needs neither the store nor this release.
+Stored and newly published events therefore reach their handlers the same way. A subscriber needs no access to the
+store, and may run an older zmqagents version.
 """
 
 from __future__ import annotations
@@ -67,7 +68,7 @@ class EventRelay:
         self._dead_letters = dead_letters
         self._order = Lanes()
         self._claimed: set[asyncio.Event] = set()
-        """The wake-up flags of deliveries that have claimed their stored event, and wait for earlier events to go."""
+        """One wake-up flag for each stored event that is ready to send, but must wait until earlier events are sent."""
 
     def is_held(self, message: DurableMessage) -> bool:
         """Return whether a live process has claimed the stored event for delivery."""
@@ -76,9 +77,11 @@ class EventRelay:
         return self._view.is_member(message.runner)
 
     def is_ours(self, message: DurableMessage) -> bool:
-        """Return whether this process is responsible for delivering the stored event.
+        """Return whether this process's scheduler is responsible for delivering the stored event.
 
-        An event that another process holds counts too if it may soon be free, so that it keeps its place in line.
+        The result is normally False while a cluster member is already delivering the event. But a member that is
+        stopping, has lost store access, or was the previous scheduler may never finish the delivery. Its events are
+        scheduled here anyway, so that later events don't overtake them.
         """
         agent = message.agent
         records = self._records
@@ -90,25 +93,24 @@ class EventRelay:
         return is_free and records.has_host(agent) and records.scheduler_of(agent) == self._view.own
 
     def _has_former_scheduler(self, message: DurableMessage) -> bool:
-        """Return whether another process claimed the event as its scheduler, rather than as its publisher.
-
-        Only a scheduler's claim sets ``started_ms``.
-        """
+        """Return whether the event's delivery was started by another process's scheduler, not by the publisher."""
+        # A scheduler sets ``started_ms`` when it takes an event. A publisher doesn't.
         return message.started_ms > 0 and message.runner != self._view.own
 
     def passed_over(self, message: DurableMessage) -> None:
-        """Verify that an event which the scheduler skipped is really being delivered by the process that holds it.
+        """Start a background check that the process named in a skipped event's record is really delivering the event.
 
-        Only the holder itself and the recipient's scheduler make this check.
+        Do nothing unless this process is either the named process or the recipient's scheduler.
         """
         own = self._view.own
         if message.runner and own in (message.runner, self._records.scheduler_of(message.agent)):
             self._audit.check(message)
 
     async def deliver(self, message: DurableMessage) -> DurableMessage | None:
-        """Claim a stored event, send it in order, and wait until it is handled, released or taken by another process.
+        """Send a stored event after its recipient's earlier events, and wait until this process is done with it.
 
-        Return the event's record afterwards, or None if it was deleted.
+        Return None if the event was handled or its record is gone. Otherwise return the latest record: the event may
+        have been requeued, dead-lettered, or taken by another process.
         """
         with ExitStack() as reservation:
             with self._holdings.claiming(message.key), self._order.enter(message.agent) as is_first:
@@ -133,22 +135,22 @@ class EventRelay:
             self._claimed.remove(is_first)
 
     def _let_claimed_pass(self, agent: AgentKey, place: asyncio.Event) -> None:
-        """Wake the agent's later deliveries that are ready to send, so that they overtake a stalled delivery.
+        """Let the agent's later events overtake an event that another process is still delivering.
 
-        ``place`` is the wake-up flag of the stalled delivery, whose event another process is delivering. That process
-        may need the agent, which the later deliveries have reserved, so waiting could deadlock. Deliveries that have
-        not yet claimed their event in the store keep waiting.
+        ``place`` is the overtaken event's entry in the agent's queue of deliveries. A later event overtakes only if
+        this process has already reserved the agent for it and is ready to send it. The other process may be waiting for
+        that reservation to end, so keeping the order could deadlock.
         """
         for later in dropwhile(lambda other: other is not place, self._order.busy[agent]):
             if later in self._claimed:
                 later.set()
 
     async def _claim_patiently(self, message: DurableMessage, is_first: asyncio.Event, reservation: ExitStack) -> Swap:
-        """Record this process as the one that delivers a stored event, retrying while that is not possible yet.
+        """Mark a stored event as being delivered by this process; return (whether that was written, its latest record).
 
-        This waits out store outages, and other processes that are working on the event or its agent. ``is_first`` is
-        set once no earlier event precedes this one. Return whether the write was applied, and the event's latest
-        record. On success, the agent stays reserved for this process until ``reservation`` is closed.
+        This retries during store outages, and while another process is working on the event or its recipient.
+        ``is_first`` is a flag that signals when the recipient's earlier events have been sent. On success, processes
+        across a network split leave the recipient alone until ``reservation`` is closed.
         """
 
         async def try_claim() -> Swap | None:
@@ -169,11 +171,11 @@ class EventRelay:
         return swap
 
     async def _try_claim(self, key: str, place: asyncio.Event, reservation: ExitStack) -> Swap | None:
-        """Try once to record this process as the one that delivers the stored event with this key.
+        """Try once to mark the stored event ``key`` as being delivered by this process.
 
-        Return the result of the compare-and-set, or None if the caller should try again later. ``place`` identifies
-        this delivery in its agent's waiting line. On success, the agent stays reserved for this process until
-        ``reservation`` is closed.
+        Return (whether the write was applied, the event's latest record), or None if the caller should retry later.
+        ``place`` is this delivery's entry in the recipient's queue of deliveries. On success, processes across a
+        network split leave the recipient alone until ``reservation`` is closed.
         """
         latest = await self._store.get(key)
         if latest is None or not latest.is_pending or not self.is_ours(latest):
@@ -202,9 +204,11 @@ class EventRelay:
             return swap
 
     async def _claim(self, message: DurableMessage, *, is_orphan: bool) -> Swap:
-        """Record this process as the event's holder, or dead-letter the event if it is unreadable or keeps crashing.
+        """Mark a stored event as being delivered by this process, and return the result of that compare-and-set.
 
-        ``is_orphan`` means that the previous holder died outside a shutdown, which counts against the event.
+        An event that is unreadable or has caused too many crashes becomes a dead letter instead, or is deleted if it
+        was already handled. ``is_orphan`` means that the last process to deliver the event crashed, which raises the
+        event's failure count.
         """
         try:
             event = event_of(message)
@@ -222,7 +226,10 @@ class EventRelay:
         return await self._store.swap(message, claimed)
 
     async def dead_letter(self, message: DurableMessage, reason: str) -> Swap:
-        """Turn a stored event into a dead letter by compare-and-set. ``message`` needs its body. Raises StoreError."""
+        """Turn a stored event into a dead letter, and return the result of that compare-and-set.
+
+        ``message`` must include its payload, not just its header. Raises StoreError.
+        """
         released = replace(message, runner=b"", attempts=max(message.starts, message.crashes))
         letter = apply(released, GivenUp(reason), now_ms=self._store.clock.now_ms()).message
         swap = await self._store.swap(message, letter)

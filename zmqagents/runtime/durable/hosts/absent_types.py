@@ -1,7 +1,8 @@
-"""Remembers agent types that currently have no host, and tells outages apart from a handler's own errors.
+"""Remembers agent types that currently have no host, and classifies errors as outages or as a handler's own.
 
-While a type has hosts, they renew records of its message classes and its subscriptions (SPEC.md section 8.5). These
-outlast the last host by ``event_retention_s``.
+The hosts of an agent type periodically store which message classes the type handles and which topics it subscribes to
+(SPEC.md section 8.5). Those records are kept for ``event_retention_s`` after the last host has gone, so that durable
+messages can wait for the type to return.
 """
 
 from __future__ import annotations
@@ -106,11 +107,14 @@ IS_ANNOUNCED = OperationSpec[_Class, bool](Operation.IS_ANNOUNCED, _Class, bool,
 
 
 class Announcements:
-    """Remembers which message classes each agent type's hosts have had handlers for within ``event_retention_s``.
+    """Remembers which message classes each agent type has had handlers for within the last ``event_retention_s``.
 
-    After a rollback no live host knows a class that the next deploy brings back, and its durable work has to wait for
-    that. A class that no host has announced is one that the type ignores, or a mistake. Each announcement is a record
-    of its own, so hosts of different releases never overwrite each other's. Without ``store``, a member is asked.
+    This decides whether a durable message without a handler should wait. If its class recently had a handler, as before
+    a rollback, the next deploy may bring the handler back. Any other class is ignored on purpose or was sent by
+    mistake, so waiting is pointless.
+
+    Each (agent type, class) pair has its own record, so hosts of different versions don't overwrite each other's
+    classes. If ``store`` is None, lookups go to a cluster member that has a store.
     """
 
     def __init__(
@@ -138,9 +142,9 @@ class Announcements:
         return not self._view.handles(agent_type_of(agent), type_name, self._view.own)
 
     async def is_expected(self, agent: AgentKey, type_name: str) -> bool:
-        """Return whether any current or recent host of the agent's type has announced a handler for the message class.
+        """Return whether any current or recent host of the agent's type has a handler for the class ``type_name``.
 
-        If so, a message that this process can't handle should wait for such a host. Raises StoreError.
+        If so, a message of that class is worth keeping even though this process can't handle it. Raises StoreError.
         """
         name = agent_type_of(agent), type_name
         async with self._lookups:
@@ -150,7 +154,11 @@ class Announcements:
         return is_announced
 
     def warn_of_blocking(self, message: DurableMessage, error: StateVersionError | None) -> None:
-        """Warn that messages are waiting for a host that can handle them, once per agent type and message class."""
+        """Warn that messages like ``message`` wait in the store because no host can handle them.
+
+        ``error`` is set if the agent's state can't be loaded, and None if a handler is missing. Each warning is logged
+        once per agent type and message class.
+        """
         obstacle = "has a handler for them" if error is None else "can load their agents' states"
         text = f"durable messages for %r of class %.100r wait in the store until a host {obstacle}"
         self._warnings.warn(text, agent_type_of(message.agent), message.type_name)
@@ -248,11 +256,11 @@ class _Known(NamedTuple):
 class Subscribers:
     """Remembers the subscriptions of agent types that have no host, so that their durable events can be stored.
 
-    The subscriptions come from the store, and from members that this process has seen leave.
+    The subscriptions come from the store, and from members that this process has seen leave. While a type has a host,
+    the live members' subscriptions are used instead.
 
-    Hosts with a store write one record for each type. It is replaced as a whole, so a subscription that a new version
-    of the program has dropped is gone with its first start. It counts only while the type has no host: otherwise the
-    members' own subscriptions do.
+    Hosts with a store write one record per agent type, and always replace the whole record. So if a new version of the
+    application drops a subscription, the stored subscription disappears as soon as that version starts.
     """
 
     def __init__(self, view: ClusterView, clock: Clock, retention_ms: int) -> None:
@@ -264,9 +272,10 @@ class Subscribers:
         self._records = RenewedRecords[Entries](SUBSCRIPTIONS, _encode, clock, retention_ms)
         self._saved_version = -1
         self.recipients: set[str] = set()
-        """The agent types for which events were stored, but whose subscriptions may not be in the store yet.
+        """The agent types that have stored events, but may not have a subscription record in the store yet.
 
-        Each needs a subscription record, because the task that expires old events finds agent types by those records.
+        ``save`` creates the missing records, because the cleanup of expired events visits only the agent types that
+        have a subscription record.
         """
         self._matches: dict[str, list[str]] = {}
         """A cache of the subscribing agent types that have no host, by topic type."""
@@ -278,10 +287,10 @@ class Subscribers:
         return [name for name in self._absent(topic_type) if self.known[name].is_stored]
 
     def stored_for_peer(self, topic_type: str) -> list[str]:
-        """Return the agent types without a host for which another process must store events on this topic.
+        """Return the agent types that subscribe to the topic but have no host, so that a peer can store their events.
 
-        Unlike ``stored``, this includes types whose last host has only just left. This process still routes to them,
-        but a peer that joined later has never seen their subscriptions.
+        Unlike ``stored``, this includes types whose last host has only just left. This process's routing table still
+        lists those types, but the peer may have joined too late to learn of them.
         """
         lingering = [
             name
@@ -322,7 +331,11 @@ class Subscribers:
         return names and [name for name in names if self.known[name].until_ms > self._clock.now_ms()]
 
     def left(self, record: Record, *, is_stored: bool) -> None:
-        """Remember the subscriptions of a member that is leaving or gone. ``is_stored`` says if it used our store."""
+        """Remember the subscriptions of a member that is leaving or gone.
+
+        ``is_stored`` says whether the member used this process's store. Only then are events stored for its agent
+        types.
+        """
         self.known = {name: known for name, known in self.known.items() if known.until_ms > self._clock.now_ms()}
         for name, entries in _subscriptions(record, [record]).items():
             if entries:
@@ -359,7 +372,8 @@ class Subscribers:
     def _own_subscriptions(self) -> dict[str, Entries]:
         """Return the subscriptions to store for each agent type hosted here.
 
-        A type without subscriptions is included only if an earlier record has to be overwritten.
+        A type without subscriptions is omitted, unless it had a record before. Such a type maps to an empty set, which
+        overwrites the outdated record.
         """
         own = self._view.node.record
         current = _subscriptions(own, [own, *self._view.members()])
@@ -378,7 +392,7 @@ def hosted_types(record: Record) -> set[str]:
 
 
 def _subscriptions(host: Record, members: Iterable[Record]) -> dict[str, Entries]:
-    """Return the subscriptions that ``members`` have for each agent type of ``host``."""
+    """Map each agent type that ``host`` hosts to the subscriptions that any of ``members`` declares for that type."""
     names = () if host.guest else hosted_types(host)
     # A type with a UUID in its name, as in AgentChat's teams, never comes back, so nothing should wait for it.
     found: dict[str, set[SubscriptionEntry]] = {name: set() for name in names if without_uuids(name) == name}
@@ -398,10 +412,10 @@ def _is_match(entry: SubscriptionEntry, topic_type: str) -> bool:
 
 
 def unavailable_in(error: BaseException) -> str | None:
-    """Return the unreachable dependency that caused an error, or None if the error has another cause.
+    """Return the name of the unavailable dependency that caused an error, or None if the error has another cause.
 
-    The result is ``THE_STORE``, ``A_PEER``, ``LOST_PEER`` or an agent type that has no host. An exception that the
-    handler has wrapped in another counts as the handler's own error.
+    The name is ``THE_STORE``, ``A_PEER`` (unreachable), ``LOST_PEER`` (ended during the call), or an agent type that
+    has no host. If a handler catches such an error and raises its own exception instead, the result is None.
     """
     if isinstance(error, StateError) and isinstance(error.__cause__, (StoreError, *UNREACHABLE)):
         return unavailable_in(error.__cause__)
@@ -422,9 +436,11 @@ def unavailable_in(error: BaseException) -> str | None:
 
 
 async def outage_in(error: BaseException, announcements: Announcements) -> Cause | None:
-    """Return OUTAGE or LOST_PEER if an unreachable dependency caused the error, else None.
+    """Classify an error as ``Cause.OUTAGE`` or ``Cause.LOST_PEER``, or return None if it is an ordinary failure.
 
-    Calling an agent type that no process has hosted recently counts as a mistake, not as an outage.
+    LOST_PEER means that a callee's process or activation ended during the call. OUTAGE means that the store, a peer or
+    a recently hosted agent type was unavailable. Calling an agent type that no process has hosted recently is an
+    ordinary failure.
     """
     dependency = unavailable_in(error)
     if dependency is None:
@@ -439,9 +455,10 @@ async def outage_in(error: BaseException, announcements: Announcements) -> Cause
 
 
 def as_final(error: BaseException) -> BaseException:
-    """Mark another job's stored exception so that it is not treated as a temporary outage, and return it.
+    """Mark an exception so that it is never classified as a temporary outage, and return it.
 
-    Retrying the job that awaits it would only raise the same exception again.
+    Use this when re-raising a failed job's stored exception in a handler that awaits that job. An outage would make the
+    runtime retry the handler, which would only get the same stored exception again.
     """
     if unavailable_in(error) is not None:
         vars(error)[UNAVAILABLE] = None

@@ -1,12 +1,15 @@
-"""Decides whether an index of users' data is complete, and backfills it if it is not.
+"""Decides whether an index of users' data is complete, and backfills an incomplete index.
 
-This release commits an index's records with what they index. Earlier releases don't, but each of their processes
-records its start in the store. The *epoch* is a digest of those records. A backfill begins only while no such process
-is running, and its result holds until the epoch changes. Until then, readers scan the data itself.
+This zmqagents version writes data and its index entries in one transaction. Older versions write no index entries, but
+each of their processes records its start in the store. The *epoch* is a hash of those start records. A backfill begins
+only while no old process is running, and the index then stays complete until the epoch changes. While an index is
+incomplete, readers scan the data itself.
 
-The progress is stored after each page. So a backfill survives a deploy, and of two that run at once, one stops.
+A checkpoint is stored after each page, so a backfill survives a deploy. If two processes backfill the same index, their
+checkpoints conflict and one process stops.
 
-*Rejected:* membership alone, which misses a rollback during which no process of this release was running.
+*Rejected:* detecting old processes by cluster membership alone. That would miss a rollback during which only old
+processes were running.
 """
 
 from __future__ import annotations
@@ -61,10 +64,10 @@ class Backfiller:
         self._running: set[str] = set()
 
     async def complete_epoch(self, index: str, scans: Sequence[Scan]) -> str | None:
-        """Return the index's generation (epoch) if it covers all stored data, or None if it can't be relied on.
+        """Return the index's generation id (epoch) if the index covers all stored data, else None.
 
-        If possible, an incomplete index is filled in the background by running ``scans``. The epoch changes whenever a
-        release that doesn't maintain the index has used the store.
+        If the index is incomplete, also start filling it in the background with ``scans``, when that is safe. The epoch
+        changes whenever the store is used by an older zmqagents version that doesn't maintain the index.
         """
         store = self._store
         if self._view.is_ceded:
@@ -120,18 +123,20 @@ class Backfiller:
 
 
 class Total(NamedTuple):
-    """An upper bound of the bytes that a user has in the store, apart from recent changes.
+    """A stored upper bound on the bytes that a user has in the store, not counting recent writes.
 
-    A counter that each write updated would make a user's concurrent transactions conflict, and earlier releases would
-    leave it wrong. So writers only record what they have changed, and readers add those records to the total, in the
-    transaction that removes them. Nothing subtracts a deletion: a reader recounts if the bound would refuse a request.
+    Writers don't update the total: a user's concurrent transactions would conflict on it, and older zmqagents versions
+    would not maintain it. Instead, each write leaves a small change record. A reader later adds the change records to
+    the total and deletes them, in one transaction.
+
+    Deleted data is never subtracted. A reader therefore recounts the data before it refuses a request as over quota.
     """
 
     key: str
-    """The key of the total's record. It is a hash, because the record outlasts the deletion of its user."""
+    """The store key of the total. It is hashed so as not to name the user, since the record outlives a deleted user."""
     version: int
     size_bytes: int | None
-    """The upper bound of the user's stored bytes; None until they are first counted."""
+    """An upper bound on the bytes that the user has in the store; None if they have not been counted yet."""
 
     @classmethod
     async def read(cls, store: GroupCommit, *identity: str) -> Total:

@@ -1,14 +1,15 @@
 """Uses heartbeats in the store to tell whether the process that runs a message is alive (SPEC.md section 8.4.5).
 
-Membership can't tell a crash from a *split*, in which processes share a store but don't see each other. If each side
-took the other's attempt for a crash and started its own, no job would finish. So every process renews a heartbeat
-record in the store, and a non-member counts as alive until its heartbeat expires by the store's clock. A process that
-leaves ends its heartbeat, and a killed one is recognized by its port refusing connections: both fail over at once.
+Cluster membership can't tell a crash from a network *split*, in which processes share a store but can't reach each
+other. If each side assumed that the other had crashed and restarted its jobs, no job would finish. So every process
+renews a heartbeat record in the store, and a non-member counts as alive until its heartbeat expires by the store's
+clock. Failover is still immediate in two cases: a stopping process expires its own heartbeat, and a killed process is
+recognized by its port refusing connections.
 
-In a split, an agent has a home on each side, and activating it on one side voids the commit of the other. Heartbeats
-then also list the agents that have durable work in progress, and the other side leaves those alone.
+During a split, an agent has a home on each side, and activating the agent on one side makes the other side's commit
+fail. Each heartbeat then also lists the agents that its process is working on, and the other side leaves them alone.
 
-All of this only avoids wasted work. Safety rests on the versions of records and rows.
+Heartbeats only avoid wasted work. Correctness rests on the store's version checks.
 
 Heartbeats also show which other clusters use the store, and what they host; see ``ownership.py``.
 
@@ -81,7 +82,7 @@ class RunnerStatus(Enum):
 class StoreHeartbeat(Struct, frozen=True, omit_defaults=True):
     """The data that a process periodically writes to the store to show that it is alive.
 
-    It is the header of a record whose due time is the heartbeat's expiry.
+    The data is encoded in a ``StoredRecord``, whose ``due_ms`` is the time at which the heartbeat expires.
     """
 
     node_id: NodeId
@@ -91,12 +92,13 @@ class StoreHeartbeat(Struct, frozen=True, omit_defaults=True):
     endpoints: tuple[str, ...]
     written_ms: int
     agents: frozenset[AgentKey] = frozenset()
-    """The agents for which the process is running durable messages. They are listed only during a network split."""
+    """The agents for which the process is running durable messages; always empty outside a network split."""
     stopping: bool = False
     types: dict[str, int] = {}
-    """The agent types whose stored work the process's cluster runs, each with the time of its first heartbeat.
+    """The agent types whose durable messages the process's cluster runs, each mapped to a priority timestamp.
 
-    Release 0.4.0 leaves a type to the cluster with the earliest time, so a cluster that owns the store writes 0.
+    If two clusters share a type, processes of release 0.4.0 defer to the cluster with the lower timestamp. The
+    timestamp is the time of the process's first heartbeat, or 0 if its cluster owns the store.
     """
     has_user_indexes: bool = False
     """Whether the process maintains the per-user indexes, as releases from 0.5.0 on do."""
@@ -112,14 +114,15 @@ class _NonMember(Struct):
     refused_ms: int | None = None
     """The time at which the process's port refused a connection or was found reused; None if neither happened."""
     running: set[AgentKey] = field(default_factory=set)
-    """The agents whose messages the process was seen running since its last heartbeat, which may not list them yet."""
+    """The agents that the non-member is working on, according to message records read since its last heartbeat.
+
+    This supplements ``heartbeat.agents``, which may be out of date.
+    """
 
     @property
     def is_alive(self) -> bool:
-        """Whether the process seems alive: its port has not refused a connection since its last heartbeat.
-
-        A heartbeat after a refusal shows that a firewall refused the connection.
-        """
+        """Whether the process seems alive: its port has not refused a connection since its last heartbeat."""
+        # If the process wrote a heartbeat after the refusal, the refusal must have come from a firewall.
         return self.refused_ms is None or self.heartbeat.written_ms > self.refused_ms
 
     def update(self, heartbeat: StoreHeartbeat) -> None:
@@ -152,7 +155,7 @@ class Liveness:
         self._written_s = -math.inf
         """The event-loop time at which the latest successful heartbeat write started."""
         self._scanned_s = -math.inf
-        """The event-loop time at which the latest successful read of all heartbeats started."""
+        """The event-loop time at the start of the latest successful read of all heartbeats."""
         self._first_ms = 0
         """The time of this process's first heartbeat."""
         self._written_ms = 0
@@ -161,31 +164,35 @@ class Liveness:
         self._outage_noticed_ms = 0
         """The end of the grace period in which other processes may renew their heartbeats after a store outage."""
         self._doubts_expiry_until_ms = 0.0
-        """The time until which processes with expired heartbeats still count as alive.
+        """The time until which processes with expired heartbeats still count as alive; normally 0.
 
-        It is set if this process starts during a store outage, and so can't know how long others were unable to write.
+        This grace period applies if this process started during a store outage, because the same outage may have kept
+        the other processes from renewing their heartbeats.
         """
         self._known: set[NodeId] = set()
         """The processes that have a heartbeat, expired or not."""
         self._stopping: set[NodeId] = set()
-        """The processes whose heartbeat announces their stop."""
+        """The processes whose heartbeat says that they are shutting down."""
         self._non_members: dict[NodeId, _NonMember] = {}
         self._busy: Counter[AgentKey] = Counter()
         """The number of durable messages in progress in this process, by agent."""
         self._reserved: set[AgentKey] = set()
-        """The agents whose work this process may run during a network split, since its heartbeat listed them first."""
-        self._legacy_waits_s: dict[int, float] = {}
-        """The event-loop time until which to wait for a message that may be running in a process without heartbeats.
+        """The agents that this process has reserved during a network split, so that the other side leaves them alone.
 
-        The keys are the versions of the messages' records. Only old releases write no heartbeats.
+        A process reserves an agent by being the first to list the agent in its heartbeat.
+        """
+        self._legacy_waits_s: dict[int, float] = {}
+        """The event-loop deadlines for messages that may be running in an old process that writes no heartbeats.
+
+        Until a message's deadline, its process is assumed to be alive. The key is the version of the message's record.
         """
         self._cluster = view.node.record.cluster
         self.ownership = StoreOwnership(view)
         self._hosts_version = -1
         self._unverified: set[NodeId] = set()
-        """The members that were declared dead, but whose heartbeats have not been read since.
+        """The members that the failure detector has declared dead since the heartbeats in the store were last read.
 
-        They may only be cut off.
+        Until the next read, they are treated as possibly alive on the other side of a network split.
         """
         self._on_change: Callable[[], None] = lambda: None
         self.split_from: list[str] = []
@@ -194,7 +201,10 @@ class Liveness:
     # -- queries -----------------------------------------------------------------------------------------------
 
     def is_reachable(self, message: DurableMessage) -> bool:
-        """Return whether the message's process is a cluster member, and has not given it up after losing the store."""
+        """Return whether the process recorded as running the message is a cluster member that can still run it.
+
+        A member can't if it has lost access to the store and has left the agent's durable work to other hosts.
+        """
         record = self._view.member(message.runner)
         return record is not None and not has_withdrawn(record, message.agent)
 
@@ -207,9 +217,11 @@ class Liveness:
         return other is not None and other.has_renewed
 
     async def status_of(self, message: DurableMessage) -> RunnerStatus:
-        """Return whether the process recorded as running the message is alive, has withdrawn, or is lost.
+        """Return the status of the process that is recorded as running the message.
 
-        The store is read only if that process is not a cluster member. Raises StoreError.
+        ALIVE means that the process may still be running the message. WITHDRAWN means that it lost store access or was
+        killed during shutdown, and LOST that it is presumed to have crashed. Heartbeats are read from the store only if
+        the process is not a cluster member. Raises StoreError.
         """
         runner = message.runner
         if self._view.member(runner) is not None:
@@ -237,8 +249,8 @@ class Liveness:
     def _may_be_legacy(self, message: DurableMessage) -> bool:
         """Return whether the message may be running in a live process of release 0.2.0, which writes no heartbeats.
 
-        That is assumed for a limited time if the message's record says that this very process has died: its writer must
-        then be on the other side of a network split.
+        The evidence is a record that wrongly lists the current process as dead: a process across a network split must
+        have taken the message over. That other process is then assumed to be alive for a limited time.
         """
         if self._view.own not in message.lost_runners:
             return False
@@ -259,7 +271,8 @@ class Liveness:
     async def reserve(self, agent: AgentKey) -> bool:
         """Reserve the agent for a durable message, so that processes across a network split leave the agent alone.
 
-        Return False if such a process has it already. After True, call ``release``. Raises StoreError.
+        Return True on success; the caller must call ``release`` when the work ends. Return False if a process across
+        the split is already working on the agent. Raises StoreError.
         """
         if self.try_reserve(agent):
             return True
@@ -312,9 +325,9 @@ class Liveness:
         return next((one.heartbeat for one in others if agent in one.heartbeat.agents or agent in one.running), None)
 
     def member_changed(self, change: MemberChange) -> None:
-        """Re-evaluate whether the cluster is split after a change of membership.
+        """Re-evaluate whether the network is split after a change of membership.
 
-        A member that was declared dead may only be cut off, and a member that joins may end a split.
+        A member that was declared dead may be alive but unreachable, and a member that joins may end a split.
         """
         record = change.record
         if change.change is MemberEvent.DIED and has_store(record) and self._store is not None:
@@ -357,9 +370,10 @@ class Liveness:
             self._tasks.spawn(self._exchange(), self._tasks.context)
 
     def _is_rival_live(self, other: _NonMember) -> bool:
-        """Return whether a process of another cluster counts as alive.
+        """Return whether a process of another cluster, whose heartbeat has not expired, counts as alive.
 
-        A refused connection proves its end only on this machine. Elsewhere, a firewall may have refused it.
+        The process counts as dead only if it ran on this machine and its port refuses connections. A refusal from
+        another machine proves nothing, because it may come from a firewall.
         """
         return other.is_alive or other.heartbeat.machine != self._machine
 
@@ -371,9 +385,9 @@ class Liveness:
         await self._exchange()
 
     async def _exchange(self) -> None:
-        """Write this process's heartbeat, then read all others, ignoring store errors.
+        """Write this process's heartbeat, then read all other heartbeats, ignoring store errors.
 
-        In this order, at least one of two clusters that start together sees the other.
+        Writing before reading ensures that if two clusters start at the same time, at least one sees the other.
         """
         await self._renew()
         await self._try_scan()
@@ -383,11 +397,11 @@ class Liveness:
             await self._write(max_age_s=0)
 
     def start(self, on_change: Callable[[], None], on_lapse: _OnLapse) -> None:
-        """Start renewing the heartbeat and watching the other processes, once this process has joined the cluster.
+        """Start renewing this process's heartbeat and reading the others. Call this after joining the cluster.
 
         ``on_change`` is called when a network split starts or ends, or another cluster gains or loses ownership of the
-        store. ``on_lapse`` is called with the first few renewals after missed heartbeats, because other processes may
-        have taken over this process's work meanwhile.
+        store. ``on_lapse`` is called a few times after this process has missed heartbeats, so that the caller can check
+        whether other processes have taken over its jobs.
         """
         self._on_change = on_change
         self._scanned_s = -math.inf  # a scan before the join can't show a split
@@ -425,15 +439,16 @@ class Liveness:
             self._tasks.spawn(self._renew(), self._tasks.context)
 
     def close(self) -> None:
-        """Start the write that ends this process's heartbeat. Closing the store waits for that write.
+        """Start a write that marks this process as stopped, by expiring or deleting its heartbeat record.
 
-        A host leaves an expired record, so that others know of its end even after an outage. Other processes delete
-        theirs. If the write fails, the heartbeat expires by itself.
+        Closing the store waits for the write. If the write fails, the heartbeat times out as usual.
         """
         if self._store is None:
             return
         now_ms = self._store.now_ms()
         expired = _record_of(replace(self._heartbeat(now_ms), stopping=False), now_ms - int(BEAT_S * 1_000))
+        # A host leaves an expired record: just after a store outage, a missing heartbeat would not prove that it
+        # stopped.
         is_host = bool(self._node.record.types or self._node.record.pinned)
         ending = Transaction([Write(expired.key, None, expired if is_host else None)])
         self._store.submit([ending]).add_done_callback(lambda done: done.cancelled() or done.exception())
@@ -530,9 +545,10 @@ class Liveness:
         await store.transact([Transaction([Write(one.key, one.version, None)]) for one in obsolete])
 
     async def _update(self, store: GroupCommit, records: list[StoredRecord], expired_ms: int) -> None:
-        """Rebuild the view of other processes from their heartbeats; those due before ``expired_ms`` count as expired.
+        """Rebuild this process's knowledge of the other processes from their heartbeat ``records``.
 
-        The port of each new non-member is probed first, so that a killed process never counts as alive.
+        Heartbeats whose expiry time is before ``expired_ms`` count as expired. For each newly seen process that isn't a
+        cluster member, this first tries its port, so that a killed process isn't taken for alive.
         """
         heartbeats = list(_heartbeats_in(records))
         non_members = {}
@@ -559,7 +575,7 @@ class Liveness:
         self._non_members = non_members
 
     async def _probe(self, other: _NonMember, store: GroupCommit) -> None:
-        """Check whether a process's port refuses connections or has a new owner, and if so, record the time."""
+        """Set ``other.refused_ms`` to now if the process's port refuses connections or was reused by a member."""
         is_local = other.heartbeat.machine == self._machine
         # Another machine's loopback address would lead to this machine, and a refusal here would prove nothing.
         endpoint = next((one for one in other.heartbeat.endpoints if is_local or _is_routable(one)), None)
@@ -610,7 +626,7 @@ async def announce_stop_of(store: GroupCommit, cluster: str, instance_id: str) -
 async def may_have_unindexed_writers(store: GroupCommit) -> bool:
     """Return whether a process of a release before 0.5.0, which maintains no per-user indexes, may still be running.
 
-    A recently expired heartbeat counts unless the process ended it, because the process may only be frozen.
+    A process whose heartbeat expired recently may only be frozen, so it counts as running unless it shut down cleanly.
     """
     for record, heartbeat in _heartbeats_in(await _read_records(store)):
         has_ended = record.due_ms < heartbeat.written_ms or record.due_ms < store.now_ms() - RETENTION_MS

@@ -1,10 +1,11 @@
-"""Decides which cluster runs the stored work if several clusters use one store (SPEC.md section 8.4.5).
+"""Decides which cluster runs the durable messages if several clusters use one store (SPEC.md section 8.4.5).
 
-Stored work doesn't name a cluster, so that a cluster can be renamed. An operator says whose it is, with a *claim*. The
-claim lies among the heartbeats, so it costs no request of its own, and earlier releases skip it as unreadable.
+Stored messages don't name their cluster, so that a cluster can be renamed. Instead, an operator names the store's owner
+in a record called the *claim*. The claim is stored among the heartbeat records, so reading it takes no extra request.
+Older zmqagents versions ignore it as an unreadable heartbeat.
 
-*Rejected:* leaving the work to the cluster that came first. Nothing tells staging from a renamed cluster, or from the
-next half of a blue-green deploy.
+*Rejected:* making the first cluster to use the store its owner. A second cluster could be a staging system, which must
+not take over, or a renamed cluster or blue-green successor, which must. The runtime can't tell these apart.
 """
 
 from __future__ import annotations
@@ -33,10 +34,8 @@ def owner_in(records: Iterable[StoredRecord | None]) -> str | None:
 
 
 async def set_owner(store: RecordStore, cluster: str | None) -> None:
-    """Record ``cluster`` as the owner of the store, or remove the ownership claim if it is None.
-
-    The claim is never due, so that no release deletes it as an expired heartbeat.
-    """
+    """Record ``cluster`` as the owner of the store. Pass None to leave the store without an owner."""
+    # The claim is stored among the heartbeats. The maximal due time keeps every version from deleting it as expired.
     claim = StoredRecord(CLAIM_KEY, 1, HEARTBEATS.name, MAX_NUMBER, msgspec.msgpack.encode(cluster))
     await store.transact([Transaction([Write(CLAIM_KEY, None, None if cluster is None else claim)])])
 
@@ -71,7 +70,7 @@ class StoreOwnership:
         self._owner: str | None = None
         self._others: Mapping[str, str] = {}
         self.hosted: frozenset[str] = frozenset()
-        """The agent types that this cluster hosts, except those with a UUID in their name, which can't collide."""
+        """The agent types that this cluster hosts, except names with a UUID, which no other cluster can share."""
         self.shares_with: dict[str, str] = {}
         """The agent types that another live cluster also hosts on this store, mapped to that cluster's name.
 
@@ -85,9 +84,10 @@ class StoreOwnership:
 
     @property
     def yields_to(self) -> dict[str, str]:
-        """This cluster's agent types, each mapped to the name of the cluster that runs their stored work instead.
+        """A map from each agent type of this cluster to the name of the other cluster that owns the store.
 
-        It is empty unless another cluster owns the store.
+        The owner runs the durable messages in this cluster's place. The map is empty if no other cluster owns the
+        store.
         """
         return dict.fromkeys(sorted(self.hosted), self._owner) if self._owner and self._view.is_ceded else {}
 

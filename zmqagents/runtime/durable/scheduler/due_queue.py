@@ -2,13 +2,14 @@
 
 ::
 
-    written here, or read ─▶ upcoming ─(due, and the reader is complete)─▶ its agent's queue ─▶ in flight
+    written here, or read ─▶ upcoming ─(due, and nothing earlier unread)─▶ its agent's queue ─▶ in flight
                                                                               ▲ refill    │ spill
                                                                               └─ backlog ◀┘
 
-An agent's jobs start in the order of their *rank*: due time, then time of submission. They reach its queue from the
-type's queue and from its backlog, and move between the two while those are read. So a job enters the agent's queue
-only once every job of a lower rank is known to have entered it; see ``_first_unknown``.
+An agent's jobs start in the order of their *rank*: due time, then time of submission. In the store, a job is either in
+the agent type's queue or in the agent's overflow queue (backlog), and may move between the two while they are being
+read. Jobs can therefore be read out of order. So a job enters the agent's in-memory queue only once no job of a lower
+rank can still be unread; see ``_first_unknown``.
 """
 
 from __future__ import annotations
@@ -105,9 +106,10 @@ class DueQueue:
         self._timer_ms = 0
         self._waiting: set[str] = set()
         self._excused: dict[str, int] = {}
-        """The started jobs that are only waiting, and so don't count against their agent's limit on work in flight.
+        """The running jobs that are exempt from their agent's in-flight limit, because they are idle in a wait.
 
-        Each job's key maps to the amount that was subtracted from the agent's load.
+        An example is a job that awaits a child job. Each key maps to the units of capacity that its job would have
+        used.
         """
         self._in_flight: dict[str, bool] = {}
         """The keys of started messages, each mapped to whether another writer has changed the record since."""
@@ -116,10 +118,10 @@ class DueQueue:
         self._failed_reads = Lanes()
         self._is_ramping_up = False
         self._lookups: dict[AgentKey, Rank | None] = {}
-        """The agents whose messages are being read directly, because the scan of the type's queue is far behind.
+        """The agents whose messages are being read individually, because the scan of the type's queue is far behind.
 
-        Each maps to the (due time, creation time) up to which its next read enqueues messages, or to None if no further
-        read is needed.
+        Each value is the (due time, creation time) of the last message that the agent's next read should enqueue, or
+        None if no further read is needed.
         """
 
     # -- for the scheduler -------------------------------------------------------------------------------------
@@ -130,10 +132,9 @@ class DueQueue:
         self.reader.rescan()
 
     def _has_new_hosts(self) -> bool:
-        """Return whether the agent type's hosts have changed since the last ``rescan``.
-
-        Homes change at once, but ``rescan`` is called only at the end of that iteration of the event loop.
-        """
+        """Return whether the agent type's hosts have changed since the last ``rescan``."""
+        # A change of hosts gives agents new homes at once, but ``rescan`` is called only at the end of that iteration
+        # of the event loop.
         return self._owner.view.hosts_digest(self.agent_type) != self._hosts_digest
 
     def changed(self, key: str, message: DurableMessage | None, *, in_backlog: bool = False) -> None:
@@ -160,9 +161,10 @@ class DueQueue:
             self.release()
 
     def _excuse(self, job: DurableMessage) -> None:
-        """Stop counting a running job against its agent's limit, because the job is only waiting, as for a child job.
+        """Stop counting a running job against its agent's in-flight limit, because the job is idle in a wait.
 
-        The job still uses memory, so it keeps counting against the limit of the whole type.
+        For example, the job may be awaiting a child job. It still uses memory, so it keeps counting against the limit
+        of the whole agent type.
         """
         agent = self._shares.agents.get(job.agent)
         if agent is not None and job.key not in self._excused:
@@ -204,7 +206,7 @@ class DueQueue:
         return message.key in self._in_flight
 
     def is_delivering(self, key: str) -> bool:
-        """Return whether this queue is running the message, and knows of no other write to its record since."""
+        """Return whether the message is in flight, and no other writer is known to have changed it meanwhile."""
         return self._in_flight.get(key) is False
 
     def started_or_waiting(self) -> list[str]:
@@ -340,9 +342,10 @@ class DueQueue:
         self.release()
 
     def _look_up(self, message: DurableMessage) -> None:
-        """Start reading the recipient's records directly, because the scan of the type's queue is far behind.
+        """Start reading the stored messages of this message's agent, without waiting for a slow scan of the whole type.
 
-        The agent's jobs can then start, in order, without waiting for the scan.
+        The agent's jobs can then start sooner, still in order. Do nothing if the jobs would have to wait anyway, or if
+        too many such reads are running.
         """
         key = message.agent
         agent = self._shares.agents.get(key)
@@ -360,8 +363,8 @@ class DueQueue:
     async def _read_agent(self, key: AgentKey) -> None:
         """Read one agent's stored messages and enqueue the due ones, without waiting for the scan of the type's queue.
 
-        ``_lookups[key]`` gives the last (due time, creation time) to enqueue. After a store error, or if the agent has
-        too many messages, they are left to the scan.
+        Only messages up to the (due time, creation time) in ``_lookups[key]`` are enqueued. If the store fails or the
+        agent has too many messages, this gives up, and the scan finds the messages later.
         """
         try:
             while (last := self._lookups[key]) is not None:
@@ -421,10 +424,10 @@ class DueQueue:
             self._ramp_up()
 
     def _mark_unread(self, agent: AgentQueue, rank: Rank, unspilled: DurableMessage | None = None) -> None:
-        """Note that a job was added to the agent's overflow queue (backlog), and move the read cursor back to cover it.
+        """Move the read cursor of the agent's overflow queue (backlog) back, so that a newly added job gets read.
 
-        ``rank`` is the job's (due time, creation time). Pass the job as ``unspilled`` if it has yet to be written
-        there.
+        ``rank`` is the job's (due time, creation time). If the job is not in the stored backlog yet, pass the job as
+        ``unspilled`` to have it written in the background.
         """
         position = rank[0], ""
         agent.backlog = min(agent.backlog or position, position)
@@ -439,10 +442,10 @@ class DueQueue:
         return agent.backlog is not None and len(agent.waiting) <= self._limits.max_waiting_per_agent // 4
 
     def _synchronize(self, agent: AgentQueue) -> list[DurableMessage]:
-        """Ensure that a task is moving the agent's jobs between memory and its overflow queue (backlog) in the store.
+        """Start the agent's backlog worker unless it is running, and return its list of jobs to write to the store.
 
-        Return the list of jobs that the task has yet to write, to which the caller may append. A single task per agent
-        both writes and reads, so that each read sees all earlier writes.
+        The caller may append to the list. The worker is an asyncio task that moves jobs between memory and the agent's
+        overflow queue (backlog) in the store. Each agent has one worker, so that every read sees all earlier writes.
         """
         if agent.unspilled is None:
             agent.unspilled = []
@@ -538,9 +541,10 @@ class DueQueue:
             self._tasks.spawn(self._start_in_bursts(), self._tasks.context)
 
     async def _start_in_bursts(self) -> None:
-        """Start waiting messages in batches of ``BURST``, pausing between batches so that calls are still served.
+        """Start waiting messages in batches of ``BURST``, pausing between batches so that direct calls aren't starved.
 
-        Slow handlers don't delay the next batch for long. A slow store does, since calls share the store.
+        A pause lasts until the batch has finished, or ``BURST_S`` seconds have passed. The pause is extended while many
+        attempts are waiting for the store, because direct calls need the store too.
         """
         try:
             while len(burst := [task for _ in range(BURST) if (task := self._start_next()) is not None]) == BURST:
@@ -592,14 +596,15 @@ class DueQueue:
             self.changed(key, message)
 
     async def _read_in_order(self, agent: AgentKey, key: str) -> DurableMessage | None:
-        """Read a message from the store without overtaking its agent's earlier reads.
+        """Read a message from the store, returning only after the earlier reads for the same agent have returned.
 
-        Reads normally end in the order of their start. If one fails, the agent's later reads wait for its retry. Return
-        None if the message is gone or could not be read.
+        This keeps the agent's messages in order even if a read has to be retried. Return None if the message is gone or
+        could not be read.
         """
         message = None
         try:
             message = await self.storage.get(key)
+            # Reads end in the order in which they started, unless one has failed and is being retried.
             if agent not in self._failed_reads.busy:
                 return message
         except StoreError:
@@ -611,10 +616,10 @@ class DueQueue:
 
 
 def _first_unknown(agent: AgentQueue, page: Page, complete_ms: int) -> Rank:
-    """Return the earliest (due time, creation time) that a job of the agent could have without being loaded yet.
+    """Return a lower bound on the (due time, creation time) of the agent's jobs that have not been read yet.
 
-    Earlier jobs can start without overtaking another. ``page`` was just read from the agent's backlog, and the type's
-    queue has been read up to the due time ``complete_ms``.
+    Jobs below the bound can start without overtaking an unread job. ``page`` was just read from the agent's backlog.
+    ``complete_ms`` is the due time up to which the agent type's stored queue has been read.
     """
     ranks = [(complete_ms + 1, 0)]  # in the part of the type's queue that is yet to be read
     if agent.added is not None:  # on its way to the backlog, or written there during the read

@@ -49,16 +49,16 @@ class AgentQueue(Struct, eq=False):
     in_flight: int = 0
     weight: int = 0
     reading: int = 0
-    """The number of started messages still being read from the store. New messages must not overtake them."""
+    """The number of in-flight messages whose records are still being loaded. New messages must not overtake them."""
     backlog: Position | None = None
-    """The position at which to continue reading the agent's overflow queue in the store; None if it has none."""
+    """The read cursor of the agent's overflow queue (backlog) in the store; None if the agent has no backlog."""
     added: Rank | None = None
     """The rank (place in the start order) of the earliest job added to the backlog since its last read started."""
     adopted: Sequence[DurableMessage] = ()
     """The first jobs of the agent's backlog, as read when this process became the agent's home.
 
-    They are kept because attempts that the previous home began may still move them from the backlog to the type's
-    queue, so that later reads of both queues could miss them.
+    An attempt that the previous home started may still move such a job from the backlog to the agent type's queue.
+    Without this copy, a job that moved between the reads of the two queues would be missed.
     """
     unspilled: list[DurableMessage] | None = None
     """The jobs waiting to be written to the agent's backlog; None unless a task is writing or reading the backlog."""

@@ -12,14 +12,14 @@ from zmqagents.runtime.durable.store.storage import MessageStore, Swap, versione
 
 
 class Insertion(MessageStore):
-    """A ``MessageStore`` that lets a new job's first attempt begin before the job is stored, which saves a write.
+    """A ``MessageStore`` for one new job, which merges storing the job and marking it as running into one write.
 
-    If the attempt records its start without waiting for anything, that write inserts the job. Otherwise the scheduler
-    inserts the job as queued. Until then, the job has version 0. ``on_written`` is called when the write has ended,
-    before the attempt continues.
+    The job's first attempt begins while the job is only in memory, with version 0. If the attempt marks the job as
+    running straight away, that write inserts the job. If the attempt has to wait first, the scheduler inserts the job
+    as queued. ``on_written`` is called when the insert has succeeded or failed, before the attempt continues.
 
-    If the insertion fails, the attempt ends at once or never begins, so that it can't delay a resubmission of the job
-    behind later jobs. If the store already has a job with this key, that job takes the new job's place.
+    If the insert fails, the attempt ends at once. A lingering attempt would hold up a resubmission of the job, and
+    later jobs would overtake it. If the store already has a job with this key, the stored job is used instead.
     """
 
     def __init__(self, records: MessageStore, job: DurableMessage, on_written: Callable[[Insertion], None]) -> None:
@@ -33,15 +33,16 @@ class Insertion(MessageStore):
         self._write_ended: asyncio.Future[Sequence[bool]] | None = None
         self.is_applied = False
         self.is_scheduled = False
-        """Whether this process has scheduled the job. If not, the caller must tell the home once the job is stored."""
+        """Whether this process has scheduled the job. If not, the submitter must notify the agent's home of the job."""
         self.error: StoreError | None = None
         self.has_returned = False
         """Whether the job's handler has returned."""
 
     def begin(self, job: DurableMessage | None = None, queue: str | None = None) -> asyncio.Future[Sequence[bool]]:
-        """Start inserting the job, unless that has begun, and return a future for whether the write was applied.
+        """Start inserting the job into the store, unless already started, and return the future of that write.
 
-        ``job`` overrides the state to insert, and ``queue`` the stored queue to insert it into.
+        The future yields ``[True]`` if the job was stored, or ``[False]`` if its key is taken. If given, ``job`` is
+        written instead of ``self.job``, and ``queue`` replaces the job's default queue in the store.
         """
         if self._write_ended is None:
             self.job = versioned(job or self.job)
@@ -76,9 +77,9 @@ class Insertion(MessageStore):
         return await self._records.get(key)
 
     async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
-        """Replace ``old`` with ``new`` by compare-and-set.
+        """Replace ``old`` with ``new`` by compare-and-set, and return (whether that was applied, the stored message).
 
-        If the job's insertion has not begun, insert ``new`` instead.
+        If nothing has been written for the job yet, ``new`` is inserted as the job's first record.
         """
         if old.version:
             return await self._records.swap(old, new)

@@ -1,22 +1,23 @@
-"""Finds the messages of one agent type that are due soon, reading each of them once for the whole cluster.
+"""Reads the messages of one agent type that are due soon from the store, normally once for the whole cluster.
 
-A home learns of most messages when it writes them. The store has to be read for those that were written long before
-they are due, or by another process. Each host tracks how far its knowledge is *complete*: it knows all its messages
-that are due by ``complete_ms``. It starts nothing beyond that, which keeps an agent's messages in order.
+An agent's home learns of most messages by writing them. It needs the store for messages that were written long before
+they are due, or by another process. Each host keeps a watermark, ``complete_ms``: the host has seen all of its messages
+that are due by that time. Messages beyond the watermark wait, which keeps each agent's messages in order.
 
-Every few seconds, one host, the type's *leader*, reads ahead and sends each other host its messages together with the
-range of due times that it has read. A host whose knowledge is about to run out reads the queue itself. So the leader
-is only an optimization: it needs no election, no acknowledgement and no failover, and may be blocked or of an earlier
-release. Now and then a pass starts over, to find what was written without notifying its home.
+Every few seconds, one host (the type's *leader*) reads ahead, and sends every other host that host's messages and the
+range of due times covered. A host whose watermark is about to fall behind the clock reads the queue itself. The leader
+is therefore only an optimization: it needs no election, acknowledgement or failover, and may be stalled or run an older
+version. Periodically, a scan from the start of the queue (a *pass*) finds messages whose home was never notified.
 
-In a *split*, other processes store messages without being able to notify the home. Its knowledge then ends at the
-start of its latest pass. A job that was accepted before another was submitted is in the store by then, so the pass that
-lets the later one start finds the earlier one. The price is a pass for each batch of new jobs, until the split ends.
+During a network split, other processes store messages but can't notify the home. The watermark then advances only to
+the time at which the latest pass began. If job A was stored before job B was submitted, the pass that lets B start
+therefore also finds A. This costs one pass per batch of new jobs until the split ends.
 
-Two kinds of messages stand in other queues, so that the reader need not pass them: backlogs, and blocked work.
+Two kinds of messages have separate queues, to keep scans short: an agent's overflow of due jobs (``Backlogs``), and
+messages that no live host can handle (``BlockedWork``).
 
-*Rejected:* a queue per host, which would have to be rewritten with each change of the hosts; a queue for every agent,
-which would need a second record for every job.
+*Rejected:* a queue per host, which would have to be rewritten whenever the hosts change; a queue for every agent, which
+would need a second record for every job.
 """
 
 from __future__ import annotations
@@ -83,7 +84,10 @@ class SchedulerLimits:
     lookahead_ms: int = 12_000
     """How far into the future a queue is read: two polling intervals, plus time for the result to reach other hosts."""
     leader_grace_ms: int = 10_000
-    """How long a host waits for the leader's overdue scan of a whole queue before it scans the queue itself."""
+    """How late the leader's full scan of a queue may be before another host scans the queue itself.
+
+    The leader is the host that reads an agent type's queue for the whole cluster.
+    """
     marker_lifetime_ms: int = 300_000
     """How long the record that marks an agent's backlog is kept after its last renewal, if the backlog is empty.
 
@@ -111,7 +115,8 @@ class DueBatch(Struct):
     is_complete: bool = False
     """Whether the batch is guaranteed to contain every message in its time range.
 
-    Release 0.3.0 leaves this False. It skips what it can't read: cron reminders, and jobs that have approvers.
+    This is False in batches from hosts of release 0.3.0. Those hosts omit the messages that they can't decode: cron
+    reminders, and jobs that have approvers.
     """
 
 
@@ -119,7 +124,7 @@ class Sink(Protocol):
     """The consumer of the messages that a ``QueueReader`` finds. ``DueQueue`` implements it."""
 
     async def prepare(self) -> None:
-        """Prepare for the first scan after the agent type's hosts have changed. Raises StoreError."""
+        """Update which agents this host schedules, before the first scan and before each rescan. Raises StoreError."""
 
     def is_leader(self) -> bool:
         """Return whether this host reads the stored queue on behalf of the other hosts."""
@@ -137,7 +142,10 @@ class Sink(Protocol):
         """
 
     def release(self) -> None:
-        """Start the offered messages that are due. The reader calls this when it has advanced or fallen behind."""
+        """Start the due messages among those passed to ``offer``.
+
+        The reader calls this after it has read more of the queue, and when a scan turns out to be slow.
+        """
 
 
 class QueueReader:
@@ -200,9 +208,10 @@ class QueueReader:
         self._resumed.set()
 
     def sweep(self, empty_until_ms: int | None, *, is_leader: bool, interval_ms: int) -> None:
-        """Start a periodic scan of the queue if one is needed. The caller repeats this every ``interval_ms``.
+        """Start a scan of the stored queue if one is needed. Call this every ``interval_ms``.
 
-        ``empty_until_ms`` is a time up to which the queue is known to have no messages, or None.
+        ``empty_until_ms``, unless None, says that the queue has no message due by that time, which can save the scan.
+        ``is_leader`` says that this host reads the queue on behalf of all hosts.
         """
         if self._is_scanning:
             return
@@ -223,9 +232,10 @@ class QueueReader:
             self.scan(is_leading=is_leader)
 
     def receive(self, batch: DueBatch) -> None:
-        """Schedule a batch of messages that the leader has read for this host, and advance the cursor past them.
+        """Schedule messages that another host has read from the store for this host, and move the cursor past them.
 
-        The batch is ignored if it is incomplete or would leave a gap, and during a local scan or a network split.
+        The batch is ignored if it may lack messages, or if its time range starts beyond what this host has already
+        seen. It is also ignored during this host's own scan, and during a network split.
         """
         is_adjacent = batch.after_ms <= self.complete_ms and not self._is_scanning and not self._needs_preparation
         if is_adjacent and batch.is_complete and not self._view.is_split:
@@ -275,7 +285,10 @@ class QueueReader:
         return True
 
     def _lead(self) -> None:
-        """Scan the whole queue for all hosts, if this host is their leader, has room, and is not scanning already."""
+        """Start a full scan of the queue whose results are shared with the other hosts.
+
+        Do nothing if another host has that duty, a scan is already running, or memory for due messages is full.
+        """
         if not self._is_scanning and not self._sink.is_full() and self._sink.is_leader():
             self._cursor = START
             self.scan(is_leading=True)
@@ -315,9 +328,10 @@ class QueueReader:
         return has_more
 
     def _advance(self, page: Page, after_ms: int, horizon_ms: int) -> bool:
-        """Pass the page's messages that are due by ``horizon_ms`` on for scheduling, and move the cursor past them.
+        """Schedule the page's messages that are due by ``horizon_ms``, and move the cursor past them.
 
-        The page covers the due times after ``after_ms``. Return whether another page has to be read now.
+        ``after_ms`` is the exclusive start of the page's range of due times. Return whether the scan should continue
+        with another page.
         """
         end = page.end if page.end is not None and page.end[0] <= horizon_ms else None
         messages = [message for message in page.messages if message.due_ms <= horizon_ms]
@@ -349,20 +363,21 @@ class QueueReader:
         for message in messages:
             is_held_event = message.kind is Kind.EVENT and message.runner
             if is_held_event and not self._sink.is_ours(message):
+                # A process hands its events back in order, so only its last key per recipient is needed.
                 self._passed.setdefault(message.agent, {})[message.runner] = message.key
 
     def _passed_before(self, messages: Sequence[DurableMessage]) -> list[str]:
         """Return the keys of events that this scan skipped earlier, and that events in ``messages`` might overtake.
 
-        The scan skips an event while some process is delivering it, but that process may since have given it up. It
-        gives events up in order, so only the last key per recipient and process is returned.
+        The scan skips events that some process is already delivering. If that process has since handed them back to the
+        scheduler, they must be delivered first.
         """
         later = [one for one in messages if one.kind is Kind.EVENT and one.agent in self._passed]
         agents = dict.fromkeys(one.agent for one in later if self._sink.is_ours(one))
         return [key for agent in agents for key in self._passed[agent].values()]
 
     def _lag(self) -> None:
-        """Mark the scan as lagging, and prompt the scheduler to read due messages by agent instead of waiting."""
+        """Mark the scan as slow, so that the scheduler reads individual agents' messages instead of waiting."""
         if not self.is_lagging:
             self.is_lagging = True
             self._sink.release()
@@ -394,7 +409,8 @@ class Backlogs:
     def queue_for(self, agent: AgentKey) -> str | None:
         """Return the name of the agent's backlog queue, or None if jobs can't safely be written directly to it.
 
-        They can only if this process has recently renewed the marker record by which schedulers find that queue.
+        Schedulers find a backlog through a marker record, which can expire. Direct writes are therefore safe only if
+        this process has recently renewed the marker.
         """
         is_fresh = self._records.clock.now_ms() - self._renewed_ms.get(agent, 0) < MARKER_RENEWAL_MS
         return backlog_of(agent) if is_fresh else None
@@ -431,9 +447,9 @@ class Backlogs:
         return await self._records.page(backlog_of(agent), after, self._limits.page_size)
 
     async def heads(self, agent_type: str) -> AsyncIterator[tuple[AgentKey, int]]:
-        """Yield each agent that has a backlog, with the due time of its first job.
+        """Yield (agent, due time of its first job in milliseconds) for each agent of this type that has a backlog.
 
-        Expired marker records of empty backlogs are deleted along the way.
+        Backlogs are found through one marker record per agent. Expired markers of empty backlogs are deleted.
         """
         store = self._records.store
         async for markers in by_due_time(store, markers_of(agent_type)):
@@ -479,7 +495,7 @@ class BlockedWork:
         self._hosted: set[str] = set()
         """The agent types that had a host at the last scan for blocked messages."""
         self._rescans_s: dict[str, float] = {}
-        """The event-loop time of each agent type's follow-up scan after a change of its hosts."""
+        """The event-loop time at which to scan each agent type's blocked messages a second time after a host change."""
 
     async def release_own(self, agent_type: str, is_ours: Callable[[DurableMessage], bool]) -> None:
         """Requeue the blocked messages that this process schedules and that some host may now be able to handle.
@@ -494,9 +510,9 @@ class BlockedWork:
                 break
 
     async def release_runnable(self, agent_types: Collection[str]) -> None:
-        """Requeue the blocked messages that may be able to run now, for the agent types whose hosts have changed.
+        """Requeue messages that were set aside for lack of a capable host, if a change of hosts may let them run now.
 
-        This catches the messages that ``release_own`` has missed. Raises StoreError.
+        Unlike ``release_own``, this also covers messages that other processes schedule. Raises StoreError.
         """
         now_s = asyncio.get_running_loop().time()
         hosts = {name: dict(self._view.claimants(name)) for name in agent_types}

@@ -84,10 +84,10 @@ class AttemptRouter:
         self._awaited.discard(key)
 
     async def attempt(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
-        """Run the message once on its agent's host, or wait for the run under way, and return its latest version.
+        """Run the message once on its agent's host, or wait for the attempt that is already running.
 
-        A message that would overtake another is returned unchanged, because waiting here could block the agent's
-        migration. None means that the record is gone.
+        Return the message's latest version, or None if its record is gone. If running the message now would overtake an
+        earlier message, it is returned unchanged for the caller to retry.
         """
         agent = message.agent
         if self.order.has_held(agent):
@@ -152,9 +152,14 @@ class AttemptRouter:
         return result
 
     def _may_go(self, storage: MessageStore, message: DurableMessage, host: NodeId) -> bool:
-        """Return whether the message may be sent to ``host`` now, and if so, record it as dispatched."""
+        """Return whether the message may be sent to ``host`` now, and if so, record it as dispatched.
+
+        It may not if it would overtake an earlier message, if it is a new job that could not be stored, or if this
+        process no longer schedules the agent.
+        """
         if is_void(storage, message):  # it only keeps the place in line for a resubmission
             return False
+        # A message that is out of order is refused, because waiting here could block the agent's migration.
         is_serial = self._executor.is_serial(message.agent) and message.key not in self._awaited
         # The home may have changed during a wait, and only the current home knows the order.
         if not self._is_home(message.agent) or not self.order.admit(message, host, is_serial=is_serial):

@@ -1,9 +1,10 @@
 """Schedules the jobs, reminders and stored events of the agents whose home (SPEC.md section 8.6) is this process.
 
-The home decides when a message runs (``due_queue.py``), and asks the process that has the agent to make the attempt
-(``routing.py``). There are no leases: a message is running for as long as the process named in its record is alive.
-Homes change with the hosts of a type, so its queue is then read again (``reader.py``). If two processes take themselves
-for the home, the store lets one attempt finish.
+The home decides when a message runs (``due_queue.py``), and asks the agent's host to run it (``routing.py``). There are
+no leases: a message counts as running for as long as the process named in its record is alive.
+
+When an agent type's hosts change, agents get new homes, so the type's stored queue is read again (``reader.py``). If
+two processes both act as an agent's home and start the same message, the store lets only one attempt commit.
 """
 
 from __future__ import annotations
@@ -63,7 +64,7 @@ def _notify(operations: Operations, tasks: Tasks, node_id: NodeId, spec: Operati
 
 
 def notify_home(view: ClusterView, operations: Operations, tasks: Tasks, message: DurableMessage) -> None:
-    """Ask the process that schedules a message to read its record again, because a running attempt has changed it."""
+    """Tell the message's scheduler, in the background, that a running attempt has changed the message's record."""
     home = view.home(message.agent)
     if home is not None and not view.lacks_replay(home):
         _notify(operations, tasks, home, MESSAGE_STORED, message.key)
@@ -124,7 +125,7 @@ class Scheduler:
         self._starting: list[Insertion] = []
         """The new jobs whose attempts were started in this iteration of the event loop."""
         self._inserting: Counter[AgentKey] = Counter()
-        """The number of each agent's new jobs that are being stored as queued, and that its queue doesn't know yet."""
+        """The number of new jobs, per agent, that are still being written to the store and are not scheduled yet."""
         self.router = AttemptRouter(services, self.is_home, self._is_due, self.watchers.dispatched)
         self.closed = False
 
@@ -148,10 +149,11 @@ class Scheduler:
         return self.is_home(message.agent)
 
     def passed_over(self, message: DurableMessage) -> None:
-        """Check that a stored event which the queue skipped is really being delivered by the process that holds it.
+        """Start a background check that the process named in a skipped event's record is really delivering the event.
 
-        Jobs and reminders need no such check: their scheduler asks the process that runs them directly.
+        The queue calls this for each message that it skips as another process's. Jobs and reminders are ignored.
         """
+        # Jobs and reminders need no check, because their scheduler sends a request to the process that runs them.
         if message.kind is Kind.EVENT and self._relay is not None:
             self._relay.passed_over(message)
 
@@ -168,7 +170,7 @@ class Scheduler:
         self.unfinished.forget(agent_type)
 
     def queues(self) -> list[DueQueue]:
-        """Return the queues that have read from the store since their creation or last rescan."""
+        """Return the queues of due messages, except those whose initial scan or rescan has not read anything yet."""
         return [queue for queue in self._queues.values() if queue.reader.complete_ms >= 0]
 
     def remove_types(self, agent_types: set[str]) -> None:
@@ -179,12 +181,19 @@ class Scheduler:
     # -- the other hosts of a type ------------------------------------------------------------------------------
 
     def is_leader(self, agent_type: str) -> bool:
-        """Return whether this process must read the type's stored queue, because no other host reads it for all."""
+        """Return whether this process must poll the agent type's stored queue itself.
+
+        Normally one host, the leader, polls the queue and shares the results. The result is True if this process is the
+        leader, if there is no leader, or if the leader's version is too old to share results.
+        """
         leader = self.view.leader(agent_type)
         return leader is None or leader == self.view.own or not self.view.reads_backlogs(leader)
 
     def share(self, batch: DueBatch) -> None:
-        """Send each other host the messages in the batch that it has to schedule, if this process is their leader."""
+        """Split the batch by the host that schedules each message, and send every other host its part.
+
+        Do nothing unless this process is the leader: the host that reads the agent type's queue for the whole cluster.
+        """
         view = self.view
         if view.leader(batch.agent_type) != self.view.own:
             return
@@ -206,9 +215,10 @@ class Scheduler:
     # -- writes other than those of attempts --------------------------------------------------------------------
 
     def insert(self, job: DurableMessage, then: Callable[[Insertion], None]) -> None:
-        """Store a new job unless its key is taken, and schedule it. ``then`` is called once the write has ended.
+        """Store and schedule a new job, unless its key is taken. ``then`` is called when the write succeeds or fails.
 
-        If another cluster has claimed the store (``view.is_ceded``), await ``Liveness.require_own`` first.
+        This doesn't check whether another cluster owns the store. If ``view.is_ceded`` is set, the caller must first
+        make that check by awaiting ``Liveness.require_own``.
         """
         queue = self.queue(agent_type_of(job.agent))
         self.unfinished.note(job.key, job)
@@ -227,9 +237,10 @@ class Scheduler:
         self._starting.append(insertion)
 
     def _await_first_steps(self) -> None:
-        """Schedule the newly started jobs to be stored as queued in the next iteration of the event loop.
+        """Arrange for the just-started jobs to be inserted into the store in the next iteration of the event loop.
 
-        The delay lets each job's task run first, and store the job as already running, which saves a write.
+        The delay gives each job's attempt a chance to insert the job itself, already marked as running, which saves a
+        write. Only the remaining jobs are inserted as queued.
         """
         self._loop.call_soon(_begin_all, self._starting)
         self._starting = []
@@ -247,7 +258,10 @@ class Scheduler:
         then(insertion)
 
     def _inserted_queued(self, then: Callable[[Insertion], None], insertion: Insertion, *, in_backlog: bool) -> None:
-        """Schedule a job after the write that inserted it as queued, if that succeeded, and call ``then``."""
+        """Finish submitting a job that was not started at once, after its write to the store has ended.
+
+        The job is scheduled if the write succeeded and this process is the agent's home. ``then`` is always called.
+        """
         agent = insertion.job.agent
         self._inserting[agent] -= 1
         if not self._inserting[agent]:
@@ -264,7 +278,10 @@ class Scheduler:
         return is_here and self.is_home(agent)
 
     def written(self, message: DurableMessage, *, in_backlog: bool = False) -> None:
-        """Update the schedule and notify waiters after a write from outside an attempt, such as a cancellation."""
+        """Update the schedule and notify waiters after a message was written by something other than its own attempt.
+
+        A cancellation is an example. ``in_backlog`` means that the message was written to its agent's overflow queue.
+        """
         key = message.key
         self.watchers.forget(key)
         self.unfinished.note(key, message)
@@ -290,9 +307,9 @@ class Scheduler:
                 self._notify_peer(parent.runner, CHECK_SIGNALS, parent.key)
 
     async def _notify_runner_of_parent(self, child: DurableMessage) -> bool:
-        """Tell the process that runs the parent job which child has finished, and return whether it acknowledged.
+        """Tell the process that runs the parent job that ``child`` has finished; return whether it acknowledged.
 
-        The parent's handler, which may be suspended in memory, then need not read all of its other children.
+        Naming the child saves the parent from reading all of its children from the store to see which has finished.
         """
         parent = None if child.parent is None else await self.storage.get(child.parent.key)
         if parent is None or not parent.is_pending or not self.view.supports(parent.runner, CHILD_NOTICES):
@@ -301,9 +318,9 @@ class Scheduler:
         return await self._operations.try_ask(parent.runner, CHILD_FINISHED, keys, timeout_s=NOTICE_S) is None
 
     def _withdraw(self, message: DurableMessage) -> None:
-        """Interrupt a cancelled job on the host that it was sent to.
+        """Ask the host to which a cancelled job was sent to interrupt the job.
 
-        Otherwise an attempt that is waiting to start would notice the cancellation only when its turn comes.
+        Without this request, a job that is still queued on that host would stay there until it was about to start.
         """
         host = self.router.host_of(message.key)
         if host and message.kind is Kind.JOB:
@@ -330,7 +347,10 @@ class Scheduler:
             self.router.let_overtake(job.key)
 
     def known(self, agent: AgentKey, key: str) -> DurableMessage | None:
-        """Return the job from memory if it has only just started or succeeded here; None if the store must be read."""
+        """Return an up-to-date copy of the job from memory, or None if the caller must read the store.
+
+        A copy is available only briefly after the job has started or succeeded.
+        """
         if (recent := self.watchers.recent(key)) is not None:
             return recent
         job = self._executor.running(key)
@@ -368,7 +388,10 @@ class Scheduler:
     async def _run_while_due(
         self, storage: MessageStore, key: str, message: DurableMessage | None
     ) -> DurableMessage | None:
-        """Run a message until it is no longer due here, backing off on errors; return its latest version."""
+        """Attempt a message repeatedly, backing off on errors, while it is due and this process schedules it.
+
+        Return the message's latest version, or None if the message is gone or its state is unknown.
+        """
         pause_s = FIRST_PAUSE_S
         while not self.closed:
             try:

@@ -63,7 +63,7 @@ class Watchers:
         self._recent: OrderedDict[str, tuple[DurableMessage, float]] = OrderedDict()
         self._timer: asyncio.TimerHandle | None = None
         self.stand_ins = 0
-        """The number of requests that wait here for a job whose agent has its home elsewhere, or has none."""
+        """The number of watchers that wait for a job which this process does not schedule."""
 
     def add(self, agent: AgentKey, key: str, on_change: OnChange, *, dispatch: bool = False) -> Watcher:
         """Register and return a watcher that calls ``on_change`` once the job has stopped running or must be re-read.
@@ -114,7 +114,10 @@ class Watchers:
             watcher.on_change(message)
 
     def _recheck(self) -> None:
-        """Make the longest-waiting request reread its job from the store when due, in case a notification was lost."""
+        """Make the oldest watcher reread its job from the store if it has waited long enough, and restart the timer.
+
+        This slow polling recovers from lost notifications.
+        """
         self._timer = None
         if self._all:
             oldest = next(iter(self._all))
@@ -124,9 +127,9 @@ class Watchers:
                 self.notify_one(oldest, None)
 
     def recent(self, key: str) -> DurableMessage | None:
-        """Return the cached job if it has just succeeded here, else None.
+        """Return the job from the cache of jobs that succeeded within the last ``RECENT_S`` seconds, or None.
 
-        A quick job often ends before its caller asks for the result.
+        The cache saves a store read when a quick job ends before its submitter asks for the result.
         """
         recent = self._recent.get(key)
         return recent[0] if recent is not None and self._loop.time() < recent[1] else None
