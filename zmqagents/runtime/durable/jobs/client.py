@@ -81,7 +81,7 @@ class Retry:
     """The policy for retrying a job whose handler has raised. Invalid arguments raise TypeError or ValueError."""
 
     attempts: int = 3
-    """How often the handler may raise before the job fails."""
+    """The total number of tries, including the first: the job fails once its handler has raised this many times."""
     on: type[BaseException] | tuple[type[BaseException], ...] = Exception
     """The exceptions to retry, including their subclasses."""
     backoff_s: float = 1.0
@@ -273,9 +273,9 @@ class JobClient:
             self._latest.accepted(agent, job_id, await self.ask(SUBMIT_JOB, submission))
 
     def _may_hold(self) -> bool:
-        """Return whether the caller's deadline and size limit leave room to get a job's result with its submission.
+        """Return whether the home may briefly delay its response to a submission, in order to include the job's result.
 
-        The home would then briefly hold back its response, in case the job finishes at once.
+        This is False if the caller's deadline is too near, or its message size limit is too small for the result.
         """
         now_s = self._now_s()
         deadline_s = current_deadline_s(None, self._timeout_s, now_s)
@@ -337,7 +337,8 @@ class JobClient:
     def follow(self, request: JobRequest) -> Awaitable[JobReport]:
         """Fetch a job's status report, retrying while its agent type has no host or the store is down.
 
-        Raises UndeliverableException if neither the home nor a substitute could be reached for ``send_timeout_s``.
+        Raises UndeliverableException if the agent's home has been unreachable for ``send_timeout_s``, and no other
+        process can read the job from the store.
         """
         if request.wants_outcome and (report := self._latest.result_of(request.agent, request.id)) is not None:
             return _ready(report)
@@ -361,7 +362,10 @@ class JobClient:
         return self._ask(request.agent, JOB_STATUS, request, awaits_connection=False)
 
     async def _ask_stand_in_first(self, stand_in: NodeId, request: JobRequest) -> JobReport:
-        """Fetch a job's report from ``stand_in`` if the job has finished, and otherwise from its unresponsive home."""
+        """Fetch a job's report from the process ``stand_in``, because the agent's home is unresponsive.
+
+        If the job turns out to be unfinished, send the request to the home anyway.
+        """
         report = await self.operations.ask(stand_in, JOB_STATUS, replace(request, wait=False))
         if not report.job.is_pending:
             return await self.operations.ask(stand_in, JOB_STATUS, request)
@@ -377,7 +381,8 @@ class JobClient:
     async def locate(self, request: JobRequest, seen: DurableMessage | None) -> tuple[DurableMessage, NodeId]:
         """Return the job's current header and the id of the process that buffers its streamed parts.
 
-        This long-polls while the job is unchanged from ``seen`` and has not been dispatched to a host.
+        ``seen`` is the header from the previous call, if any. The request long-polls until the job differs from
+        ``seen`` or is dispatched to a host.
         """
         home = self.view.known_home(request.agent)
         if home is not None and self.view.lacks_long_polls(home):
@@ -394,10 +399,10 @@ class JobClient:
         return asking if deadline_s is None else _within_deadline(deadline_s, agent, asking)
 
     async def _ask_anyone(self, agent: AgentKey, operation: OperationSpec[RequestT, T], request: RequestT) -> T:
-        """Perform an operation at the agent's home or, if that is unresponsive, at another process with the store.
+        """Perform an operation at the agent's home or, if the home is unresponsive, at another process with the store.
 
-        The home's event loop may be blocked for good. Submissions can't use this fallback, since they must stay in
-        order.
+        A job can thus be inspected and cancelled even if the home's event loop is blocked forever. Don't use this for
+        submissions, because bypassing the home could reorder jobs.
         """
         asking = create_task(self._ask(agent, operation, request))
         try:
@@ -467,9 +472,10 @@ class JobClient:
                 await rerouting.failed(home, error)
 
     def _newer_host(self, home: NodeId, agent: AgentKey, wanted: str, feature: str, release: str) -> NodeId:
-        """Return a process that can serve the agent's request in place of a ``home`` that is too old for ``feature``.
+        """Return a process that supports ``feature``, to serve a request in place of the agent's outdated ``home``.
 
-        If there is none, raise a StateError which says that the action ``wanted`` needs the version ``release``.
+        Raises StateError if there is no such process. ``wanted`` and ``release`` are for the error message: the
+        caller's action, such as ``"resume()"``, and the first release that supports it.
         """
         hosts = (host for host in self.view.hosts(agent_type_of(agent)) if not self.view.lacks(host, feature))
         newer = self._node.node_id if self._has_store else next(hosts, None)

@@ -1,9 +1,9 @@
-"""Keeps the jobs of one submitter in order when their home changes.
+"""Keeps one process's submitted jobs in order when their agent's home changes.
 
-A home knows the jobs that it has stored, and those that were in the store when it last read the queue. It may lack one
-that a former home has accepted a moment too late, or that the submitter has stored itself while it saw no host. Only
-the submitter knows that its jobs have gone to different processes. So it asks each new home once to read the queue
-again, before that starts its next job.
+A home knows only the jobs that it stored itself or found when it last read the store. It can therefore miss a job that
+the previous home stored after that read, or that the submitter stored directly while there was no host. Only the
+submitter knows that its jobs went to different processes. Its first submission to each new home therefore tells that
+home to reread the store before starting the job.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ class _Accepted(Struct, eq=False):
     placement: Hashable
     """A digest of the type's hosts when the latest job was accepted; None if they changed during that submission."""
     informed: set[NodeId] | None = None
-    """The homes that have reread the stored queue since the hosts changed, and so know this process's earlier jobs.
+    """The homes that know all of this process's earlier jobs, having reread the store since the hosts last changed.
 
-    It is None until the hosts change.
+    None means that no home needs to reread the store, as long as the agent type's hosts still match ``placement``.
     """
 
 
 class SubmissionMark(Struct, frozen=True, gc=False):
-    """The routing state when a job submission was sent, kept to detect a change of hosts before its response."""
+    """A snapshot of an agent's home and hosts when a job is submitted, to detect changes while the request runs."""
 
     agent: AgentKey
     home: NodeId
@@ -41,17 +41,21 @@ class SubmissionMark(Struct, frozen=True, gc=False):
 
 
 class Continuity:
-    """Tracks this process's job submissions, to tell when a new home must reread the queue to keep them in order."""
+    """Keeps the jobs that this process submits in order when their agent's home changes.
+
+    A new home may not know about jobs that went to the previous home. This class detects when a submission must tell
+    the new home to reread the jobs in the store.
+    """
 
     def __init__(self, view: ClusterView) -> None:
         self._view = view
         self._by_type: dict[str, _Accepted] = {}
 
     def begin(self, agent: AgentKey, home: NodeId) -> SubmissionMark:
-        """Snapshot the hosts of the agent's type before a job is submitted to ``home``.
+        """Snapshot the hosts of the agent's type before a job is submitted to ``home``, and return the snapshot.
 
-        The result also says whether ``home`` must reread its stored queue, to find earlier jobs that this process
-        submitted elsewhere. Pass the result to ``accepted`` once the job is stored.
+        The snapshot's ``must_rescan`` is True if ``home`` has to reread the store to find jobs that this process
+        submitted to other homes. Pass the snapshot to ``accepted`` once the job is stored.
         """
         placement = self._placement_of(agent)
         earlier = self._by_type.get(agent_type_of(agent))

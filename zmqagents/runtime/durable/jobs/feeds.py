@@ -1,14 +1,14 @@
-"""Feeds: one request to a peer streams the parts of all jobs that this process follows there (SPEC.md section 8.4.2).
+"""Streams the parts of many jobs from a peer over one shared request, called a *feed* (SPEC.md section 8.4.2).
 
-A reader finds its job's parts and catches up with JOB_PARTS. Then it *subscribes*, and gets the batches that further
-such requests would return, at the same moments, but without a request or a task for each.
+A reader first fetches a job's existing parts with JOB_PARTS requests. It then *subscribes* to the job, and the peer
+pushes new parts over the feed. That saves a request and an asyncio task per batch, and adds no delay.
 
-A subscription has nothing to recover. It ends with its attempt, with any failure, and after ``SUBSCRIPTION_BYTES``. Its
-reader takes what has arrived, and continues with JOB_PARTS after its last part. So a stalled reader holds about one
-batch, and the feed never waits for it. Readers of earlier releases use only JOB_PARTS.
+A subscription ends when the job's attempt ends, on any failure, or after ``SUBSCRIPTION_BYTES``. The reader then goes
+back to JOB_PARTS, so subscriptions need no recovery of their own. The byte limit bounds the memory of a stalled reader,
+so the feed never has to wait for readers. Earlier releases use only JOB_PARTS.
 
-*Rejected:* a poll that returns all new parts. It takes either a round trip for nearly each token, or a timer that
-delays them.
+*Rejected:* polling for the new parts of all jobs. That needs either a round trip for nearly every model token, or a
+timer that delays the tokens.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ class SubscribeRequest(Struct):
 
 
 _Update: TypeAlias = tuple[int, PartsBatch, bool]
-"""One item on a feed: a subscription's id, its next batch of parts, and whether the subscription ends with it."""
+"""One item on a feed: a subscription's id, a batch of parts, and whether this is the subscription's last batch."""
 
 PARTS_FEED = OperationSpec[str, list[_Update]](Operation.PARTS_FEED, str, list[_Update], background=True, detached=True)
 """The operation that opens a feed: it streams lists of subscription updates until the caller cancels it."""
@@ -113,9 +113,10 @@ class _OutgoingFeed:
             subscriber.buffer.forget_reader(subscriber.wake)
 
     def take(self, max_bytes: int) -> list[_Update]:
-        """Collect the batches that are ready, and advance or end their subscriptions.
+        """Return the batches of parts that are ready to send, up to about ``max_bytes`` in total.
 
-        The last part may exceed ``max_bytes``.
+        Each subscription's cursor moves past its batch, and finished subscriptions are removed. The total can exceed
+        ``max_bytes`` by at most one part.
         """
         updates: list[_Update] = []
         while self.due and max_bytes > 0:
@@ -205,7 +206,7 @@ class Subscription:
         return self._batches.popleft() if self._batches else None
 
     def add(self, batch: PartsBatch) -> None:
-        """Queue a batch for the reader, merging it into the last unread batch if their parts are consecutive."""
+        """Queue a batch of parts for the reader. A batch that continues the last unread batch is merged with it."""
         unread = self._batches[-1] if self._batches else None
         if unread is not None and batch.first == unread.first + len(unread.parts):
             unread.parts += batch.parts
@@ -223,7 +224,7 @@ class Subscription:
 class _IncomingFeed(PartQueue):
     """The receiving side of a feed, which routes the batches from one peer to this process's subscriptions.
 
-    Each frame is passed on as it arrives, so the inherited queue stays empty.
+    It subclasses ``PartQueue`` only to receive the streamed frames, and never queues them.
     """
 
     def __init__(self, peer: Record, operations: Operations, tasks: Tasks) -> None:
@@ -297,14 +298,12 @@ class Feeds:
         return feed
 
     def _request_soon(self, node_id: NodeId, feed: _IncomingFeed, request: SubscribeRequest) -> None:
-        """Send a subscribe or unsubscribe request in the background, and end the subscription if it fails.
-
-        Tasks start in order, so the request is sent after the request that opens the feed.
-        """
+        """Send a subscribe or unsubscribe request in the background. If the request fails, end the subscription."""
 
         def end_if_failed(asking: asyncio.Task[None]) -> None:
             if asking.cancelled() or asking.exception() is not None:
                 feed.end(request.id)
 
+        # asyncio tasks start in order, so this request is sent after the request that opens the feed.
         work = self._long_polls.ask_brief(node_id, SUBSCRIBE_PARTS, request)
         self._tasks.spawn(work, self._tasks.context).add_done_callback(end_if_failed)

@@ -113,10 +113,10 @@ class JobStatus:
     waiting_for: tuple[JobWait, ...] = ()
     """Up to 16 signals, sleeps or jobs that the job is waiting for.
 
-    Also set for a running job that only awaits other jobs.
+    A job in the state ``"running"`` can have entries too, if its handler is doing nothing but awaiting other jobs.
     """
     warnings: tuple[str, ...] = ()
-    """Warnings that a replay of the job may have been incorrect. Each names the step or key, and what to change."""
+    """Warnings that a replay of the job may have been incorrect. Each says what is affected and how to fix the code."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -143,7 +143,7 @@ class JobPart:
     message: Any
     """What the handler passed to ``send_part``."""
     restarted: bool
-    """Whether a new attempt has started over since the previous part: discard the earlier parts."""
+    """Whether a new attempt has restarted the stream since the previous part. If True, discard all earlier parts."""
     missed: int
     """The number of parts directly before this part that were dropped from the buffer before they could be read."""
 
@@ -217,9 +217,9 @@ class Job:
         self.listed_status = None if listed is None else status_of(listed)
         """The status when ``runtime.jobs`` listed the job; None for other handles."""
         self.cursor = None if listed is None else f"{listed.created_us}-{listed.id}"
-        """The job's position in a listing, or None if it wasn't listed.
+        """The pagination cursor at this job; None unless the handle came from ``runtime.jobs``.
 
-        Pass it to ``runtime.jobs`` as ``after`` to continue the listing.
+        ``runtime.jobs(..., after=job.cursor)`` continues the listing with the next job.
         """
         self._listed_bytes = 0 if listed is None else listed.size_bytes
 
@@ -227,7 +227,10 @@ class Job:
         return f"Job({self._key!r}, {self.id!r})"
 
     def raw(self) -> Job:
-        """Return a handle whose result and parts arrive as ``UnknownPayload``, for a caller without their classes."""
+        """Return a handle to this job that leaves its result and parts serialized, as ``UnknownPayload`` objects.
+
+        Use this in a process that doesn't have the message classes.
+        """
         return Job(self._connect, self.agent, self.id, raw=True)
 
     async def status(self) -> JobStatus:
@@ -261,19 +264,19 @@ class Job:
     async def signal(
         self, name: str, value: Any = None, *, signal_id: str | None = None, user: User | str | None = None
     ) -> None:
-        """Store a signal for the job's ``wait_for_signal``, which may be reached later.
+        """Send the job a signal. The signal is stored, so the job may call ``wait_for_signal`` before or afterwards.
 
         Args:
-            name: Signals of one name are consumed in the order of their arrival.
-            value: What the wait returns: any value that a message can be.
-            signal_id: Makes a repeat harmless, also after the job has finished. The first value stands. In a
-                job, a signal without one is sent only once too.
-            user: Who sends it, for a wait with ``approvers``; by default ``current_user()``.
+            name: The name that the job waits for. Signals with the same name are consumed in order of arrival.
+            value: What ``wait_for_signal`` returns. It must be serializable as a message.
+            signal_id: An idempotency key: later signals with this id are ignored, even after the job has finished. A
+                sender that is itself a job needs no id, because its replays don't send the signal again.
+            user: The sender, who is checked if the job waits with ``approvers``; by default ``current_user()``.
 
         Raises:
             JobFinishedError: The job has succeeded, failed or been cancelled.
             JobError: The job has reached its limit of signals.
-            NotApproverError: The job waits for approvers, and the user is none of them.
+            NotApproverError: The job waits for approvers, and the user is not an approver.
             AlreadyDecidedError: Another approver has just decided.
             SerializationError: The value can't be stored, or the agent's host can't read it.
             MessageTooLargeError: The value is over half of ``max_message_bytes``.
@@ -302,10 +305,10 @@ class Job:
         """Cancel the job. Its handler gets ``CancelledError``, and may run steps to clean up.
 
         Args:
-            children: Also cancel the jobs that it has submitted, and theirs, even if it has finished itself.
+            children: Also cancel the jobs that this job has submitted, recursively, even if this job has finished.
 
         Returns:
-            False if the job has succeeded or failed already.
+            True if the job is now cancelled, or False if it had already succeeded or failed.
         """
         validation.check("children", children, bool, "True or False")
         refuse_while_suspending()
@@ -334,27 +337,29 @@ class Job:
         return [Job(self._connect, agent_id(agent), job_id) for agent, _, job_id in map(split_key, keys)]
 
     async def retry(self) -> bool:
-        """Queue a failed or cancelled job again, with all of its retries. Returns False for any other job.
+        """Queue a failed or cancelled job again, and reset its retry count. Return False for a job in any other state.
 
-        Its signals, the outcomes of its waits, and the steps after the first of those are cleared. A cancelled job
-        first finishes its clean-up, and if that has run steps, all of its steps are cleared.
+        The job loses its signals, the outcomes of its waits, and all steps stored after its first wait ended. Earlier
+        steps are kept. For a cancelled job, this call first waits for the handler's clean-up code to finish. If the
+        clean-up ran any steps, the job loses all of its steps.
         """
         return await self._ask(RETRY_JOB)
 
     async def resume(self, *, rerun: Collection[str] = ()) -> bool:
-        """Continue a failed job or a dead letter where it failed, with its steps, signals and waits.
+        """Continue a failed job or a dead letter from where it failed, keeping its stored steps, signals and waits.
 
-        That accepts its warnings so far, so ``strict_replay`` doesn't stop it for them again.
+        Resuming acknowledges the job's existing warnings, so ``strict_replay`` doesn't stop the job for them again.
 
         Args:
-            rerun: The names of failed steps that run again too, although later steps have followed them.
+            rerun: The names of failed steps to run again even though the handler went on to other steps afterwards.
 
         Returns:
-            False for any other job.
+            True if the job was queued again, or False if it is neither failed nor a dead letter.
 
         Raises:
-            JobError: Later steps have acted on the failure, as a compensation does. The message names them. Or
-                ``rerun`` has a name that is no failed step's.
+            JobError: A name in ``rerun`` matches no failed step. Also raised if a failed step that is not in ``rerun``
+                would run again although later steps, such as a refund, have reacted to its failure. The error names
+                those steps.
         """
         names = cast("object", rerun)
         if (
@@ -366,11 +371,11 @@ class Job:
         return await (await self._connect()).ask(RESUME_JOB, JobRequest(self._key, self.id, rerun=tuple(rerun)))
 
     async def result(self, timeout_s: float | None = None) -> Any:
-        """Wait for the job, across restarts of its hosts and of the store.
+        """Wait for the job to finish and return its result. The wait survives restarts of hosts and of the store.
 
         Args:
-            timeout_s: How long to wait. Pass 0 to poll. However short it is, finding out whether the job has finished
-                may take two seconds, and a finished job's outcome is then fetched.
+            timeout_s: How long to wait. Pass 0 to poll. Even with a shorter timeout, the call may take two seconds to
+                check whether the job has finished, plus the time to fetch a finished job's result.
 
         Returns:
             What the handler returned.
@@ -418,9 +423,9 @@ class Job:
         return await until(current_deadline_s(None, None, now_s), client.follow(replace(request, wait=True)))
 
     async def _outcome(self) -> tuple[JobStatus, Any]:
-        """Return the job's status together with its result, its exception, or None if it is unfinished.
+        """Return ``(status, outcome)``, where the outcome is the job's result or exception, or None while unfinished.
 
-        This has the same timeout as ``status``. It raises only if the lookup fails, and never the job's own exception.
+        The job's own exception is returned, never raised. The lookup can time out or fail just like ``status()``.
         """
         client = await self._connect()
         report = await client.ask(JOB_STATUS, JobRequest(self._key, self.id))
@@ -447,7 +452,7 @@ class Job:
         raise JobFailedError(f"{report.job.label} is a dead letter: {report.job.error}")
 
     async def _wait_suspended(self, timeout_s: float | None) -> Any:
-        """Wait for this job's result, suspending the calling job if there is one. Implements ``wait_for_job``."""
+        """Implement ``wait_for_job``: wait for this job's result. If the caller is another job, suspend the caller."""
         client = await self._connect()
         timeout = TimeoutError(f"job {self.id!r} of {self._key!r} did not finish within timeout_s={timeout_s}")
 
@@ -534,8 +539,8 @@ class Job:
     def _as_reader(self, client: JobClient, read: Callable[[], Awaitable[T]]) -> Awaitable[T]:
         """Return an awaitable for ``read()``, which waits for this job's next streamed parts.
 
-        A calling handler frees its concurrency slot meanwhile, and a calling job notes that it is reading from this
-        job.
+        A calling handler frees its concurrency slot meanwhile. If that handler belongs to another job, the other job is
+        marked as waiting for this job.
         """
         steps = current_steps()
         return self._as_child(client, read) if steps is None else self._read_in_job(client, WaitRunner(steps), read)
@@ -556,15 +561,20 @@ class Job:
     async def _next_parts(
         self, client: JobClient, runner: bytes, after: int, reported_starts: int | None, *, has_attempt_ended: bool
     ) -> tuple[bytes, PartsBatch | DurableMessage]:
-        """Wait for the job's streamed parts after the part numbered ``after``, following the job between processes.
+        """Wait for the job's next streamed parts, fetching them from whichever process runs the job.
 
-        ``runner`` is the id of the process to ask first. ``reported_starts`` is the number of attempts that the reader
-        has been told of, or None if it wants no status updates. ``has_attempt_ended`` says that ``after`` is the last
-        part of its attempt.
+        Args:
+            client: Sends the requests.
+            runner: The id of the process to ask first; empty if unknown.
+            after: The number of the last part that the caller has.
+            reported_starts: The job's count of started attempts at the caller's last status update, or None if the
+                caller wants no status updates.
+            has_attempt_ended: Whether the attempt that sent part ``after`` is known to have no further parts.
 
-        Return the id of the process asked last, and a batch, which is empty if the job has succeeded and has no more
-        parts. The job's header replaces the batch if the job has failed, was cancelled, or is queued again after an
-        attempt that the reader has not been told of.
+        Returns:
+            The ``runner`` for the next call, and either a batch of parts or the job's header. An empty batch means that
+            the job has succeeded and all parts were read. A header means that the job has failed or was cancelled, or
+            is a status update: a further attempt has ended, and the job is waiting or queued.
         """
         request = JobRequest(self._key, self.id, nested=running_handler() is not None)
         wanted, pause_s = PartsRequest(request.key, after), 0.0

@@ -1,13 +1,13 @@
 """Lists an agent's newest jobs, using indexes so that the cost doesn't grow with its total number of jobs.
 
-A job's key has its id, which says nothing of its age. So its insertion also writes a *position*, a small record whose
-key sorts by the time of submission. A page reads positions, and then the headers that they name.
+Job keys don't sort by age, so each job is stored with a *position*: an index record whose key sorts by submission time.
+A listing reads a page of positions, and then the headers of those jobs.
 
-An agent's unfinished jobs come from its home's memory (``UnfinishedJobs``), and a user's from ``JobTally``. The rest
-takes a search through all headers: several agents, a state that few jobs have, or jobs that an earlier release has
-stored without a position.
+Unfinished jobs have faster sources: the home's memory (``UnfinishedJobs``) for one agent, and ``JobTally`` for one
+user. Other listings scan all job headers if they span several agents, filter by a rare state, or reach jobs that an
+earlier release stored without a position.
 
-*Rejected:* an index by state, which costs every job a third write; an index in memory, which every deploy loses.
+*Rejected:* an index by state, which adds a third write to every job; an in-memory index, which is lost on every deploy.
 """
 
 from __future__ import annotations
@@ -116,7 +116,10 @@ class JobFinder:
         return request.select([*filter(None, known.values()), *stored])
 
     async def _from_index(self, request: JobsRequest, count: int) -> list[DurableMessage] | None:
-        """Return the newest matching jobs from the index, or None if it is incomplete or a full scan is faster."""
+        """Return the newest jobs that match the request, using the agent's index of jobs by submission time.
+
+        Return None if the index is incomplete, or if so few jobs match that scanning all headers is faster.
+        """
         unindexed_until_us = await self._unindexed_until_ms() * 1_000
         prefix = POSITION.of(request.agent)
         after = "" if request.before is None else position_of(request.agent, request.before[0], "")
@@ -143,7 +146,10 @@ class JobFinder:
         return None
 
     async def _unindexed_until_ms(self) -> int:
-        """Return the time up to which jobs may be missing from the index, or ``MAX_NUMBER`` if any job may be."""
+        """Return the Unix time in milliseconds after which all submitted jobs are in the index.
+
+        Return ``MAX_NUMBER`` if even new jobs may be missing from the index.
+        """
         store, view = self._records.store, self._view
         if not isinstance(store, GroupCommit):
             return MAX_NUMBER
@@ -155,10 +161,10 @@ class JobFinder:
         return until_ms
 
     def on_submission(self) -> None:
-        """Check in the background whether all members now index their jobs, if the membership has changed.
+        """If the cluster's membership has changed, check in the background whether all members now index their jobs.
 
-        After an upgrade, the index is thus trusted soon after the last older process has left, rather than only from
-        the first listing on.
+        Listings can use the index only for jobs submitted after such a check has succeeded. Calling this on every
+        submission makes that happen soon after a rolling upgrade, rather than at the first listing.
         """
         if not self._has_seen_upgrade and self._members_version != self._view.members_version:
             self._members_version = self._view.members_version
@@ -192,7 +198,10 @@ class JobFinder:
         return request.select(messages_in(list(records.values())))
 
     async def _search(self, request: JobsRequest, count: int) -> list[DurableMessage]:
-        """Scan all job headers of the requested agents, and return matches that include the newest ``count``."""
+        """Scan all job headers of the requested agents, and return the newest ``count`` jobs that match the request.
+
+        The list is unsorted, and may also contain older matches.
+        """
         found: list[DurableMessage] = []
         start = MESSAGE.of_agents(request.agent) if request.prefix else key_of(request.agent, Kind.JOB, "")
         async for page in self._records.with_prefix(start):

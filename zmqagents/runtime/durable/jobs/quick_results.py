@@ -1,10 +1,10 @@
 """Returns a quick job's result in the response to its submission, which saves a round trip.
 
-A job is *quick* if its handler returns without waiting for anything, so that only the commit of its outcome is left.
-The home then holds the response for that commit. It does so only for a submitter that awaits its results at once, and
-would wait for that commit anyway. Any other response is sent when the job is stored, as by earlier releases.
+A job is *quick* if its handler returns without waiting for anything. The agent's home then delays the response until
+the result is committed. The delay applies only to submitters that are expected to await the result immediately, and so
+lose no time. Other submitters get their response as soon as the job is stored.
 
-The result is only a prefetch: whenever it is missing, the caller asks for it.
+This is only an optimization: if the response has no result, the submitter sends a separate request.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from zmqagents.runtime.operations.requests import Responder
 
 T = TypeVar("T")
 _Held: TypeAlias = dict[Responder[Any], Watcher]
-"""The responses to job submissions that are delayed to include the result, each with the watcher of its job."""
+"""Maps each delayed response to a job submission to the watcher that waits for the job's result."""
 
 HOLD_S = 0.25  # the job is stored, so its submitter must not wait for a store that has stalled since
 MIN_TIMEOUT_S = 10 * HOLD_S  # a submission that has less time is not held
@@ -32,7 +32,7 @@ MIN_PAYLOAD_BYTES = 256 << 10  # under a lower limit, the report might not fit, 
 
 
 class HeldResponses(Generic[T]):
-    """Briefly delays a submission's response at the agent's home, so that it can carry the job's result.
+    """Briefly delays the responses to job submissions, so that a response can include the result of a fast job.
 
     ``report_of`` builds the response for a job that has succeeded.
     """
@@ -45,7 +45,11 @@ class HeldResponses(Generic[T]):
         self._inserted: list[tuple[Insertion, Responder[T | None]]] = []
 
     def add(self, insertion: Insertion, responder: Responder[T | None]) -> None:
-        """Respond to a job's submission shortly: with the result if its handler returns at once, else with None."""
+        """Schedule the response to the submission of a job that has just been stored.
+
+        If the job's handler returns without waiting, the response is delayed by up to ``HOLD_S`` to include the result.
+        Otherwise the response is None.
+        """
         if not self._inserted:  # the attempts resume in this iteration of the event loop
             self._loop.call_soon(self._hold_quick_jobs, context=self._context)
         self._inserted.append((insertion, responder))
@@ -72,17 +76,15 @@ class HeldResponses(Generic[T]):
 
 
 def _has_small_result(job: DurableMessage) -> bool:
-    """Return whether the job has succeeded with a result small enough for the submission's response.
-
-    Even after the handler has returned, the commit may fail or the job may be cancelled.
-    """
+    """Return whether the job has succeeded with a result small enough for the submission's response."""
+    # Even after the handler has returned, the commit may fail or the job may be cancelled.
     return job.status == "succeeded" and job.body is not None and len(job.body) <= MAX_BODY_BYTES
 
 
 class LatestSubmission(Generic[T]):
-    """Caches, in the submitting process, the job result that came with the latest submission's response.
+    """Caches the result of the job that this process submitted last, if the submission's response included it.
 
-    The cache expires when the caller yields to the event loop, because the job may be deleted after that.
+    The result is kept only until the next iteration of the event loop, so that a deleted job's result isn't served.
     """
 
     def __init__(self) -> None:
@@ -110,7 +112,7 @@ class LatestSubmission(Generic[T]):
     def result_of(self, agent: AgentKey, job_id: str) -> T | None:
         """Return the job's result if it came with the response to the latest submission, and otherwise None.
 
-        Asking about that latest job also makes the next submission to the same agent type request its result.
+        As a side effect, a call for the latest submitted job makes ``wants_result`` return True for that agent type.
         """
         if self._job != (agent, job_id):
             return None

@@ -284,7 +284,7 @@ class JobReport(Struct, omit_defaults=True):
     result: Payload | None = None
     exception: tuple[str, str, bytes] | None = None
     host: NodeId = b""
-    """The process at which the job runs or waits to start. Set only if the request has ``seen``."""
+    """The process to which the job was dispatched. Set only for readers of parts, who send ``JobRequest.seen``."""
 
 
 SUBMIT_JOB = OperationSpec[Submission, JobReport | None](
@@ -354,10 +354,10 @@ class JobServer:
         await SUBMIT_JOB.started_by(self._insert).perform(given)
 
     async def _check_expected(self, given: Submission, unreadable: SerializationError) -> None:
-        """Reject a job whose message this process can't decode, by raising ``unreadable``, unless another host may.
+        """Raise the decoding error ``unreadable`` for a submitted job, unless the job is meant for a different host.
 
-        The job is accepted if this process has no handler for its message class, but a current or recent host has.
-        Otherwise the submitter gets the error at once, instead of a dead letter later.
+        The job is accepted if this process has no handler for its message class, but another current or recent host has
+        a handler. Raising gives the submitter an immediate error instead of a dead letter later.
         """
         announcements = self._announcements
         agent, type_name = given.agent, given.body.message[0]
@@ -398,15 +398,17 @@ class JobServer:
             responder.respond(None)
 
     async def _announce(self, given: Submission, insertion: Insertion) -> None:
-        """Tell the scheduler about a submitted job, and raise JobConflictError if its id holds a different message.
+        """Tell the scheduler about a submitted job, whether the job is new or was already stored.
 
-        An existing job is announced too, because its submission may have been stored without reaching any scheduler.
+        Raises JobConflictError if a job with the same id but a different message exists.
         """
         job = insertion.job
         stored = job if insertion.is_applied else await self._records.get(job.key)
         if stored is None:
             raise StateError(f"{job.label} was not stored: its record is damaged, or was being deleted")
+        # Announce an existing job too: its first submission may have been stored without reaching any scheduler.
         await self._scheduler.announce(stored)
+        # A parent's later attempt may resubmit a child with a different message, because generated prompts vary.
         is_repeat = insertion.is_applied or _is_resubmitted(stored.parent, given.parent)
         if not is_repeat and not self._codec.are_equal(decode_body(stored.body or b"").message, given.body.message):
             raise JobConflictError(f"{job.label} exists with another message: use another job_id")
@@ -438,7 +440,7 @@ class JobServer:
             responder.defer(partial(self._wait if request.wait else self._read_report, request))
 
     def _changed(self, request: JobRequest, responder: Responder[JobReport], job: DurableMessage | None) -> None:
-        """Answer a status request with a report of ``job``, the job's latest state in memory.
+        """Respond to a status request with a report built from ``job``, the in-memory copy of the job.
 
         The store is read instead if ``job`` is None, or lacks the result that the request asks for.
         """
@@ -461,7 +463,10 @@ class JobServer:
         return self._report(request, await self._get(request))
 
     async def _wait(self, request: JobRequest) -> JobReport:
-        """Long-poll for a job's outcome, or for a change that a reader of parts needs, and return the job's report."""
+        """Long-poll for the job to finish, and return its report. The poll may end while the job is unfinished.
+
+        If ``request.seen`` is set, also return once the job has a different version or is dispatched to a host.
+        """
         scheduler, key = self._scheduler, request.key
         # Start watching before the read, so that a job that finishes during the read isn't missed.
         with scheduler.watchers.watch(request.agent, key, dispatch=request.seen is not None) as changed:
@@ -486,7 +491,8 @@ class JobServer:
     async def _interrupt(self, job: DurableMessage) -> None:
         """Ask the process that is running the job, if any, to cancel its handler.
 
-        If it doesn't respond, leave a notice in the store. It can't commit anyway once the job's record has changed.
+        If the process doesn't respond, leave it a notice in the store. A handler that keeps running can't commit once
+        the caller has changed or deleted the job's record.
         """
         if not job.is_running:
             return
@@ -543,7 +549,6 @@ def refuse_jobs(instance_id: str) -> list[Handler]:
 def _is_resubmitted(first: JobReference | None, parent: JobReference | None) -> bool:
     """Return whether a child job is being submitted again by a later attempt of the same parent job.
 
-    ``first`` is the parent attempt that stored the child, and ``parent`` is the one submitting now. A different message
-    is then no conflict, because generated prompts may vary between attempts.
+    ``first`` is the parent attempt that stored the child, and ``parent`` is the attempt that is submitting now.
     """
     return first is not None and parent is not None and first.matches(parent) and first.starts < parent.starts

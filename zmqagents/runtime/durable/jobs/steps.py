@@ -59,28 +59,28 @@ class _Step(StepCall, Protocol):
 
 
 async def _step(name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Call a function and store its result or exception, so that later attempts of this job get that instead.
+    """Call a function and store its result or exception, which later attempts of the job reuse instead of calling it.
 
-    ``step.options(retry=Retry(...), timeout_s=...)`` returns the same function with retries and a timeout for each try.
-    With ``commit=True``, what a sync function changes in its persisted agent is committed together with the step.
-    Outside a job, nothing is stored.
+    ``step.options(retry=Retry(...), timeout_s=...)`` returns a variant of ``step`` with retries and a timeout for each
+    try. With the option ``commit=True``, ``function`` must be synchronous, and its changes to the agent's persisted
+    state are committed atomically with its result. Outside a job, nothing is stored.
 
     Args:
-        name: Identifies the step, with the count of equal names before it.
+        name: Identifies the step in a replay. Steps with the same name are numbered in the order of their calls.
         function: A sync or async function. A sync one runs in the event loop.
         *args: Its arguments, which are not stored.
         **kwargs: Its keyword arguments.
 
     Returns:
-        What the function returned, now or in an earlier attempt. It can be any value that a message can be, or that
-        an agent's state can hold.
+        What the function returned, now or in an earlier attempt. The value must be serializable as a message or as
+        agent state.
 
     Raises:
         Exception: What the function raised, now or in an earlier attempt.
         SerializationError: The result can't be stored. The step has still run, and no retry runs it again.
         MessageTooLargeError: The result is over half of ``max_message_bytes``.
         JobError: The job has reached its limit of steps.
-        RuntimeError: A step with ``commit=True`` can't commit here.
+        RuntimeError: ``commit=True`` was used where the agent's state can't be committed, such as outside a job.
     """
     return await _run_step(NO_POLICY, name, function, *args, **kwargs)
 
@@ -131,23 +131,26 @@ step = cast("_Step", _step)
 async def wait_for_signal(
     name: str, timeout_s: float | None = None, *, approvers: str | None = None, text: str = "", arguments: Any = None
 ) -> Any:
-    """Wait for the job's next signal with this name. The job is suspended meanwhile, and may run from the top.
+    """Suspend the calling job until it receives a signal with this name, and return the signal's value.
+
+    When the job continues, its handler may be replayed from the start.
 
     Args:
         name: The name that is passed to ``Job.signal``.
-        timeout_s: Counts from when the job first reached this wait; a negative one is 0. By default there is no limit.
-        approvers: A group. The wait appears in its inbox, and takes only the signal of a member who is not the job's
-            user.
-        text: What approvers are asked; by default ``name``.
-        arguments: JSON data for approvers; by default the job's message. If a replay passes other arguments or another
-            text while the wait is open, that is a new request.
+        timeout_s: How long to wait, from when the job first reached this call. A negative value counts as 0. By default
+            there is no limit.
+        approvers: The name of a user group, which gets an approval request in its inbox. Only a signal from a group
+            member other than the job's own user then ends the wait.
+        text: The question shown to approvers; by default ``name``.
+        arguments: JSON data for approvers; by default the job's message. If a replay passes different ``arguments`` or
+            ``text`` while the job is still waiting, a new approval request replaces the old request.
 
     Returns:
         The signal's value.
 
     Raises:
         TimeoutError: No signal came in time.
-        UnsupportedError: It has ``approvers``, and a host of the agent's type is of release 0.3.0 or earlier.
+        UnsupportedError: ``approvers`` is set, and a host of the agent's type runs release 0.3.0 or earlier.
         RuntimeError: It was called outside a job, or inside a step.
     """
     deadline_of = deadline_after("timeout_s", timeout_s)
@@ -180,11 +183,13 @@ def _asked(group: str, name: str, text: str, arguments: Any) -> ApprovalAsked:
 
 
 async def durable_sleep(name: str, duration_s: float) -> None:
-    """Sleep across restarts. The job is suspended meanwhile, and may run from the top.
+    """Suspend the calling job for ``duration_s`` seconds. The sleep survives restarts.
+
+    When the job continues, its handler may be replayed from the start.
 
     Args:
         name: Identifies the sleep, as with ``step``.
-        duration_s: Counts from when the job first reached this sleep; a negative one is 0.
+        duration_s: How long to sleep, from when the job first reached this call. A negative value counts as 0.
 
     Raises:
         RuntimeError: It was called outside a job, or inside a step.
@@ -194,11 +199,14 @@ async def durable_sleep(name: str, duration_s: float) -> None:
 
 
 async def sleep_until(name: str, when: datetime) -> None:
-    """Sleep across restarts, until a time. The job is suspended meanwhile, and may run from the top.
+    """Suspend the calling job until the time ``when``. The sleep survives restarts.
+
+    When the job continues, its handler may be replayed from the start.
 
     Args:
         name: Identifies the sleep, as with ``step``.
-        when: An aware datetime; one in the past means now. The value that the job first gave stands.
+        when: A timezone-aware datetime. A past time ends the sleep at once. Replays keep the time that was first
+            stored.
 
     Raises:
         ValueError: ``when`` has no time zone.
@@ -216,10 +224,11 @@ async def sleep_until(name: str, when: datetime) -> None:
 
 @must_be_awaited
 async def patched(name: str) -> bool:
-    """Return False in a job that had passed this line before the call was deployed, and True in any other.
+    """Return whether the calling job should take the new branch of a code change, rather than the old branch.
 
-    The result is decided once for each job and name, and stored. Outside a job it is True. Delete the call and the old
-    branch once no job needs that branch.
+    The result is False if the job had already run past this point under the old code, and True otherwise or outside a
+    job. It is stored per job and name, so that replays take the same branch. Delete the call and the old branch once no
+    job needs that branch.
 
     Args:
         name: Identifies the change. Call this before the first step or wait that the change adds.
@@ -235,8 +244,8 @@ async def patched(name: str) -> bool:
 def deadline_after(argument: str, timeout_s: float | None) -> Callable[[int], int]:
     """Return a function that computes a wait's deadline from its start time, both in milliseconds.
 
-    That function also validates ``timeout_s``, which error messages call ``argument``. A replay uses the stored
-    deadline, and so skips the validation.
+    The returned function validates ``timeout_s``; ``argument`` is the parameter name for its error messages. A replay
+    that finds a stored deadline doesn't call the function, and so skips the validation.
     """
     return (lambda _: NEVER_MS) if timeout_s is None else partial(_deadline_after, argument, timeout_s)
 
@@ -284,7 +293,7 @@ def all_hosts_read_notes() -> bool:
 
 
 def begin_turn() -> None:
-    """Mark the calling job as a conversation turn, which runs no clean-up when it is cancelled.
+    """Mark the calling job as a conversation turn. Unlike other jobs, a cancelled turn can't run clean-up steps.
 
     Raises CancelledError if the job is already cancelled.
     """
@@ -295,9 +304,11 @@ def begin_turn() -> None:
 
 
 async def commit_change(function: Callable[[], None]) -> None:
-    """Commit the function's change to the job's persisted agent now, so that no rollback undoes it. Raises StateError.
+    """Call ``function``, which changes the calling job's agent, and persist the agent's state immediately.
 
-    The handler must have its agent to itself, and have changed nothing else.
+    The change then survives even if the attempt fails. No other handler of the agent may be running, and the calling
+    handler must have no other uncommitted changes. Raises StateError if the commit fails. Outside a job, ``function``
+    is not called.
     """
     if (attempt := current_job_handler()) is not None and attempt.state is not None:
         await attempt.state.commit_change(function)
@@ -329,8 +340,8 @@ def current_run() -> JobRun | None:
 async def stand_back(delay_s: float) -> None:
     """Postpone the calling job: cancel its handler, and run it again from the start after ``delay_s``.
 
-    This counts as no failure and adds no journal entry. Sending the job the signal named ``GO_AHEAD`` ends the delay
-    early. No other handler of the agent may be running.
+    The postponement is not a failed attempt, and adds no journal entry. The ``GO_AHEAD`` signal ends the delay early.
+    Call this only while no other handler of the agent is running.
     """
     if (attempt := current_job_handler()) is None:
         raise RuntimeError("stand_back was called outside the handler of a job")
@@ -353,8 +364,8 @@ async def start_from(other: StoredJournal) -> None:
 async def adapter_step(name: str, function: Callable[[], Any], *, is_ordered: bool) -> Any:
     """Run ``function`` as a durable step for a framework adapter, and return its result.
 
-    A replay finds the stored result by ``name``, not by arguments. With ``is_ordered=False``, a replay doesn't
-    reproduce when the step ended relative to other steps, and a cancellation of the step is not stored.
+    A replay finds the stored result by ``name`` alone. Concurrent steps normally finish in their original order in a
+    replay. ``is_ordered=False`` exempts this step from that order, and keeps its cancellation out of the journal.
     """
     return await _run_step(StepPolicy(is_ordered=is_ordered, is_of_adapter=True), name, function)
 
@@ -375,13 +386,19 @@ def allow_waits(on_wait: Callable[[], None]) -> None:
 
 
 def release_steps(paths: Iterable[tuple[str, ...]]) -> None:
-    """Make these steps run again in the next attempt. Each is given by the names of its enclosing steps and its own."""
+    """Discard the stored outcomes of these steps of the calling job, so that its next attempt runs the steps again.
+
+    A path lists step names, outermost first: ``("plan", "model")`` is the step "model" inside the step "plan".
+    """
     if (steps := current_steps()) is not None:
         steps.notes.release_steps(paths)
 
 
 def add_note(note: Any) -> None:
-    """Store JSON data with the journal's next write. Raises MessageTooLargeError."""
+    """Add JSON data to the calling job's journal, for later attempts to read with ``notes()``.
+
+    The note is persisted with the journal's next write. Raises MessageTooLargeError. Outside a job, this does nothing.
+    """
     if (steps := current_steps()) is not None:
         steps.notes.add(note)
 

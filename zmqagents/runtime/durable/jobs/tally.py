@@ -1,10 +1,11 @@
 """Counts a user's unfinished jobs and the size of all their jobs, without reading other users' jobs.
 
-Each transaction that queues a job of a user's agent also writes a *tally* record, whose key starts with that agent.
-Nothing is written when the job ends. A count reads the user's tallies and the headers of their jobs, and replaces the
-tallies of finished jobs with their ``Total``, several at a time.
+Queuing a job for a user's agent also writes a *tally*: an index record whose key starts with the agent's id. The tally
+is not updated when the job ends. Instead, each count reads the user's tallies and the headers of those jobs. Once
+several jobs have finished, the count deletes their tallies and adds their sizes to the user's stored ``Total``.
 
-*Rejected:* asking the homes, which know their unfinished jobs: each turn would send a request to every host.
+*Rejected:* asking the agents' homes for their unfinished jobs. Every conversation turn would then send a request to
+every host.
 """
 
 from __future__ import annotations
@@ -80,8 +81,8 @@ class JobTally:
     async def _tallied(self, scope: str, epoch: str) -> list[DurableMessage]:
         """Return the jobs that the index lists for a user's agents, whose ids start with ``scope``.
 
-        Once enough of them have finished, those are removed from the index and the result. Their sizes are added to the
-        user's stored total for the index generation ``epoch``.
+        This also compacts the index: given at least ``MIN_FINISHED`` finished jobs, it removes them from the index and
+        the returned list, and adds their sizes to the user's stored total. ``epoch`` is the index's generation.
         """
         remaining: list[DurableMessage] = []
         async for page in by_prefix(self._store.list_records, TALLY.of_agents(scope), ends_at_short_page=True):
@@ -99,8 +100,8 @@ class JobTally:
     async def _recount(self, scope: str, total: Total) -> int:
         """Return the exact size of a user's jobs by reading all their headers, and correct the stored ``total``.
 
-        ``scope`` is the id prefix of the user's agents. ``total`` must have been read beforehand, so that the
-        correction can't overwrite a concurrent addition.
+        ``scope`` is the id prefix of the user's agents. The correction is a compare-and-set, and is skipped if the
+        stored value has changed since ``total`` was read.
         """
         tallies = {
             one.key async for page in by_prefix(self._store.list_records, TALLY.of_agents(scope)) for one in page

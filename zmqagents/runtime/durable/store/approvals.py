@@ -1,19 +1,17 @@
 """Stores, lists and decides approval requests, with one record per request. Store failures raise StoreError.
 
-Each group of approvers has a queue, its *inbox*, so a listing reads no other group. A decision is a compare-and-set of
-the record, in one transaction with its effect: a signal for a job that waits, or a job that answers a conversation.
+Each group of approvers has its own queue of requests, called its *inbox*. A decision updates the request's record by
+compare-and-set. The same transaction signals the waiting job, or submits a turn that gives the conversation the answer.
 
-Nothing is written when a job ends, so whether a record is open also depends on its job:
+A request's record is not updated when a job ends, so whether the request is open also depends on the job in
+``Approval.job``:
 
-=============== =================================== ==============================================================
-Record of       Its ``job``                         Open
-=============== =================================== ==============================================================
-a job's wait    the job that waits                  until it is decided, or that run of the job is over
-a conversation  the turn that acts on the decision  until it is decided, and again if that turn fails or is retried
-=============== =================================== ==============================================================
+- A request from ``wait_for_signal`` is open until it is decided or times out, or the waiting job ends or is retried.
+- A conversation's request is open until it is decided. It reopens if the turn that acts on the decision fails, is
+  cancelled, or is restarted with ``retry()``.
 
-*Rejected:* a decision that outlasts a failed turn. The requester could cancel the turn after its tool has run, and
-answer again as often as she likes.
+*Rejected:* keeping an approval valid after its turn has failed. The requester could then run the approved tool any
+number of times, by cancelling each turn after the tool has run.
 """
 
 from __future__ import annotations
@@ -105,10 +103,11 @@ class Approval(Struct, frozen=True, omit_defaults=True, gc=False):
     job: JobRun | None = None
     verdict: Verdict | None = None
     stage: Literal["inbox", "collected", "closed"] = "inbox"
-    """The request's processing stage, which selects the store queue that holds it.
+    """The approval request's processing stage, which selects the store queue that holds it.
 
-    "inbox" is the approvers' queue. A "collected" request is decided for good, but its conversation still awaits
-    answers to other requests. A "closed" request is only kept until it expires.
+    - "inbox": the request is in its approvers' queue.
+    - "collected": the decision is final, but the conversation still awaits answers to other requests.
+    - "closed": the request is finished, and its record is kept until it expires.
     """
     version: int = ABSENT
 
@@ -139,17 +138,19 @@ class Approval(Struct, frozen=True, omit_defaults=True, gc=False):
 
 
 class Precedent(Struct, frozen=True):
-    """An earlier decision on an approval request, kept because the agent may already have run tools based on it.
+    """An earlier decision on an approval request, kept because the agent may already have run the approved tools.
 
-    If the request reopens, it accepts only the same decision, and the new turn needs the earlier turn's steps to avoid
-    repeating those tools. The precedent is stored before the agent runs, so that it survives a crash. It is removed if
-    the run fails before any tool has finished.
+    A request reopens if the turn that acts on its decision fails. Approvers can then only repeat that decision, and the
+    new turn reuses the failed turn's stored steps so that no finished tool runs twice.
+
+    A precedent is stored before the agent runs, to survive a crash, and is removed if the turn fails before any tool
+    has finished.
     """
 
     verdict: Verdict
     answer: Any
     job: JobRun | None
-    """The latest job that acted on the decision; None if the turn ran as a plain call."""
+    """The latest job that acted on the decision; None if the conversation's turn did not run as a job."""
 
 
 class Content(Struct, frozen=True, omit_defaults=True):
@@ -252,7 +253,11 @@ def turn_approval_key(agent: AgentKey, request_id: str) -> str:
 
 
 def check_approval(answer: Any, request_id: str, *, is_editable: bool) -> None:
-    """Raise InvalidAnswerError unless ``answer`` is valid for a conversation's request of the kind ``approval``."""
+    """Raise InvalidAnswerError unless ``answer`` is a valid way to approve or reject a conversation's request.
+
+    A valid answer is a bool, or a dict with ``approved`` and an optional ``reason``. With ``is_editable``, a dict that
+    approves may also have new ``arguments`` for the tool.
+    """
     if isinstance(answer, bool):
         return
     has_decision = isinstance(answer, dict) and isinstance(answer.get("approved"), bool)
@@ -353,8 +358,7 @@ async def read_inbox(
 async def _read_group(records: MessageStore, user: User, group: str, after: str, limit: int) -> list[Approval]:
     """Read a group's open approval requests that the user may decide, starting after the id ``after``.
 
-    Reading stops once more than ``limit`` are found, but never among requests created in the same millisecond: the
-    store orders those by key, whereas the caller sorts them by id.
+    The list has more than ``limit`` requests if that many exist. The caller must sort it by id and truncate it.
     """
     found: list[Approval] = []
     position: Position = (opened_ms(after) if after else 0, "")
@@ -362,6 +366,7 @@ async def _read_group(records: MessageStore, user: User, group: str, after: str,
         candidates = [one for one in map(_approval_in, page) if one.id > after and one.guard.admits(user)]
         found += await _open_among(records, candidates)
         position = page[-1].due_ms, page[-1].key
+        # Never stop within one millisecond: the store orders its requests by key, but the caller sorts them by id.
         if len(found) > limit and opened_ms(found[limit].id) < page[-1].due_ms:
             break
     return found
@@ -412,7 +417,10 @@ def already_decided(approval: Approval) -> AlreadyDecidedError:
 
 
 def steps_are_lost(precedent: Precedent) -> AlreadyDecidedError:
-    """Return the error for an approved turn that can't continue because its stored tool results are gone."""
+    """Return the error for answering a reopened approval request when the earlier turn's tool results are gone.
+
+    Without those stored results, a new turn could repeat tool calls that have already run.
+    """
     return AlreadyDecidedError(
         f"{described(precedent)}. Its steps are no longer stored, so it can't continue without repeating them: check"
         " their effects, and have the requester dismiss the request"
@@ -428,7 +436,11 @@ def described(precedent: Precedent) -> str:
 
 
 def _effect_of(approval: Approval, answer: Any) -> Any:
-    """Return an answer in a normalized form for comparison, without an approval's free-text reason."""
+    """Return the part of an answer that matters when comparing two decisions.
+
+    For a yes-or-no approval, this is ``(approved, arguments)``, without the reason. Other answers are returned
+    unchanged.
+    """
     if approval.kind != "approval":
         return answer
     return (answer, None) if isinstance(answer, bool) else (answer["approved"], answer.get("arguments"))
@@ -459,8 +471,9 @@ async def decide(records: MessageStore, answer: Answer) -> DurableMessage | None
 
     Raises:
         JobNotFoundError: The user's groups have no such request.
-        NotApproverError: The user has made the request.
-        AlreadyDecidedError: Another decision stands, or the request's ``Precedent`` rules this one out.
+        NotApproverError: The user is the requester, and so may not decide.
+        AlreadyDecidedError: The request already has a different decision. Also raised for a request that reopened after
+            tools may have run, if the answer differs from the earlier answer or the tools' results are gone.
         InvalidAnswerError: The answer doesn't fit the request.
     """
     while True:
@@ -526,8 +539,8 @@ async def _decide_turn(records: MessageStore, approval: Approval, answer: Answer
 def _answering_job(approval: Approval, answer: Answer, now_us: int) -> DurableMessage:
     """Build the job that delivers an approver's answer to a conversation.
 
-    It is an ordinary turn in the requester's name, so their client can follow it. The host reads the authoritative
-    decision from the request's record.
+    The job is an ordinary turn that runs as the user who asked for approval, so that user's client can follow it. The
+    host takes the decision from the stored approval request, rather than trusting the job's message.
     """
     turn_id = f"decision-{environment.current.token_hex(12)}"
     turn = msgspec.json.encode({"input": {"answers": {approval.name: answer.value}}, "id": turn_id})
@@ -549,8 +562,8 @@ def _answering_job(approval: Approval, answer: Answer, now_us: int) -> DurableMe
 async def send_signal(records: MessageStore, key: str, signal: Signal) -> DurableMessage:
     """Store a signal and return its job. If the job has an open approval request for the signal, also decide it.
 
-    Deciding may raise NotApproverError or AlreadyDecidedError. These errors only inform the sender: the job's wait
-    enforces the rule itself, by skipping signals that don't come from an approver.
+    Raises NotApproverError or AlreadyDecidedError if the sender can't decide that request. Access control doesn't
+    depend on this check, because the waiting job also ignores signals that don't come from an approver.
     """
     job = await _header_of(records.store, key)
     if job is not None and job.has_approvals:

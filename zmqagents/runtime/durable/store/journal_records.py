@@ -1,16 +1,19 @@
 """Reads and writes a job's journal and signals (SPEC.md section 8.4.7). Store failures raise StoreError.
 
-The *journal* is a sequence of records; the job's header has its length. A later entry replaces an earlier one with the
-same kind and path, so the entries that have an outcome stand in the order in which the handler saw them end. The
-*mailbox* is one record with all of the job's signals. It also stands for the journal in the queue ``OWNED``, so that a
-waiting job has one record to check for expiry, however many steps it has.
+The *journal* is a sequence of records, whose length is in the job's header. A later entry supersedes an earlier entry
+with the same kind and path, so finished entries are ordered by when the handler saw them finish. The *mailbox* is one
+record with all of the job's signals. The journal is purged with the mailbox, so only one record per job needs an expiry
+check.
 
-A signal doesn't write the record of a running job, whose attempt must be able to commit. Instead, suspending rewrites
-the mailbox, so of a signal and a suspension that race, one fails its condition and sees the other.
+Sending a signal normally leaves a running job's record unchanged, because a change would make the attempt's commit
+fail. To avoid a lost wake-up, the sender and a job that suspends both write the mailbox by compare-and-set. If they
+race, the loser rereads and sees the winner's write.
 
-New kinds of entries are invisible to release 0.3.0: its hosts can still continue a job, but run a failed step again.
-Hiding the whole job would make it vanish for that release's clients. A released failure is rewritten in place, since
-``retry()`` cuts the journal's end.
+Entries that release 0.3.0 doesn't know are hidden from it, so its hosts can continue the job, although they rerun
+failed steps. Hiding the whole job instead would make it vanish for that release's clients.
+
+To mark a failed step for another run, its entry is overwritten. An appended entry could be lost, because ``retry()``
+truncates the journal.
 """
 
 from __future__ import annotations
@@ -51,7 +54,10 @@ MAX_SIGNAL_BYTES = 16 << 20  # of all of them together: each signal rewrites the
 
 
 class _Envelope(Struct, gc=False):
-    """Disguises a journal entry that release 0.3.0 can't decode as an obsolete sleep, which that release skips."""
+    """Wraps a journal entry that release 0.3.0 can't decode, so that hosts of that release skip the entry.
+
+    To those hosts, the wrapper looks like the entry of a sleep that no longer applies.
+    """
 
     entry: Entry | None = None
     kind: str = "sleep"
@@ -64,7 +70,7 @@ class StepOutput(Struct, omit_defaults=True, gc=False):
     """The body of a journal entry: the result of a step or an awaited job, and the parts that the step streamed."""
 
     result: Payload
-    """The serialized result or, after a failure, the exception under the type name ``FAILURE``."""
+    """The serialized result. For a failure, this holds the exception, and the payload's type name is ``FAILURE``."""
     module: str
     """The name of the module that defines the result's class."""
     parts: list[Payload] = []
@@ -91,9 +97,9 @@ class Guard(Struct, frozen=True, array_like=True, gc=False):
     agent: AgentKey
 
     def admits(self, user: User | None) -> bool:
-        """Return whether the user may decide the request.
+        """Return whether the user may decide the approval request.
 
-        None is always refused, because servers of release 0.3.0 name no user, whoever is calling.
+        None is always refused: servers of release 0.3.0 don't pass on the caller's identity, so None could be anyone.
         """
         if user is None or self.group not in user.groups:
             return False
@@ -139,13 +145,13 @@ class Mailbox(NamedTuple):
 
 
 class Ownership(Struct):
-    """The header of a record that expires with a job, such as the record of its signals. ``parent`` names the job."""
+    """The header of a record that belongs to the job ``parent`` and expires with it, such as the job's mailbox."""
 
     parent: JobReference
 
 
 class JobHistory(NamedTuple):
-    """A job's journal entries and signals, for display. Its attempts are in the job's own record."""
+    """A job's journal entries and signals, for display. For data on attempts, read the job's header instead."""
 
     entries: list[tuple[Entry, Payload | None]]
     """The journal entries by start time, each with its step's result or exception, or its signal's value."""
@@ -214,10 +220,11 @@ async def read_journal(store: RecordStore, job: DurableMessage) -> tuple[list[tu
 async def resumption_of(
     store: RecordStore, job: DurableMessage, rerun: Collection[str] = ()
 ) -> tuple[Resumed, list[Write]]:
-    """Return the event that resumes a failed job, and the journal writes that make its failed steps run again.
+    """Return the ``Resumed`` event for a failed job, and the journal writes that make its failed steps run again.
 
-    Commit both in one transaction, so that a host of release 0.4.0 reruns those steps too. Raises JobError if the job
-    can't be resumed; see ``released_by_resuming``.
+    Commit both in one transaction: a host of release 0.4.0 learns only from the journal which steps to rerun. Raises
+    JobError if a name in ``rerun`` matches no failed step, or if later steps have reacted to a failure that ``rerun``
+    doesn't name.
     """
     entries = [entry for entry, _ in (await read_journal(store, job))[0]]
     event = Resumed(released_by_resuming(job, entries, rerun))
@@ -246,7 +253,7 @@ async def _read_named_children(store: RecordStore, job: DurableMessage) -> list[
 async def lacks_a_child(store: RecordStore, job: DurableMessage) -> bool:
     """Return whether the job's journal names a child job that isn't in the store.
 
-    The child's submission may be in flight or may have been interrupted, or the child may have expired.
+    This happens if the child's submission is still in flight or was interrupted, or if the child has expired.
     """
     return None in await _read_named_children(store, job)
 
@@ -344,9 +351,10 @@ def _is_woken_by(job: DurableMessage, signal: Signal) -> bool:
 
 
 async def recheck(store: RecordStore, job: DurableMessage, now_ms: int) -> Transition | None:
-    """Return a transition that postpones a suspended job if all jobs that it awaits are still unfinished.
+    """Check whether a suspended job that has come due can keep waiting for other jobs without running its handler.
 
-    Return None if the job's handler has to run, for example because a deadline has passed.
+    If all awaited jobs are still unfinished, return the transition that schedules the next check. Return None if the
+    handler has to run, for example because a wait has timed out.
     """
     if job.phase is not JobPhase.WAITING or min(wait.deadline_ms for wait in job.waits) <= now_ms:
         return None
@@ -362,10 +370,10 @@ async def recheck(store: RecordStore, job: DurableMessage, now_ms: int) -> Trans
 
 
 async def wake_parent(records: MessageStore, child: DurableMessage) -> DurableMessage | None:
-    """Make a finished job's parent due if the parent is suspended and waiting for that job.
+    """Wake the parent of the finished job ``child`` in the store, if the parent is suspended and waiting for the child.
 
-    Return the parent if the caller should notify it: it was made due, or it is running, has a journal, and so may be
-    waiting in memory. Otherwise return None.
+    Return the parent if the caller should notify the parent's process, and otherwise None. That applies to a parent
+    that was woken, and to a running parent with a journal, whose handler may be awaiting the child.
     """
     while child.parent is not None:
         parent = await records.get(child.parent.key)

@@ -1,16 +1,17 @@
-"""Preserves a reminder's current occurrence when the reminder is set again or the occurrence is dead-lettered.
+"""Preserves a reminder's outstanding delivery, called an *occurrence*, when the reminder's record is overwritten.
 
-An occurrence that is due, running or being retried is *detached*: in the transaction that stores the new reminder, it
-moves to a key of its own, as a reminder that is delivered once. It retains its message id and its counters, and every
-release can run it. An attempt that is under way finds its record replaced, and writes its outcome to the detached one.
+When a reminder is set again, an occurrence that is due, running or awaiting a retry is *detached*: the same transaction
+stores it under a separate key as a one-time reminder, which every release can run. The occurrence keeps its message id
+and attempt counters. A running attempt writes its outcome to the detached record.
 
-The exception is a one-time reminder that its own agent sets again before it has begun: the agent has changed its mind,
-as when it postpones a timeout. An attempt that is waiting for the agent's lock then fails to record its start.
+Nothing is detached if an agent sets its own one-time reminder again before delivery has begun, for example to postpone
+a timeout. The old occurrence is then dropped, even if it is already waiting for the agent's lock.
 
-An occurrence that has failed its last attempt is detached as a dead letter, in the transaction that schedules the next.
+An occurrence that fails its last attempt is detached as a dead letter, in the transaction that schedules the next
+occurrence.
 
-*Rejected:* storing the new reminder inside the old record until that has ended. Retries would delay it, and a host of
-an earlier release would drop it.
+*Rejected:* keeping the new reminder inside the old record until the occurrence ends. Retries would delay the new
+reminder, and a host of an earlier release would drop it.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ MAX_DEAD_OCCURRENCES = 10  # of one reminder, which may fail every few minutes f
 
 
 def has_open_occurrence(reminder: DurableMessage, now_ms: int) -> bool:
-    """Return whether the reminder has an unfinished occurrence that is due, or that failed and awaits a retry."""
+    """Return whether a delivery of the reminder is outstanding: due, running, or waiting for a retry."""
     return reminder.is_pending and (reminder.place_ms <= now_ms or reminder.error is not None)
 
 
@@ -52,8 +53,9 @@ async def replace_reminder(
 ) -> list[DurableMessage]:
     """Replace the reminder ``old`` with ``new``, and return the messages that were stored.
 
-    ``occurrence`` is an outstanding delivery of ``old``, to be stored as a separate reminder. ``guards`` are
-    conditional writes for the same transaction. The result is empty if one of them fails, or ``old`` has changed.
+    ``occurrence`` is an outstanding delivery of ``old``, to be stored as a separate reminder. ``guards`` are extra
+    conditional writes for the same transaction. If a write's condition fails or ``old`` has changed since it was read,
+    nothing is stored and the list is empty.
     """
     if storage.is_legacy:
         return await _replace_row(storage, old, new, occurrence)
@@ -75,12 +77,14 @@ async def replace_reminder(
 async def _replace_row(
     rows: MessageStore, old: DurableMessage | None, new: DurableMessage, occurrence: DurableMessage | None
 ) -> list[DurableMessage]:
-    """Replace a reminder in legacy storage, which has no transactions. The result is as for ``replace_reminder``.
+    """Replace the reminder ``old`` with ``new`` in legacy storage, which has no transactions.
 
-    A crash between the two writes leaves a second copy of the occurrence, which the agent deduplicates.
+    ``occurrence`` is an outstanding delivery of ``old``, to be stored as a separate reminder. Return the stored
+    messages, or an empty list if ``old`` has changed since it was read.
     """
     if old is None:
         return [await rows.put(new)]
+    # A crash between the next two writes leaves two copies of the occurrence, which the agent deduplicates.
     written = [] if occurrence is None else [await rows.put(occurrence)]
     applied, latest = await rows.swap(old, new)
     if applied and latest is not None:
@@ -99,9 +103,10 @@ def dead_letter_of(given_up: DurableMessage) -> DurableMessage:
 
 
 async def give_up(storage: MessageStore, old: DurableMessage, following: DurableMessage, dead: DurableMessage) -> Swap:
-    """Give up a repeating reminder's failed delivery: store it as the dead letter ``dead``, and schedule the next.
+    """Store a repeating reminder's failed delivery as the dead letter ``dead``, and schedule the next delivery.
 
-    ``following`` replaces ``old`` by compare-and-set, and the result says whether that was applied.
+    ``old`` is the stored reminder, and ``following`` is the same reminder with its next due time. Return the result of
+    the compare-and-set that replaces ``old`` with ``following``.
     """
     write, latest = replacement(old, following)
     [applied] = await storage.submit([write, Write(dead.key, None, record_of(versioned(dead)))])
@@ -125,9 +130,11 @@ async def end_detached(
 ) -> DurableMessage | None:
     """Store the outcome of an attempt whose reminder was replaced while the attempt ran.
 
-    The replacement moved the delivery to a separate record, which is updated or deleted here. ``running`` and ``after``
-    are the reminder during and after the attempt. Returns the updated record, or None if it was deleted, doesn't exist,
-    or has changed meanwhile.
+    Replacing a reminder moves its running delivery to a separate record. This function deletes that record if the
+    delivery is over, and otherwise updates it, for example for a retry. ``running`` is the old reminder during the
+    attempt, and ``after`` is what the attempt would have stored, with None meaning deletion.
+
+    Return the updated record, or None if no record was updated.
     """
     occurrence = await storage.get(detached(running).key)
     if occurrence is None or (occurrence.starts, occurrence.state) != (running.starts, running.state):

@@ -1,4 +1,4 @@
-"""The one loop in which durable work waits out an outage of the store."""
+"""The shared retry loop for requests that fail while the store is unavailable."""
 
 from __future__ import annotations
 
@@ -31,19 +31,19 @@ async def retrying(
     max_pause_s: float = 0.0,
     essential_for: str = "",
 ) -> T:
-    """Retry a request until it succeeds, and return its result.
+    """Call ``request`` until it succeeds, and return its result.
 
-    The request's error is raised if it is permanent (but see ``essential_for``) or if a callback returns False.
+    A permanent store error is raised at once, unless ``essential_for`` is set.
 
     Args:
-        request: The operation to run. It must be safe to repeat, since a failed one may have been applied.
-        should_retry: Called with each retryable error, before the pause.
-        is_still_needed: Called after each pause.
-        errors: The exception types to retry. A request that goes through another process has more of them.
+        request: The operation to run. It must be idempotent, since a failed request may have taken effect.
+        should_retry: Called with each retryable error, before the pause. If it returns False, the error is raised.
+        is_still_needed: Called after each pause. If it returns False, the last error is raised.
+        errors: The exception types to retry. Add network errors for a request that goes through another process.
         pause_s: The pause before the first retry; ``RETRY_S`` by default.
         max_pause_s: If greater than ``pause_s``, the pause doubles after each retry up to this limit.
-        essential_for: Names accepted work that would be lost or repeated without the request, and has no other way
-            out. A permanent error is then logged, and the request waits for an operator to repair the store.
+        essential_for: A label for work, such as a job, that giving up would lose or repeat. If set, permanent errors
+            are logged with this label and retried until an operator repairs the store.
     """
     pause_s = pause_s or RETRY_S
     while True:
@@ -63,7 +63,10 @@ async def retrying(
 
 
 async def _pause(duration_s: float) -> None:
-    """Sleep without ``asyncio.sleep``, which would be mistaken for a job handler's own timer and cause a warning."""
+    """Sleep for ``duration_s`` seconds without using ``asyncio.sleep``.
+
+    The runtime warns about non-durable timers in job handlers, and would mistake ``asyncio.sleep`` for such a timer.
+    """
     is_over = asyncio.Event()
     timer = asyncio.get_running_loop().call_later(duration_s, lambda: is_over.set())  # noqa: PLW0108 - not asyncio's
     try:

@@ -1,9 +1,11 @@
 """Defines each kind of stored record: its key format, queues, owner and expiry, and whether it is exported.
 
-Deletion, purging and export read ``KINDS``, so a new kind of record needs only a row there. Earlier releases read the
-same keys and queues, and none of them may change. This module imports nothing of the runtime, so every layer uses it.
+Deletion, purging and export are driven by ``KINDS``, so a new kind of record only needs to be added there. Existing
+keys and queue names must not change, because earlier releases read them. This module imports nothing from the runtime,
+so any layer can import it.
 
-Rows have a key space of their own, and only two kinds: an agent's state, under the agent's key, and ``REMINDER_ROWS``.
+Besides records, a store has *rows*: key-value entries in a separate key space. A row holds either an agent's state,
+under the agent's key, or a legacy reminder, under the prefix ``REMINDER_ROWS``.
 """
 
 from __future__ import annotations
@@ -28,9 +30,9 @@ class Expiry(Enum):
     NEVER = auto()
     """The records never expire, because they hold outstanding work or its progress."""
     WHEN_DUE = auto()
-    """A record is purged once ``RecordQueue.grace_ms`` has passed since its due time."""
+    """A record is deleted once it is overdue by its queue's grace period, ``RecordQueue.grace_ms``."""
     UNLESS_PINNED = auto()
-    """An event's receipt is purged when due, unless a job may still publish that event again."""
+    """An event's deduplication record is deleted when due, unless a job may still publish that event again."""
     WITH_JOB = auto()
     """A due record is purged if the job that owns it no longer needs it, and is postponed otherwise."""
     WITH_MAILBOX = auto()
@@ -98,9 +100,9 @@ def queue_of(agent_type: str) -> str:
 
 
 def blocked_queue_of(agent_type: str) -> str:
-    """Return the name of the queue in which an agent type's messages wait for a suitable host.
+    """Return the name of the queue for an agent type's messages that no current host can handle.
 
-    Release 0.2.0 doesn't read this queue, and so can't turn the messages into dead letters.
+    A separate queue hides these messages from hosts of release 0.2.0, which would turn them into dead letters.
     """
     return BLOCKED.name + agent_type
 
@@ -176,7 +178,8 @@ class RecordKind:
     def of_agents(self, start: str) -> str:
         """Return a key prefix that covers the records of all agents whose ids begin with ``start``.
 
-        Length-prefixed (``COUNTED``) keys can't be narrowed down, so their prefix covers all other agents too.
+        If this kind's keys begin with the length of the agent's id (``AgentInKey.COUNTED``), no prefix can select those
+        agents alone. The result then covers every agent, and the caller must filter.
         """
         if self.agent_in_key is AgentInKey.COUNTED:
             return self.prefix
@@ -196,7 +199,10 @@ class RecordKind:
 MESSAGE = RecordKind("message/", (PENDING, BLOCKED, BACKLOG, FINISHED, DEAD, OWNED), Owner.AGENT, AgentInKey.ESCAPED)
 """Records that hold a job, a reminder or a stored event; see ``key_of``."""
 POSITION = RecordKind("position/", (POSITIONS,), Owner.AGENT, AgentInKey.ESCAPED, is_exported=False)
-"""Index records that list an agent's jobs by submission time; see ``position_of``. An import recreates them."""
+"""Index records that list an agent's jobs by submission time. ``position_of`` builds their keys.
+
+They are left out of exports, and rebuilt when the jobs are imported.
+"""
 TALLY = RecordKind("tally/", (POSITIONS,), Owner.AGENT, AgentInKey.ESCAPED, is_exported=False)
 """Index records that list a user's jobs, for quotas; see ``jobs/tally.py``.
 
@@ -217,30 +223,30 @@ The key ends with the unique token of the event or the request.
 USAGE = RecordKind("@expire/", (LAST_USES,), Owner.AGENT, AgentInKey.ALONE)
 """Records that hold the time at which an agent with ``expire_s`` was last used."""
 PIN = RecordKind("pin/", (OWNED,), Owner.JOB)
-"""Records that keep an event's receipts from expiring while the job that published it may publish it again.
+"""Records that keep an event's deduplication records from expiring while a job may still republish the event.
 
-The key ends with the event's token.
+The key ends with the token that uniquely identifies the event.
 """
 MARKER = RecordKind("backlog/", (MARKERS,), Owner.TYPE, is_exported=False)
 """Records that tell schedulers that an agent has a separate backlog queue of jobs.
 
-Forgetting the agent deletes its marker, once the agent's home can no longer be adding jobs to that backlog.
+When an agent is deleted, its marker is kept for as long as its home may still add jobs to the backlog.
 """
 USAGE_SCAN = RecordKind("@expire-scan/", (USAGE_SCANS,), Owner.TYPE)
 """Records that hold the time at which an agent type was last scanned for states that lack a ``USAGE`` record."""
 RATE = RecordKind("rate/", (RECEIPTS,), Owner.TYPE)
 """Records that hold the schedule of an agent type's ``per_minute`` rate limit.
 
-They are kept in the queue of receipts, because every release purges that queue.
+They share the ``RECEIPTS`` queue so that earlier releases, which purge that queue, also delete them when they expire.
 """
 ANNOUNCEMENT = RecordKind("announced/", (ANNOUNCED,), Owner.TYPE)
 """Records that name a message class that some host of an agent type handles, or used to handle."""
 SUBSCRIPTIONS = RecordKind("subscriptions/", (SUBSCRIBED,), Owner.TYPE)
 """Records that hold an agent type's subscriptions, so that these are known while the type has no host."""
 HEARTBEAT = RecordKind("heartbeat/", (HEARTBEATS,), Owner.PROCESS)
-"""Records that show through the store that a process is alive, even across a network partition.
+"""Heartbeat records, which show that a process is alive even to peers that can reach only the store.
 
-One record with this prefix names the store's owner instead; see ``ownership.py``.
+One special record shares the prefix: it names the cluster that may run the stored work (see ``ownership.py``).
 """
 NOTICE = RecordKind("notice/", (NOTICES,), Owner.PROCESS, is_exported=False)
 """Records that tell hosts that a message was changed directly in the store, for example by the command line.
@@ -278,8 +284,8 @@ KINDS = (
 )
 """All kinds of records, in the order in which an agent's records are deleted.
 
-Messages are deleted before the records that their attempts write. They are deleted after their index records, so that a
-job submitted during the deletion stays indexed.
+Index records come before messages, so that a job submitted during the deletion can't survive without its index records.
+Messages come before journals and receipts, so that no running attempt can write those again.
 """
 
 
@@ -296,8 +302,8 @@ def owned_by_agents() -> list[RecordKind]:
 def purged_queues(*, by_sweep: bool) -> list[RecordQueue]:
     """Return the queues whose expired records are deleted periodically.
 
-    ``by_sweep`` selects those that hosts clean when they poll the store (True), or those that one member cleans
-    (False).
+    With ``by_sweep=True``, return the queues that hosts purge whenever they poll the store. With ``by_sweep=False``,
+    return the queues that a single member purges about once a minute.
     """
     queues = dict.fromkeys(queue for kind in KINDS for queue in kind.queues)
     purges = Expiry.WHEN_DUE, Expiry.UNLESS_PINNED, Expiry.WITH_JOB
@@ -312,7 +318,7 @@ _LAST_US = 16**14 - 1  # in the year 4253
 REMINDER_ROWS = "@reminder/"
 """The prefix of the rows that hold reminders; see ``legacy/reminders.py``."""
 SUMMARY_INDEX = "summaries/"
-"""The prefix of the name of each agent type's index of conversation summaries, as in ``summaries/TYPE``."""
+"""The name prefix for indexes of conversation summaries. Each agent type has one index, named ``summaries/TYPE``."""
 _USER_SCOPE = re.compile(r"[^/]*/[0-9a-f]{32}\.")  # see ``user_prefix``
 
 
@@ -360,10 +366,10 @@ def job_key_of_tally(key: str) -> str:
 
 
 def summary_keys_of(agent: AgentKey) -> dict[str, str]:
-    """Return the keys of a conversation's summary records, by the agent id prefix under which each is listed.
+    """Return the keys of a conversation's summary records, as a dict from a listing's agent id prefix to the key.
 
-    One summary is listed under the agent type, for apps without authentication. A user's conversation has a second
-    summary, listed under that user.
+    Every conversation has a summary in the listing ``TYPE/``, which apps without authentication use. A conversation
+    that belongs to a user has a second summary in the listing ``TYPE/USER_PREFIX``.
     """
     prefix = chunk_prefix(agent)
     keys = {f"{agent_type_of(agent)}/": f"{prefix}summary/type"}
@@ -386,7 +392,8 @@ def approvals_of(key: str) -> str:
 def reminder_row_of(agent: AgentKey, name: str) -> str:
     """Return the key of a reminder in the legacy row format.
 
-    An empty name gives a prefix of all the agent's reminder rows. Nothing is escaped.
+    With an empty ``name``, the result is the key prefix of all the agent's reminders. Separator characters in ``agent``
+    and ``name`` are not escaped.
     """
     return f"{REMINDER_ROWS}{agent}\x1f{name}"
 

@@ -80,8 +80,9 @@ async def by_prefix(
     Args:
         read: ``Store.rows`` or ``RecordStore.list_records``.
         prefix: The start of the keys.
-        size: The length of a page, if it is not ``PAGE``.
-        ends_at_short_page: Saves the last query, but relies on a custom store to fill its pages.
+        size: The number of items per page; ``PAGE`` by default.
+        ends_at_short_page: Stop after a page with fewer than ``size`` items, instead of reading until a page is empty.
+            This saves a query, but misses items if a custom store returns a short page before the end.
     """
     size = size or PAGE
     after = ""
@@ -161,14 +162,14 @@ class MessageStore:
     """Reads and writes durable messages in a ``RecordStore``."""
 
     name = "records"
-    """The name by which requests to other processes distinguish this storage from the legacy reminder rows."""
+    """Identifies this storage in requests to peers, as opposed to the storage of legacy reminders."""
     is_legacy = False
-    """Whether this storage holds reminders in the row format of release 0.1.0, rather than records.
+    """Whether this storage is the adapter for reminders stored in the row format of release 0.1.0.
 
-    The scheduler can't look such reminders up by agent, or set them aside until a suitable host appears.
+    That format has no lookup by agent, and no queue for reminders that no current host can handle.
     """
     has_rejected = False
-    """Whether storing a new job has failed or was refused. Only the subclass ``Insertion``, made per job, sets it."""
+    """Always False here. The subclass ``Insertion`` sets it to True if its new job could not be stored."""
 
     def __init__(self, store: RecordStore) -> None:
         self.store = store
@@ -176,14 +177,15 @@ class MessageStore:
         self.has_index = isinstance(store, GroupCommit) and store.engine is not None
         """Whether each job is stored with index records, which list jobs by submission time and by user.
 
-        This needs a built-in store, which can tell whether an earlier release has stored jobs without indexing them.
+        Only built-in stores are indexed, because only they can detect that an earlier release has left the index
+        incomplete.
         """
 
     async def await_insertion(self) -> None:
-        """Wait until a new job's first write has ended. This is a no-op hook for the subclass ``Insertion``."""
+        """Do nothing. The subclass ``Insertion`` overrides this to wait for the write that stores its new job."""
 
     def note_return(self) -> None:
-        """Record that a new job's handler has returned. This is a no-op hook for the subclass ``Insertion``."""
+        """Do nothing. The subclass ``Insertion`` overrides this to record that its new job's handler has returned."""
 
     async def get(self, key: str) -> DurableMessage | None:
         """Read a message with its body. Return None if it is missing or unreadable."""
@@ -191,17 +193,15 @@ class MessageStore:
         return None if record is None else message_of(record)
 
     async def headers(self, keys: Sequence[str]) -> list[DurableMessage]:
-        """Read the messages with these keys without their bodies, omitting missing messages.
-
-        This uses listings, which the store also batches, because ``get_records`` would read the bodies.
-        """
+        """Read the messages with these keys without their bodies, omitting missing messages."""
+        # ``get_records`` would read the bodies. Listings don't, and the store batches them too.
         pages = await asyncio.gather(*(self.store.list_records(key, "", 1) for key in keys))
         return messages_in([page[0] for key, page in zip(keys, pages, strict=True) if page and page[0].key == key])
 
     async def get_despite_outage(self, key: str, is_needed: Callable[[], bool]) -> DurableMessage | None:
         """Read a message with its body, retrying after store errors for as long as ``is_needed()`` is true.
 
-        Use this for a message that later messages must not overtake.
+        Use this where skipping the message after a failed read would deliver later messages out of order.
         """
         read = partial(self.get, key)
         return await retrying(read, lambda _: is_needed(), pause_s=FIRST_PAUSE_S, max_pause_s=MAX_PAUSE_S)
@@ -228,9 +228,10 @@ class MessageStore:
         return [insertion, position_write(job, ABSENT), *tally_writes(job)] if self.has_index else [insertion]
 
     def submit(self, writes: Sequence[Write]) -> asyncio.Future[Sequence[bool]]:
-        """Start a transaction of ``writes`` for a running attempt, and return a future of ``[was_applied]``.
+        """Start committing ``writes`` as one transaction, and return a future for the result.
 
-        A StoreError is raised by the future, never by this call.
+        The result is ``[True]`` if the transaction was applied, or ``[False]`` if a write's condition failed. A
+        StoreError is raised by the future, never by this call.
         """
         if not isinstance(self.store, GroupCommit):
             return create_task(self.store.transact([Transaction(writes)]))
@@ -322,15 +323,19 @@ class MessageStore:
     async def swap_with_notice(
         self, old: DurableMessage, new: DurableMessage | None, others: Sequence[Write] = ()
     ) -> bool:
-        """Replace or delete ``old`` by compare-and-set, and return whether the change was applied.
+        """Replace ``old`` with ``new`` by compare-and-set, notify the hosts, and return whether the change was applied.
 
-        This is for tools outside the cluster: it also stores a notice, which the hosts find in their next sweep.
+        If ``new`` is None, the message is deleted. This is for admin tools outside the cluster, so the notification is
+        a record that the hosts find when they next poll the store.
         """
         writes = [replacement(old, new)[0], self._notice_of(old), *others, *self._tally_if_retried(old, new)]
         return all(await self.store.transact([Transaction(writes)]))
 
     async def notify_hosts(self, outdated: Iterable[DurableMessage]) -> None:
-        """Store notices that these versions of messages are outdated. The hosts find them in their next sweep."""
+        """Store a notice for each message, telling the hosts that their in-memory copy is outdated.
+
+        The hosts find the notices when they next poll the store.
+        """
         await self.store.transact([Transaction([self._notice_of(message)]) for message in outdated])
 
     def _notice_of(self, old: DurableMessage) -> Write:
@@ -339,9 +344,9 @@ class MessageStore:
 
 
 def new_version() -> int:
-    """Return a random record version.
+    """Return a random version number for a record's compare-and-set.
 
-    A counter would repeat its values if a message were deleted and submitted again.
+    A counter would restart when a record is deleted and recreated, so a stale write could match the new record.
     """
     return environment.current.random.getrandbits(52) + 1
 
@@ -417,7 +422,7 @@ ITEM_VALUE = "@item"
 class Codec:
     """Converts messages, results and exceptions to their stored form, and back.
 
-    Payloads are limited to half of ``max_message_bytes``, since they travel inside JSON operations.
+    Payloads are limited to half of ``max_message_bytes``, because they grow when sent to peers as Base64 in JSON.
     """
 
     def __init__(self, payloads: PayloadRegistry, exceptions: ExceptionRegistry, max_message_bytes: int) -> None:
@@ -427,7 +432,7 @@ class Codec:
         self.max_bytes = max_message_bytes // 2
 
     def encode(self, message: Any, reader: Record | None = None) -> Payload:
-        """Serialize a message for storage, in a format that the peer ``reader`` understands.
+        """Serialize a message for storage. If ``reader`` is given, use a format that this peer can decode.
 
         Raises SerializationError or MessageTooLargeError.
         """
@@ -436,9 +441,9 @@ class Codec:
         return type_name, content_type, bytes(payload)
 
     def encode_own(self, value: Any) -> Payload:
-        """Serialize a value that only the job's hosts need to read back, such as a step's result.
+        """Serialize a value for a job's journal, such as a step's result. ``decode_own`` reads it back.
 
-        Besides messages, this accepts anything that agent state can hold, such as a date.
+        Unlike ``encode``, this accepts not only messages but anything that agent state can hold, such as a date.
         """
         try:
             payload = self.encode(value)
@@ -465,7 +470,10 @@ class Codec:
         return ITEM_VALUE, *payload[1:]
 
     def decode(self, payload: Payload, *, response: bool = False) -> Any:
-        """Deserialize a message. Raises SerializationError if the payload is invalid or its class is unknown."""
+        """Deserialize a message. Raises SerializationError if the payload is invalid or its class is unknown.
+
+        If the class was redefined, as in a notebook, ``response=True`` selects its newest definition.
+        """
         message = self._payloads.decode_response(*payload) if response else self._payloads.decode(*payload)
         if type(message) is UnknownPayload:
             raise SerializationError(
@@ -475,7 +483,11 @@ class Codec:
         return message
 
     def decode_own(self, payload: Payload, module: str) -> Any:
-        """Deserialize a value from ``encode_own``. Its class needn't be registered if ``module`` is imported."""
+        """Deserialize a value that ``encode_own`` serialized, such as a step's result.
+
+        ``module`` names the module that defines the value's class. If that module is already imported, the class is
+        registered automatically.
+        """
         if payload[0] == STATE_VALUE:
             return decode_state(payload[2])["value"]
         if payload[0] == ITEM_VALUE:
