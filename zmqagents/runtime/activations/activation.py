@@ -36,8 +36,8 @@ class SnapshotRequest:
     def add(self, write: Write) -> None:
         """Add a record write to the commit.
 
-        A second write of the same record replaces the first, but keeps the first one's expected version, and its body
-        unless the second has a body.
+        Two writes of the same record are merged. The merged write expects the version that the first write expected,
+        and stores the second write's record. If that record has no body, the first write's body is used.
         """
         earlier = self.writes.get(write.key, write)
         record = write.record
@@ -89,7 +89,10 @@ class Activation:
     handlers_begun: int = 0
     handlers_running: int = 0
     initial_digest: int | None = None
-    """The hash of the state before the instance's first job, used to detect changes if it has never been saved."""
+    """The hash of the state before this instance's first job; None if it has not been computed.
+
+    Until the instance is first saved, jobs compare the current state with this hash to detect changes.
+    """
     was_saved: bool = False
     """Whether a snapshot of this instance has been committed, or found equal to the stored state.
 
@@ -115,17 +118,17 @@ class Activation:
 
     @property
     def solitude(self) -> int | None:
-        """The number of handlers started so far, if exactly one is running; otherwise None.
+        """The number of handlers that this instance has started so far, or None unless exactly one is running.
 
-        A handler that reads the same number twice knows that no other handler of the agent has run in between.
+        A handler can read this at two points. If both readings are the same number, no other handler ran in between.
         """
         return self.handlers_begun if self.handlers_running == 1 else None
 
     @property
     def solitude_of_next(self) -> int | None:
-        """The sequence number that the agent's next handler will get; None if a handler is running.
+        """The value that ``handlers_begun`` will have once the next handler starts; None if a handler is running now.
 
-        If ``solitude`` later has this value, that handler has been the only one to run.
+        The next handler can compare this number with ``solitude``: they are equal as long as it has run alone.
         """
         return None if self.handlers_running else self.handlers_begun + 1
 
@@ -138,9 +141,9 @@ class Activation:
         return any(key in one.writes for one in self._uncommitted())
 
     def begin_snapshot(self) -> SnapshotRequest:
-        """Mark a snapshot of the agent's state as in progress, and return the waiters and writes for its commit.
+        """Mark a snapshot of the agent's state as in progress, and return the request that the snapshot will fulfil.
 
-        Later changes need another snapshot.
+        The request has all waiters, call outcomes and record writes collected so far. Later ones go into a new request.
         """
         request = self.saving = self.request or SnapshotRequest()
         if self.deferred is not None:

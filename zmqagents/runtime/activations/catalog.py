@@ -3,9 +3,9 @@
 An agent's first message activates it. Messages that arrive meanwhile wait for the same instance, and then continue in
 order. If the activation fails, each of them gets the exception, and the next message tries again.
 
-An activation that has to wait, for an asynchronous factory or for its state, runs in a task of its own. In the task of
-the first message, that message's deadline would cancel it, and a factory that is slower than its callers would start
-over for each of them and never finish.
+An activation that must await an asynchronous factory or the agent's state runs in its own asyncio task, so that the
+first message's deadline can't cancel it. Otherwise a factory that takes longer than its callers' timeouts would be
+restarted by each caller, and never finish.
 """
 
 from __future__ import annotations
@@ -193,7 +193,11 @@ class Evictable:
         """Prepare for eviction. This hook is called just before the idle agent is closed."""
 
     def outlives_attempt(self) -> bool:
-        """Return whether this instance has no uncommitted changes, and so needn't be reloaded after a rollback."""
+        """Return whether this instance can stay in memory after a job's attempt has failed or been suspended.
+
+        By default the instance is dropped, to undo the attempt's state changes. An override may return True if the
+        attempt has left no uncommitted changes.
+        """
         return False
 
 
@@ -214,9 +218,9 @@ class Catalog:
         self.evictable: dict[AgentKey, Evictable] = {}
         """The persisted instances that derive from ``Evictable``."""
         self.vacated: set[AgentKey] = set()
-        """The agents whose instances were dropped, but which the protocol node may still list as active here."""
+        """The agents whose instances were dropped from memory, but which may still be listed as active on this host."""
         self.dormant: dict[AgentKey, Callable[[], asyncio.Event]] = {}
-        """For each agent whose waiting job still has its handler in memory, a function that ends that handler.
+        """The agents that have a suspended job's handler in memory, each mapped to a function that ends the handler.
 
         The function returns an event that is set once other messages may use the agent. See
         ``durable/attempt/dormancy.py``.
@@ -368,9 +372,9 @@ class Catalog:
         return activation is None or self.states.is_fresh(activation, arrived_s)
 
     async def _activate(self, key: AgentKey, identity: AgentId, started: Agent | Awaitable[Agent] | None) -> Agent:
-        """Return an up-to-date instance: the existing one if the store confirms it, or else a newly loaded one.
+        """Return the agent's existing instance if its row version is still current, or else load the agent anew.
 
-        ``started`` is the result of the agent's factory, if that has already been called.
+        If the caller has already called the agent's factory, ``started`` is the factory's result.
         """
         await self.evict_dormant(key)
         if key in self.usage.deleting:  # it has expired: loading it now would race with the deletion of its row
@@ -464,7 +468,7 @@ class Catalog:
     def _activation_ended(self, activation: Activation) -> None:
         """Drop and close the instance of an ended activation, so that the next message loads the agent again.
 
-        An instance that the application has registered stays, and only reloads its state.
+        An instance that the application created and registered itself is kept instead, and its state is reloaded.
         """
         key = activation.key
         if self.instances.get(key) is not activation.agent:
@@ -552,9 +556,10 @@ class Catalog:
 
 
 class _PendingActivation:
-    """An activation in progress, which runs ``work`` in a task and passes its outcome to the waiters in order.
+    """The construction and loading of one agent, which any number of messages can await.
 
-    ``ended`` is called once the last waiter has resumed.
+    The coroutine ``work`` runs in its own asyncio task and returns the agent. The waiting messages get the agent, or
+    the exception, in their order of arrival. ``ended`` is called once the last of them has resumed.
     """
 
     def __init__(self, work: Coroutine[Any, Any, Agent], ended: Callable[[_PendingActivation], None]) -> None:
@@ -588,10 +593,7 @@ class _PendingActivation:
             self._release(cancelled_itself(error))
 
     def _release(self, outcome: Agent | Exit | BaseException) -> None:
-        """Wake the messages that wait for this activation, with the agent or the error.
-
-        This repeats in each event loop iteration until none is waiting, so that no later message overtakes them.
-        """
+        """Wake the messages that wait for this activation, passing each the agent or the error in ``outcome``."""
         waiting = [waiter for waiter in self._waiting if not waiter.done()]
         for waiter in waiting:
             if isinstance(outcome, Exit):  # only the first message gets the request to exit
@@ -601,6 +603,8 @@ class _PendingActivation:
                 waiter.set_exception(outcome)
             else:
                 waiter.set_result(outcome)
+        # The activation stays pending until the woken messages have resumed, so that a new message queues behind them
+        # instead of overtaking them. The next call wakes any such message.
         if waiting:
             self.task.get_loop().call_soon(self._release, outcome)
         else:

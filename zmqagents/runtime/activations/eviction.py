@@ -1,7 +1,8 @@
-"""Deactivates persisted agents that are unused, so that memory doesn't grow with all agents ever seen.
+"""Removes idle persisted agents from memory, so that memory use doesn't grow with every agent ever activated.
 
-If the runtime's ``idle_s`` is set, any persisted agent is evicted after that idle time. Otherwise only subclasses of
-``Evictable`` are: after their own ``idle_s``, or if too many are idle and their saved state fully restores them.
+If the runtime's ``idle_s`` is set, persisted agents are evicted after that idle time. A subclass of ``Evictable`` can
+set its own ``idle_s``. When too many ``Evictable`` agents are idle, the least recently used ones are also evicted,
+provided that they can be fully restored from their saved states.
 """
 
 from __future__ import annotations
@@ -60,7 +61,10 @@ class Evictor:
         asyncio.get_running_loop().call_later(interval_s, self._scan)
 
     def _retire_vacated(self) -> None:
-        """Tell the protocol node that agents whose instances were dropped, as after a failed job, are inactive."""
+        """Mark agents as inactive in the protocol layer if their instances were dropped and have not been recreated.
+
+        For example, an instance is dropped to roll back a failed job.
+        """
         catalog = self._catalog
         for key in list(catalog.vacated):
             is_back = key in catalog.instances or key in catalog.arrived or catalog.is_activating(key)

@@ -1,13 +1,13 @@
 """Separates the changes of the handler that holds an agent's lock, the *holder*, from those of concurrent handlers.
 
-An interleaved or re-entrant handler responds before the holder commits. If the holder is then rolled back, because a
-replay or a retry makes its changes again, the other handler's must stay. Nothing else runs during a *step* of that
-handler, from one suspension to the next. So the state is compared before and after each step, and the differences are
-applied to the state from before the holder began.
+An interleaved or re-entrant handler can respond before the holder commits. If the holder is then rolled back for a
+retry or a replay, the other handler's changes must be kept. To find those changes, the agent's state is compared before
+and after each *step* of the other handler: the code from one suspension to the next, during which nothing else runs. A
+rollback applies the differences to the state that the agent had before the holder began.
 
-That fails if both have changed the same value. It also fails if the state changes between the steps of both, because
-either may have started the task that did it. A job then waits without being suspended, which loses and repeats nothing;
-for calls and reminders, see ``rollback.py``.
+The changes can't be separated if both handlers have changed the same value, or if a background task that either may
+have started has changed the state. A holder that is a job then waits in memory instead of being suspended, and so needs
+no rollback. ``rollback.py`` describes what happens to calls and reminders.
 """
 
 from __future__ import annotations
@@ -45,19 +45,19 @@ class OtherHandler:
     """
 
     lineage: Collection[int] = ()
-    """The ids of the lock holders that are waiting for this handler, directly or through nested calls."""
+    """The ids of this handler's message and of the messages whose handlers await it, directly or indirectly."""
     has_begun: bool = False
     is_cut_off: bool = False
     has_left_no_changes: bool = False
-    """Whether this handler is known to have changed no state while a call or a reminder held the agent's lock.
+    """Whether this handler has ended without changing the agent's state, so that a rollback can't affect its result.
 
-    It is set when this handler ends.
+    This is only determined while a call or a reminder holds the agent's lock. Otherwise the value stays False.
     """
 
 
 class _Change(NamedTuple):
     author: OtherHandler | None
-    """The handler that changed the state; None if unknown. It is never the handler that holds the agent's lock."""
+    """The concurrent handler that made the change, or None if the change can't be traced to a particular one."""
     before: bytes
     after: bytes
 
@@ -73,13 +73,16 @@ class _Observed:
 
 
 class OtherChanges:
-    """Tracks the state changes of concurrent handlers, so that the holder of the agent's lock can be rolled back alone.
+    """Tracks concurrent handlers' state changes, so that they survive a rollback of the handler with the agent's lock.
+
+    That handler is called the *holder*.
 
     Args:
-        running: The agent's other handlers, which the caller keeps up to date.
-        read_base: Returns the agent's state from before the holder began, or None if that is unknown.
-        position: Returns a value that changes whenever the holder's own code runs, or None if that can't be told.
-        contender_id: The id of a holder that is a call or a reminder. Its cut-off nested calls are rolled back too.
+        running: The agent's running handlers, except the holder. The caller keeps this collection up to date.
+        read_base: Returns the state that the agent had before the holder began, or None if that state is unknown.
+        position: Returns a number that changes whenever the holder's code runs, or None if there is no way to tell.
+        contender_id: The id of the holder's message, if that is a call or a reminder. It is used to recognize the
+            holder's nested calls to its own agent: cancelled ones are rolled back together with the holder.
     """
 
     def __init__(
@@ -104,7 +107,7 @@ class OtherChanges:
         Called when a handler takes the agent's lock, and when it commits while holding the lock.
         """
         self.base = base
-        """The agent's encoded state from before the handler that holds its lock began; None until it is known."""
+        """The encoded state that the agent had before its lock was last taken; None until it is known."""
         self.state: bytes | None = None
         """The state to roll back to: without the lock holder's changes, but with those of finished handlers.
 
@@ -121,7 +124,10 @@ class OtherChanges:
         self._last_position = self._position()
 
     async def load_base(self) -> None:
-        """Read the state from before the lock's holder began into ``base``, which stays None if it is unavailable."""
+        """Load ``base``, the state that the agent had before its lock was last taken, if not yet loaded.
+
+        ``base`` stays None if the store fails or doesn't have that state.
+        """
         if self.base is None:
             with suppress(StoreError):
                 self.base = await self._read_base()
@@ -139,10 +145,11 @@ class OtherChanges:
     # -- observing ---------------------------------------------------------------------------------------------
 
     def begin_holder_step(self) -> EndStep:
-        """Note that the handler with the agent's lock resumes, and return a callback for when it next suspends.
+        """Snapshot the agent's state as the handler that holds its lock resumes.
 
-        Snapshots at both points keep its state changes from being attributed to other handlers. Returns None if no
-        snapshots are taken.
+        Returns a callback that takes a second snapshot, to be called when that handler next suspends. Changes between
+        the two snapshots are then known to be that handler's. Returns None if this takes no snapshot, for example
+        because no other handler is running.
         """
         self._holder_steps = self._holder_steps + 1 if self.running else 0
         skips_snapshots = not self.running or self._stays_mixed or self._holder_steps > MAX_STEPS
@@ -154,7 +161,8 @@ class OtherChanges:
     def begin_step(self, handler: OtherHandler) -> EndStep:
         """Snapshot the agent's state as a concurrent handler starts or resumes, to detect what the handler changes.
 
-        Returns the callback to run when the handler next suspends, or None if tracking has been given up.
+        Returns a callback to run when the handler next suspends. Returns None, without taking a snapshot, if the
+        handler has resumed too often (``MAX_STEPS``) or its changes can no longer be told apart from others.
         """
         observed = self._observed.setdefault(handler, _Observed())
         observed.steps += 1
@@ -175,10 +183,10 @@ class OtherChanges:
             self._changes.append(_Change(handler, before, after))
 
     def _end_suspension(self) -> None:
-        """Attribute the state changes made since the last snapshot, as by a background task.
+        """Record any state change since the last snapshot, such as one by a background task while handlers waited.
 
-        They count as the concurrent handlers' changes, unless the handler with the agent's lock may have run meanwhile.
-        Then they are marked as inseparable from that handler's.
+        If the handler with the agent's lock hasn't run since that snapshot, the change is attributed to the other
+        handlers, and survives a rollback. Otherwise the change is marked as having an unknown author.
         """
         position = self._last_position
         before, after = self._compare()
@@ -206,9 +214,10 @@ class OtherChanges:
     # -- separating --------------------------------------------------------------------------------------------
 
     async def prepare_end(self, handler: OtherHandler) -> None:
-        """Record a finished handler's last state changes, and load the earlier state that they will be merged into.
+        """Do the asynchronous preparation for ``end``, after a concurrent handler has finished.
 
-        The handler counts as running until ``end``, which must be called even if this fails.
+        This records the handler's last state changes. If the handler has changed anything, it also loads the state that
+        a rollback would start from. Call ``end`` afterwards, even if this raises.
         """
         observed = self._observed.setdefault(handler, _Observed())
         has_unobserved_steps = observed.is_in_doubt or observed.steps > MAX_STEPS
@@ -239,7 +248,7 @@ class OtherChanges:
     def _separate(self) -> None:
         """Recompute the state that a rollback would restore, by applying the finished handlers' changes in order.
 
-        Sets ``is_mixed`` if they conflict with another handler's changes.
+        If the changes can't be merged, this sets ``is_mixed`` instead.
         """
         try:
             while self._changes and self._changes[0].author not in self.running:
@@ -258,7 +267,8 @@ class OtherChanges:
     def _applied(self, state: bytes | None, changes: Iterable[_Change]) -> bytes | None:
         """Return the encoded ``state`` with the changes applied. Raises _ConflictError if they can't be merged.
 
-        None, as argument or result, means the agent's state from before the handler that holds its lock began.
+        If ``state`` is None, the changes are applied to ``self.base``. Without any changes, ``state`` is returned as it
+        is, even if it is None.
         """
         for _, before, after in changes:
             earlier = state or self.base
@@ -282,10 +292,8 @@ class Stepwise(Generic[T]):
         self._begin_step = begin_step
 
     def __await__(self) -> Generator[Any, None, T]:
-        """Return this object as its own iterator.
-
-        A generator would hide the coroutine from ``inspect``, which shows where handlers wait.
-        """
+        """Return this object, which implements the generator protocol itself."""
+        # A real generator would hide the wrapped coroutine from the inspector, which shows where handlers wait.
         return cast("Generator[Any, None, T]", self)
 
     @property

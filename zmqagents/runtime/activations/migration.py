@@ -1,9 +1,9 @@
 """Hands the states of migrating agents over between processes.
 
-Only agents that override ``save_state`` have a state to hand over; others are simply created again on their new host.
-Thousands may migrate at once, so nothing here blocks the event loop for longer than TURN_S. An arriving agent is held
-as its encoded state until its first message, or a background task, activates it: construction dominates the cost of a
-migration.
+Only agents that override ``save_state`` have a state to hand over. Other agents are simply created again on their new
+host. Thousands of agents may migrate at once, so the loops here yield to the event loop every ``TURN_S`` seconds.
+Constructing an agent is the most expensive part of a migration. So the new host at first keeps only the encoded state,
+and constructs the agent on its first message or in a background task.
 """
 
 from __future__ import annotations
@@ -58,10 +58,7 @@ class Handoff:
         self._start_packer()
 
     def _start_packer(self) -> None:
-        """Start a task that saves departing agents' states, unless one is starting or the task limit is reached.
-
-        Each task starts another, so that a slow ``save_state`` doesn't delay the other agents.
-        """
+        """Start an asyncio task that saves departing agents' states, unless one is starting or too many are running."""
         needs_packer = self._to_pack and not self._is_packer_starting
         if needs_packer and len(self.packers) < PACKERS:
             self._is_packer_starting = True
@@ -69,6 +66,7 @@ class Handoff:
 
     async def _pack_all(self) -> None:
         self._is_packer_starting = False
+        # Each task starts another, so that a slow save_state() doesn't delay the other agents.
         self._start_packer()
         agents = self._node.agents
         until_s = self._driver.now_s + TURN_S

@@ -33,9 +33,10 @@ _EVERY_S = "__zmqagents_every_s__"
 _EXPIRE_S = "__zmqagents_expire_s__"
 _ROLL_BACK = "__zmqagents_roll_back__"
 _FRAMEWORKS = {"autogen_core", "autogen_agentchat", "autogen_ext"}
-"""The packages whose own ``save_state`` methods don't make an agent persisted.
+"""AutoGen's packages. An agent that merely inherits ``save_state`` from one of them is not persisted.
 
-AgentChat's containers save their state, but their ids are random, so nobody would load it again.
+For example, the internal agents of an AgentChat team implement ``save_state``. But they get random ids, so a stored
+state would never be loaded again.
 """
 
 
@@ -54,18 +55,19 @@ def persistent(
 
     Args:
         kept: False to never write the state to the store.
-        every_s: Write the state this long after a change. A killed process loses later changes.
+        every_s: Write the state this long after a change. A killed process loses the changes not yet written.
         expire_s: Delete an agent that has been unused for this long.
         version: The version of the state that ``save_state`` returns. A process never loads a state of a higher
             version than its own. The default is that of the base class, or 1.
-        migrate: Gets a state of a lower version and that version, and returns the state in its present shape. It may
-            be ``async``.
-        roll_back: False for handlers that store their progress: with ``per_agent=1``, the changes of a call that is cut
-            off and of a reminder that raises are then committed. The default is that of the base class, or True.
+        migrate: A function ``(state, old_version)`` that converts an older state to the current version and returns
+            the result. It may be ``async``.
+        roll_back: Whether to discard the state changes of a call that is interrupted and of a reminder that raises.
+            This applies only with ``per_agent=1``. Pass False if handlers record their progress in the state. The
+            default is that of the base class, or True.
 
     Raises:
         ConfigError: An argument is invalid.
-        TypeError: It does not decorate a class.
+        TypeError: The decorator is applied to something other than a class, or is used without parentheses.
     """
     # Without parentheses, ``@persistent`` passes the class as ``kept``, and would silently replace it with a function.
     if not isinstance(kept, bool):
@@ -191,7 +193,7 @@ def _version_error(text: str, key: AgentKey, stored: int, version: int) -> State
 
 
 def usage_record(key: AgentKey, used_ms: int) -> StoredRecord:
-    """Build the store record that holds an upper bound on the time of an agent's last use."""
+    """Build the store record which says that the agent was last used no later than ``used_ms``."""
     return StoredRecord(USAGE.of(key), used_ms, LAST_USES.name + agent_type_of(key), used_ms, b"")
 
 

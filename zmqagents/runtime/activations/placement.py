@@ -1,11 +1,11 @@
 """The decorators that configure which process hosts an agent, and what a host announces about its agent types.
 
-Settings for an agent type override what its class says, and that overrides the defaults. Policies are checked when a
-type is registered, so that the faulty program gets the error. They are also compared with those of other processes: two
-hosts with different policies would give one agent two homes.
+The runtime's settings for an agent type take precedence over the class's decorator, which takes precedence over the
+defaults. A placement policy is validated when its type is registered, so that the faulty program gets the error. It is
+also compared with the policies of the type's other hosts, since different policies would give one agent two homes.
 
-The record also announces each type's *release*: the messages that its code handles, and its state version.
-``protocol/agents/migration.py`` routes by that (SPEC.md section 8.10).
+A host also announces each type's *release*: the message types that its code handles, and its state version.
+``protocol/agents/migration.py`` uses releases to move agents to hosts that can run them (SPEC.md section 8.10).
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ _DISPATCH = ("on_message", "on_message_impl", "on_unhandled_message")
 def release_of(cls: type[Agent], name_of: Callable[[type[Any]], str]) -> Release | None:
     """Return the message types and state version that a host announces for an agent class.
 
-    ``name_of`` returns a message class's type name. The result is None for a class that is no ``RoutedAgent`` and has
-    no state, such as a gRPC worker's proxy.
+    ``name_of`` returns the type name of a message class. Returns None if the agent class neither derives from
+    ``RoutedAgent`` nor implements ``save_state``, as with the proxy of a gRPC worker.
     """
     if not issubclass(cls, RoutedAgent) and not has_state(cls):
         return None
@@ -79,10 +79,11 @@ class ReleaseMonitor:
         self._warned: set[tuple[str, str]] = set()
 
     def redirects(self, key: AgentKey, error: BaseException | None) -> bool:
-        """Migrate an agent whose state version is too new for this host, and return whether a capable host exists.
+        """Start migrating the agent if ``error`` says that its stored state is too new for this host.
 
-        ``error`` is the exception from activating the agent; any unrelated error gives False. After True, the caller
-        must return its message to the protocol node, which redirects it.
+        ``error`` is the exception from activating the agent. Returns True if the state is too new and another host can
+        load it. The caller must then hand the message being delivered back to the protocol node, which redirects the
+        message to that host.
         """
         if not isinstance(error, StateVersionError) or error.agent != key or error.stored_version <= error.host_version:
             return False
@@ -119,7 +120,7 @@ _IDEMPOTENT = "__zmqagents_idempotent__"
 def placement(policy: str | None = None, *, weight: int | None = None) -> Callable[[AgentClassT], AgentClassT]:
     """Return a class decorator that configures how the agents of a class are distributed among their hosts.
 
-    What is left out is inherited from the base class.
+    Omitted arguments are inherited from the base class.
 
     Args:
         policy: One of the policies of ``Placement``. The default is ``"by_key"``.
@@ -127,7 +128,7 @@ def placement(policy: str | None = None, *, weight: int | None = None) -> Callab
 
     Raises:
         ConfigError: The policy is unknown, or the weight is invalid.
-        TypeError: It does not decorate a class.
+        TypeError: The decorator is applied to something other than a class, or is used without parentheses.
     """
     if policy is not None and not isinstance(policy, str):
         raise TypeError('@placement takes the name of a policy: write @placement("rebalance") above the class')
@@ -148,7 +149,7 @@ def idempotent(handler: HandlerT) -> HandlerT:
     Use it above or below ``@message_handler``, ``@rpc`` or ``@event``.
 
     Raises:
-        TypeError: It does not decorate a method.
+        TypeError: The decorator is applied to something other than a method.
     """
     if not inspect.isfunction(handler):
         raise TypeError(

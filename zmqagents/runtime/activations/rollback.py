@@ -1,14 +1,16 @@
-"""Rolls back a call that was cut off, or a reminder's failed attempt, since its retry makes the changes again.
+"""Undoes the state changes of an interrupted call or a failed reminder, so that a retry doesn't apply them twice.
 
-Only a handler that has its agent to itself (``per_agent=1``) can be rolled back. The agent is reloaded from the state
-that it had before the handler, plus the changes of the handlers that have responded meanwhile (``interleaving.py``). If
-the handler has changed nothing, the instance stays, and with it the attributes outside ``save_state``.
+Only a handler that holds its agent's exclusive lock (``per_agent=1``) can be rolled back. The agent is reloaded from
+the state that it had before the handler, plus the changes of other handlers that have responded meanwhile
+(``interleaving.py``). If the handler has changed nothing, the instance is kept, including the attributes that
+``save_state`` doesn't save.
 
-If the changes can't be separated, all of them are committed, with a warning each time: the caller that got a response
-relies on its change, whereas the one that got an error knows that the handler may have run.
+If the failed handler's changes can't be separated from the others', all changes are committed and a warning is logged.
+That is the lesser harm: a caller that got a response relies on its change, whereas a caller that got an error knows
+that its handler may have run.
 
-*Rejected:* ``load_state`` on the same instance, which would leave the handler's traces in its other attributes; waiting
-for the interleaved handlers that still run, which may themselves wait for the retry.
+*Rejected:* calling ``load_state`` on the same instance, which wouldn't undo changes to unsaved attributes; and waiting
+for running interleaved handlers to finish, since they may themselves be waiting for the retry.
 """
 
 from __future__ import annotations
@@ -45,11 +47,13 @@ class Rollbacks:
     async def undo(self, activation: Activation, others: OtherChanges, message_class: type[Any], what: str) -> None:
         """Discard the state changes of a failed or interrupted handler, keeping the concurrent changes in ``others``.
 
-        If the activation is still active afterwards, the caller must commit it. ``message_class`` and ``what`` (such as
-        "was cut off") are for the log. Cancellation is ignored, because half a rollback would lose the other changes.
+        If ``activation`` has not ended when this returns, nothing was discarded, and the caller must commit the state.
+        ``message_class`` and ``what`` (such as "was cut off") describe the handler and its failure in the log. The
+        rollback completes even if the caller is cancelled.
         """
         with self._states.lock_extended(activation):
             undoing = create_task(self._undo(activation, others, message_class, what))
+            # Cancellation is ignored, because a half-finished rollback would lose the other handlers' changes.
             while not undoing.done():
                 with suppress(asyncio.CancelledError):
                     await asyncio.wait([undoing])
@@ -114,10 +118,11 @@ def _listed(keys: list[str] | None) -> str:
 
 
 async def _state_of(agent: Agent) -> bytes | None:
-    """Return the agent's encoded state; None if ``save_state`` fails or hangs, as it may after an interrupted handler.
+    """Return the agent's encoded state, or None if ``save_state`` raises or takes longer than ``SAVE_S``.
 
-    The timeout avoids ``asyncio.wait_for``, which may yield to the event loop and let other handlers change the state.
+    Either can happen when an interrupted handler has left the agent inconsistent.
     """
+    # Not asyncio.wait_for(), which may yield to the event loop and so let other handlers change the state.
     task = asyncio.current_task()
     timer = None if task is None else asyncio.get_running_loop().call_later(SAVE_S, task.cancel)
     try:

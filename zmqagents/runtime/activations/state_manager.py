@@ -54,8 +54,9 @@ _Snapshot: TypeAlias = tuple[Activation, SnapshotRequest, int, Transaction]  # t
 class StateManager:
     """Loads and commits the states of this process's persisted agents.
 
-    Without a store it never opens. ``max_bytes`` limits the size of a state. ``ended`` is called once an activation's
-    instance must not handle another message, as when another process has replaced it or a commit has failed.
+    If ``store`` is None, nothing is persisted. ``max_bytes`` limits the size of a state. ``ended`` is called with each
+    activation that must handle no more messages, for example because its commit has failed or another process has taken
+    the agent over.
     """
 
     def __init__(self, store: GroupCommit | None, max_bytes: int, ended: Callable[[Activation], None]) -> None:
@@ -104,8 +105,8 @@ class StateManager:
         """Connect to the store, if there is one. Raises StoreError if it fails or is read-only.
 
         ``hosts_read_chunks`` returns whether all of an agent's hosts can read a state that is stored in chunks.
-        ``wait_until_free`` is awaited before loading an agent, so that it isn't taken from a process that is still
-        working on it across a network partition.
+        ``wait_until_free`` is awaited before loading an agent, and waits while a process on the other side of a network
+        partition is still running that agent.
         """
         if self.has_store:
             self.store_identity = await self.store.start(cluster)
@@ -189,14 +190,14 @@ class StateManager:
         return outcome
 
     def _may_chunk(self, key: AgentKey) -> bool:
-        """Return whether the agent's state may be stored in chunks.
+        """Return whether the agent's state may be stored in chunks, which older releases can't read.
 
-        A stopping process writes states whole, because an older release may take its place.
+        The result is False during shutdown, because this process may be replaced by one of an older release.
         """
         return not self._is_closing and self._hosts_read_chunks(key)
 
     def _release(self, key: AgentKey) -> None:
-        """Tell the store's engine that this process no longer holds the agent's row."""
+        """Let the store's client free its cached data for an agent that is no longer active in this process."""
         # A rollback's commit is still in flight after its activation has ended, and builds on the row's chunks.
         if self.store.engine is not None and key not in self._restoring:
             self.store.engine.release(key)
@@ -280,12 +281,11 @@ class StateManager:
     ) -> None:
         """Commit the agent's current state, and wait for the store to confirm it. Raises StateError.
 
-        A call's ``outcome`` is stored with it, under ``message_id`` and under a second id, ``alias``, if given.
-        ``writes`` share the transaction: if one of their conditions fails, nothing is committed and the activation
-        ends.
+        A call's ``outcome`` is stored in the same transaction, under ``message_id`` and also under ``alias`` if given.
+        So are the record ``writes``. If a write's version check fails, nothing is committed and the activation ends.
 
-        This only schedules the commit if a handler holds the agent's lock, or if the agent delays its commits
-        (``every_s``) and ``at_once`` is not set.
+        In two cases this schedules the commit and returns without waiting: while a handler holds the agent's lock, and
+        if the agent delays its commits (``every_s``) and ``at_once`` is False.
         """
         if activation.ended:
             raise activation.commit_error()
@@ -311,10 +311,11 @@ class StateManager:
         await request.committed()
 
     async def flush(self, key: AgentKey) -> bool:
-        """Commit the agent's state now, and return whether its next host should load it from the store.
+        """Commit the agent's state now, and return whether the agent should continue from the state in the store.
 
-        False means that the state has to be handed over. After a failed commit the result is still True if the instance
-        is outdated, or has the changes of a message that will be retried: a handoff would apply that message twice.
+        False means that a migration must send the in-memory state instead: the agent is not persisted, or the commit
+        failed. A failed commit still returns True if the in-memory state must not be used, because it is outdated or
+        contains the changes of a message that will be retried.
         """
         activation = self._activations.get(key)
         if activation is None:
@@ -360,7 +361,10 @@ class StateManager:
         return activation is not None and activation.saving is not None and record_key in activation.saving.writes
 
     async def commit_attached(self, key: AgentKey) -> None:
-        """Write the records that are waiting for the agent's next commit now, without its state. Raises StoreError."""
+        """Write the records that ``attach`` has queued for the agent, without waiting for its next state commit.
+
+        The agent's state is not written. Raises StoreError.
+        """
         if attached := dict(self._attached.get(key, ())):
             await self.store.transact([Transaction([write()]) for write in attached.values()])
             for record_key in attached:
@@ -369,25 +373,27 @@ class StateManager:
     async def watch_others(
         self, activation: Activation, position: Callable[[], int | None], contender_id: int | None = None
     ) -> OtherChanges:
-        """Start tracking other handlers' changes, so that the handler taking the lock can be rolled back alone.
+        """Create and return a tracker of concurrent state changes, for a handler that is taking the agent's lock.
 
-        ``position`` returns a value that changes whenever that handler's code runs, or None if unknown.
-        ``contender_id`` identifies its message, if that is a call or a reminder. This takes a snapshot only if the
-        store may lack the agent's current state.
+        The tracker lets that handler be rolled back without losing the changes of other handlers. ``position`` returns
+        a number that changes whenever the locking handler's code runs, or None if there is no way to tell.
+        ``contender_id`` is the id of the locking handler's message, for a call or a reminder.
         """
         is_stored = activation.is_stored
         read_base = partial(self._read_base, activation.key, is_stored=is_stored)
         others = OtherChanges(activation.agent, activation.other_handlers, read_base, position, contender_id)
         activation.other_changes = others
+        # Take a snapshot only if a rollback couldn't read the current state from the store.
         if not is_stored:
             with suppress(Exception):  # the handler's commit reports it
                 others.base = await state_of(activation.agent)
         return others
 
     async def _read_base(self, key: AgentKey, *, is_stored: bool) -> bytes | None:
-        """Read the agent's state from the store, for a rollback; None if the store has none.
+        """Read the state to roll back to from the store; None if the store doesn't have it.
 
-        If ``is_stored`` is False, the stored state may be outdated, so this returns None without reading.
+        ``is_stored`` says whether the stored state was up to date when the handler to be rolled back began. If it is
+        False, this returns None without reading.
         """
         rows = await self.store.rows(key, "", 1) if is_stored else []
         return next((row.value for row in rows if row.key == key), None)
@@ -421,14 +427,16 @@ class StateManager:
         return committed
 
     async def roll_back(self, activation: Activation, state: bytes, reason: str) -> None:
-        """Drop the instance, and commit ``state`` with the pending outcomes and writes. Raises StateError.
+        """Drop the agent's instance at once, and commit ``state`` in place of the instance's own state.
 
-        No snapshot may be under way. The instance is dropped at once, so that no handler responds from it meanwhile.
+        The commit includes the call outcomes and record writes that were waiting for one. Call this only while no
+        snapshot of the agent is in progress. Raises StateError if the commit fails.
         """
         key = activation.key
         committed = self.commit_state(activation, state)
         restored = self._restoring[key] = asyncio.Event()
         try:
+            # Drop the instance before waiting, so that no handler responds from the state that is being undone.
             self.discard(activation, reason)
             await committed
         finally:
@@ -439,7 +447,8 @@ class StateManager:
     async def discard_holder(self, activation: Activation, reason: str) -> None:
         """Roll back the job that holds the agent's lock: commit only other handlers' changes, and drop the instance.
 
-        If the changes can't be separated, the instance stays and all of them are committed. Raises StoreError.
+        If the job's changes can't be separated from the other handlers', nothing is rolled back: the instance is kept,
+        and a commit of its whole state is scheduled. Raises StoreError.
         """
         others, committed = activation.other_changes, None
         # Another handler may end during each write, so repeat until the store has the latest changes.
@@ -466,7 +475,10 @@ class StateManager:
             self._request(activation)
 
     async def settle(self, key: AgentKey) -> None:
-        """Wait for the agent's pending commits, so that they include no change of the next handler to take its lock."""
+        """Wait until the agent's pending commits have finished.
+
+        Call this before a handler takes the agent's lock, so that those commits don't include that handler's changes.
+        """
         if key in self._restoring:
             await self._restoring[key].wait()
         activation = self._activations.get(key)
@@ -489,9 +501,10 @@ class StateManager:
 
     @contextmanager
     def lock_extended(self, activation: Activation | None) -> Iterator[None]:
-        """Keep the agent locked during the block, so that a finished handler's changes aren't committed yet.
+        """Keep the agent marked as locked during the block, which postpones commits of its state.
 
-        An exception in the block discards the activation with its uncommitted changes.
+        Use this after a handler has ended, while its changes may still have to be rolled back. If the block raises, the
+        instance is dropped with its uncommitted changes. Does nothing if ``activation`` is None.
         """
         if activation is None:
             yield
@@ -553,9 +566,10 @@ class StateManager:
         self._flush()
 
     def _resume(self) -> None:
-        """Commit the snapshots taken so far, and start another task to take the remaining ones.
+        """Commit the snapshots taken so far, and start another asyncio task to take the remaining ones.
 
-        The previous task may have reached its batch limit, or be waiting in an agent's ``save_state``.
+        This keeps the snapshots going when the previous task is waiting in a slow ``save_state``, or has ended after
+        taking its maximum number of snapshots.
         """
         self._is_watching = False
         self._flush()
@@ -641,7 +655,11 @@ class StateManager:
                 self._replaced(activation, request)
 
     def _failed(self, snapshots: list[_Snapshot], error: StoreError) -> None:
-        """End the activations whose commit has failed, or retry each separately if the store has rejected the group."""
+        """Handle a failed group commit by ending the activations whose snapshots it contained.
+
+        If the error is a ``RejectedError``, which a single bad row can cause, a group of several snapshots is instead
+        retried one snapshot at a time.
+        """
         # One bad or locked row has failed the whole group. Committed separately, only its own agent fails.
         if isinstance(error, RejectedError) and len(snapshots) > 1:
             for snapshot in snapshots:

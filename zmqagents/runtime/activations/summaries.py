@@ -1,7 +1,8 @@
-"""The summary that is committed with each state of a conversation, so that a listing reads no states.
+"""Builds the summary that is committed with a conversation's state, so that listings needn't load whole states.
 
-A summary is stored like a chunk of the agent's state. So even earlier releases delete it together with the state, and
-leave it out of exports. ``inspection/summary_index.py`` reads the summaries.
+Summaries are stored under the same kind of key as the chunks of a large state. Releases that predate summaries
+therefore still delete them with the state, and leave them out of exports. ``inspection/summary_index.py`` reads the
+summaries.
 """
 
 from __future__ import annotations

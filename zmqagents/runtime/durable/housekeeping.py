@@ -11,10 +11,12 @@ agent expiry           a tenth of ``expire_s``      Every host for its instances
 usage scan             a tenth of ``expire_s``      The type's leader.
 =====================  ===========================  ===============================================================
 
-Earlier releases follow the same rules, so changing one would leave work to nobody in a mixed cluster. Every chore is
-safe to run in two processes at once.
+An agent type's *leader* is one designated host of that type. Every chore is safe to run in two processes at once. Don't
+change who is responsible: earlier releases follow this table too, so in a cluster of mixed releases a chore could be
+left undone.
 
-Agents expire by records of their own, since a database's TTL would know nothing of running handlers and pending jobs.
+Agent expiry uses a stored record of each agent's last use. A database TTL would also delete agents that have running
+handlers or pending jobs.
 """
 
 from __future__ import annotations
@@ -156,7 +158,8 @@ class _Depth(NamedTuple):
 class Sweeper:
     """Polls the store to find due messages, apply operators' changes, purge expired records and measure queues.
 
-    An idle host makes one query per sweep, and a second one every sixth, whose cost doesn't depend on what is stored.
+    Each poll is a *sweep*. On an idle host a sweep costs one query, and every sixth sweep costs two. The cost of these
+    queries doesn't grow with the amount of stored data.
     """
 
     def __init__(self, housekeeper: Housekeeper, scheduler: Scheduler, executor: Executor) -> None:
@@ -243,9 +246,10 @@ class Sweeper:
                 queue.reader.scan()
 
     async def _inspect(self, queue: DueQueue, backlogs: Backlogs | None) -> None:
-        """Schedule the jobs in an agent type's per-agent overflow queues (backlogs), and count its due messages.
+        """Count an agent type's due messages, and tell the type's ``queue`` about its agents' stored backlogs.
 
-        If some host is too old to read backlogs, they are merged back into the type's queue instead.
+        A backlog is a separate queue for one agent's unstarted jobs. ``backlogs`` is None if the type has none. If some
+        host is too old to read backlogs, their jobs are moved back into the type's queue instead.
         """
         agent_type = queue.agent_type
         names = [queue_of(agent_type)]
@@ -295,8 +299,9 @@ EVENT_EXPIRY_S = 60.0  # also the delay after a start, so that recovered events 
 class EventUpkeep:
     """Runs the periodic maintenance of stored events and of messages that wait for a host (SPEC.md section 8.5).
 
-    It persists subscriptions and announcements, recovers the events of lost holders, releases blocked work, and expires
-    old events. The *first* member, that with the lowest id among those with the store, also acts for those without.
+    The maintenance stores each member's subscriptions and handled message types, recovers the events that lost members
+    were delivering, requeues messages once a host can handle them, and expires old events. Members without a store
+    can't do this themselves, so the member with the lowest id among those with a store does it for them.
     """
 
     def __init__(
@@ -355,14 +360,18 @@ class EventUpkeep:
         return min(self._events.members(), default=None) == self._view.own
 
     def _represented(self) -> list[Record]:
-        """Return the members without the store on whose behalf this process does the maintenance."""
+        """Return the members for which this process does the event maintenance, because they have no store.
+
+        The list is empty unless this process has the lowest id among the members that have the store.
+        """
         with_store = self._events.members()
         return [one for one in self._view.members() if one.node_id not in with_store] if self._is_first() else []
 
     def _own_types(self) -> set[str]:
-        """Return the agent types for which this process requeues the messages that wait for a suitable host.
+        """Return the agent types whose blocked messages this process must requeue once a host can handle them.
 
-        One host per type (its leader) does that. This process may also act for a leader that has no store.
+        Each type has one designated host, its leader. These are the types that this process leads, and those for which
+        it substitutes for a leader without a store.
         """
         others = self._events.members() - {self._view.own}
         hosts = [self._view.node.record, *self._represented()]
@@ -370,7 +379,11 @@ class EventUpkeep:
         return {name for name in led if not self._view.is_foreign(name)}
 
     async def _keep_up(self) -> None:
-        """Renew stored subscriptions, requeue blocked messages that can run, and look for orphaned events."""
+        """Run one round of the maintenance of stored events and subscriptions.
+
+        A round renews the stored subscriptions, requeues the messages for which a suitable host has appeared, and looks
+        for due events that no process is delivering.
+        """
         has_lost_member = self._has_lost_member
         self._has_lost_member = False
         own = self._view.node.record
@@ -437,10 +450,11 @@ MIN_USAGE_SCAN_MS = 3_600_000
 
 
 class AgentExpiry:
-    """Deletes agents that were unused for their ``expire_s``. ``drop`` closes an instance.
+    """Deletes the agents that have been unused for their class's ``expire_s``.
 
-    Each host drops its own unused instances. An agent's home deletes its row, in one transaction with its usage record
-    (``activations/persistence.py``), so a use anywhere in the cluster prevents the deletion.
+    Each host closes its own unused instances by calling ``drop``. An agent's home deletes the stored state, provided
+    that the record of the agent's last use (``activations/persistence.py``) is unchanged. So a concurrent use anywhere
+    in the cluster prevents the deletion.
     """
 
     def __init__(
@@ -523,10 +537,10 @@ class AgentExpiry:
                 deleted.set()
 
     async def _unrecorded_use_ms(self, store: GroupCommit, agent: AgentKey) -> int:
-        """Estimate when the agent was last used, since some processes don't write last-use records.
+        """Estimate when the agent was last used, without relying on its last-use record.
 
-        Return the current time if the agent has a pending message, else the time when its state was last loaded, or 0
-        if it has no state.
+        Some processes don't update that record. The estimate is the current time if the agent has a pending message.
+        Otherwise it is the time when the agent's state was last loaded, or 0 if there is no state.
         """
         # A row's version is the time of its last load, also by a process that records no usage.
         rows = await store.raw_rows(agent, "", 1)

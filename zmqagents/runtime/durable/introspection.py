@@ -1,7 +1,7 @@
-"""Reads frames, source code, closures and asyncio's private fields for the rest of ``durable/``.
+"""Inspects stack frames, source code, closures and asyncio's private fields for the rest of ``durable/``.
 
-No other module there may, because a new Python can change what these hold without any error. A ruff rule bans
-the imports, and ``test_introspection.py`` the attributes; that file also pins what each function here returns.
+A new Python version can silently change these internals, so no other module in ``durable/`` may use them. A ruff rule
+and ``test_introspection.py`` enforce this restriction. That test file also checks what each function here returns.
 
 The *application's* frames are those outside zmqagents, asyncio, AutoGen Core and contextlib.
 """
@@ -141,8 +141,8 @@ def closure_of(function: FunctionType) -> Iterator[tuple[str, Any]]:
 def job_variables(function: FunctionType, owner: asyncio.Task[Any] | None) -> set[str] | None:
     """Return the names of the running job's local variables that the closure ``function`` could have captured.
 
-    The job's code is whatever the current task and the task ``owner`` are running. Returns None if that code did not
-    define the function.
+    The job's functions are those on the stacks of the current asyncio task and of the task ``owner``. Returns None if
+    ``function`` was not defined inside any of those functions.
     """
     running = [frame.f_code for frame in (*own_frames(), *suspended_frames(owner))]
     nesting = next(filter(None, (_nesting(code, function.__code__) for code in running)), None)
@@ -164,7 +164,10 @@ def _nesting(outer: CodeType, inner: CodeType) -> list[CodeType]:
 
 @lru_cache(maxsize=1)
 def existing_tasks(loop: asyncio.AbstractEventLoop) -> WeakSet[asyncio.Task[Any]]:
-    """Return the loop's tasks, cached for one iteration because an outage can fail thousands of jobs at once."""
+    """Return the event loop's unfinished asyncio tasks.
+
+    The result is cached until the loop's next iteration, since thousands of jobs may call this at once in an outage.
+    """
     loop.call_soon(existing_tasks.cache_clear)
     return WeakSet(asyncio.all_tasks(loop))
 
@@ -183,7 +186,7 @@ def outermost_frame(task: asyncio.Task[Any] | None) -> FrameType | None:
 class TimedWait(NamedTuple):
     """A pending call of ``asyncio.wait`` or ``asyncio.wait_for`` with a timeout, found in a task's coroutine stack.
 
-    Unlike reading the loop's timers, that works with any implementation of the event loop.
+    Inspecting the stack works with any event loop, whereas only asyncio's own loop exposes its timers.
     """
 
     call: CoroutineType[Any, Any, Any]
@@ -212,10 +215,9 @@ class TimedWait(NamedTuple):
 
 
 def acting_task(owner: asyncio.Task[Any] | None) -> asyncio.Task[Any] | None:
-    """Return the task on whose behalf the calling code runs, which is normally the current task.
+    """Return ``owner`` if it is awaiting the current asyncio task through ``wait_for``, or else the current task.
 
-    It is ``owner`` if that is awaiting the current task in ``asyncio.wait_for``, which before Python 3.12 runs its
-    coroutine in a helper task.
+    Before Python 3.12, ``asyncio.wait_for`` runs its coroutine in a helper task, which should count as its caller.
     """
     task = asyncio.current_task()
     is_wrapped = task is not owner and (wait := TimedWait.of(owner)) is not None and wait.wraps(task)
@@ -227,7 +229,7 @@ class Timer(NamedTuple):
 
     remaining_s: float
     is_timeout: bool
-    """Whether the timer is a one-off timeout. Any other, such as a sleep in a loop, may be set again and again."""
+    """Whether the timer belongs to an ``asyncio.timeout`` block, rather than to a sleep or the like."""
 
 
 class Timers:

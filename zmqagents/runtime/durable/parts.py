@@ -54,9 +54,9 @@ class PartsBatch(Struct):
 
     @property
     def is_worth_a_request(self) -> bool:
-        """Whether the batch is so large that the reader should request the next batch rather than subscribe.
+        """Whether this batch is large, which means that the reader is catching up or the job is streaming in bulk.
 
-        A large batch means that the reader is catching up, or that the job is sending in bulk.
+        After a large batch, the reader requests the next one. After a small batch, it subscribes to have parts pushed.
         """
         return sum(map(size_of, self.parts)) >= LINGER_BYTES
 
@@ -93,9 +93,10 @@ class PartBuffer:
         await asyncio.sleep(0)  # lets readers and cancellation in
 
     async def pace(self) -> None:
-        """Let other tasks run after a part was added, if a reader needs to or the sender has not paused for a while.
+        """Yield to the event loop if a reader has parts to fetch, or if the job has been streaming without a pause.
 
-        Whether this yields depends on timing, so use it only inside a step. Elsewhere a replay could reorder tasks.
+        Call this after adding a part, and only inside a job's step. Whether it yields depends on timing, so outside a
+        step it could make the job's asyncio tasks run in a different order during a replay.
         """
         now_s = asyncio.get_running_loop().time()
         self._burst_parts += 1
@@ -129,9 +130,10 @@ class PartBuffer:
         self._wake_readers()
 
     def restart(self) -> None:
-        """Reopen the buffer for a new attempt that continues the same in-memory handler.
+        """Reopen the buffer when a suspended job resumes in a new attempt with its handler still in memory.
 
-        The parts are renumbered, so that readers receive them again, just as they would from a replay.
+        The buffered parts are renumbered as parts of the new attempt. Readers thus receive them again, just as if the
+        job had been replayed from its start.
         """
         self._first += NUMBERS_PER_ATTEMPT
         self._ended = False
@@ -179,9 +181,9 @@ class PartBuffer:
         return min(max(after + 1 - self._first, 0), len(self._parts))
 
     def _wake_after_linger(self) -> None:
-        """Wake the readers after a short delay that batches fast parts, or now if enough data is waiting.
+        """Wake the readers ``LINGER_S`` seconds after the previous batch, so that rapid parts share one batch.
 
-        The delay ends ``LINGER_S`` seconds after the previous batch.
+        The readers are woken at once if that time has passed, or if at least ``LINGER_BYTES`` are unread.
         """
         loop = asyncio.get_running_loop()
         if self._unread_bytes >= LINGER_BYTES or loop.time() >= self._linger_until_s:
@@ -240,7 +242,11 @@ class PartBuffers:
         return buffer
 
     def close(self, key: str, retention_s: float) -> None:
-        """End the job's stream of parts, if any, and keep them for late readers for about ``retention_s`` at most."""
+        """End the job's stream of parts, if it has one, and keep the parts for late readers.
+
+        The parts expire after ``retention_s``, or ``READER_GRACE_S`` if that is longer. They are dropped sooner if
+        finished jobs' parts exceed their memory limit.
+        """
         self._wake(key)
         buffer = self._running.pop(key, None)
         if buffer is None:
@@ -275,7 +281,7 @@ class PartBuffers:
     def for_reader(self, key: str) -> PartBuffer | None:
         """Return the buffer of the job's latest attempt in this process, or None if there is no buffer.
 
-        A finished attempt's buffer then doesn't expire for at least ``READER_GRACE_S``.
+        If the attempt has finished, this call postpones the buffer's expiry to at least ``READER_GRACE_S`` from now.
         """
         if key in self._running:
             return self._running[key]
@@ -289,9 +295,9 @@ class PartBuffers:
 
 
 def _drop(owner: weakref.ref[PartBuffers], key: str) -> None:
-    """Free a job's expired parts.
+    """Free the buffered parts of the job ``key`` when their expiry timer fires.
 
-    ``owner`` is weak so that the timer doesn't keep a stopped runtime's buffers alive.
+    ``owner`` is a weak reference, so that the timer doesn't keep a stopped runtime's buffers in memory.
     """
     if (buffers := owner()) is not None:
         buffers.drop(key)

@@ -104,7 +104,10 @@ class RemindRequest(Struct, omit_defaults=True):
     It is stored in ``Body.submitter``, which reminders don't otherwise use.
     """
     is_repeated: bool = False
-    """Whether the request was already sent to a home that became unreachable, and that may still apply it."""
+    """Whether this request is being resent because the first home became unreachable.
+
+    The first home may still apply the original request.
+    """
     is_from_agent: bool = False
     """Whether a running handler of the agent itself sets the reminder."""
 
@@ -269,8 +272,8 @@ class ReminderClient:
     async def _server_of(self, agent: AgentKey) -> NodeId:
         """Return the host that serves the agent's reminder requests, which is normally its home.
 
-        A newer host replaces a home of release 0.3.0 where possible, because that release can't see cron reminders and
-        drops due occurrences.
+        If the home runs release 0.3.0, a host of a newer release is returned where possible. Release 0.3.0 can't see
+        cron reminders, and drops deliveries that are already due.
         """
         view = self._view
         home = await view.home_of(agent)
@@ -307,9 +310,9 @@ class LegacyReminders(Protocol):
         """The scheduler that delivers the reminders stored as rows."""
 
     async def scheduler_for(self, agent: AgentKey, name: str) -> Scheduler:
-        """Return the scheduler for this reminder: that of the legacy row format, or that of the current record format.
+        """Choose whether to store this reminder as a legacy row or as a record, and return that format's scheduler.
 
-        Afterwards, the store holds no copy of the reminder in the other format.
+        An existing copy of the reminder in the other format is migrated or deleted.
         """
 
     async def of(self, agent: AgentKey) -> list[DurableMessage]:
@@ -378,7 +381,8 @@ class ReminderServer:
     def _receipt_of(self, given: RemindRequest) -> Write:
         """Return a write that makes its transaction fail if a resent copy of this request was already applied.
 
-        A resent request stores a receipt, so that the delayed original can't overwrite later changes to the reminder.
+        If ``given`` is itself a resent copy, the write also stores a receipt. Should the original request arrive late,
+        it fails on that receipt, and so can't overwrite newer changes to the reminder.
         """
         key = f"{RECEIPT.of(given.agent)}remind {given.request_id.hex()}"
         receipt = StoredRecord(key, 1, RECEIPTS.name, self._clock.now_ms() + RECEIPT_MS, b"\x01", b"")
@@ -387,7 +391,8 @@ class ReminderServer:
     async def _is_declared(self, given: RemindRequest) -> bool:
         """Return whether an identical cron reminder is already stored.
 
-        If not, raise StateError or UnsupportedError if the store or one of the hosts doesn't support cron reminders.
+        Raises StateError if the store doesn't support cron reminders. Raises UnsupportedError if the reminder is new or
+        changed, and one of the agent's hosts is too old for cron reminders.
         """
         if self._scheduler is None:
             raise StateError("cron= needs a store with the methods of RecordStore, as the built-in stores have")
@@ -400,9 +405,9 @@ class ReminderServer:
         return False
 
     def _must_detach(self, old: DurableMessage, given: RemindRequest, now_ms: int) -> bool:
-        """Return whether the reminder ``old``, which ``given`` replaces, has an outstanding delivery to preserve.
+        """Return whether ``old`` has a due or failed delivery that must still happen after ``given`` replaces ``old``.
 
-        The caller then stores that delivery as a separate one-time reminder.
+        If so, the caller stores that delivery as a separate one-time reminder.
         """
         if given.is_from_agent and is_movable(old):  # it may have fallen due behind the very handler that postpones it
             return False

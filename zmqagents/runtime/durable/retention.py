@@ -1,7 +1,8 @@
 """Deletes an agent's or a user's stored data, and purges expired records, by the rules in ``store/schema.py``.
 
-Nothing is written when a job ends, which may happen in any process or release. Instead each record that a job owns is
-checked when the job could have expired at the earliest, and is then deleted or postponed.
+A job owns further records, such as its journal. Their expiry is not updated when the job ends, because a process of any
+release may end it. Instead, each such record falls due at the earliest time at which its job could expire. A purge then
+deletes the record, or postpones it if the job still needs it.
 
 Every function raises StoreError if the store fails.
 """
@@ -91,8 +92,9 @@ async def delete_agent(
         store: The store that holds the agent's state and legacy reminder rows.
         records: The store's durable messages; None if the store doesn't support records.
         agent: The agent's key.
-        with_state: False if the agent's host deletes the state, together with the instance that could write it again.
-        on_deleted: Called with the deleted messages, since some of them may be scheduled or running.
+        with_state: Whether to delete the agent's state too. Pass False if the agent has a host: the host must delete
+            the state, or its live instance could write the state again.
+        on_deleted: Called with the deleted messages, so that the caller can unschedule or interrupt them.
         is_home: Whether this process is the agent's home, and has stopped adding jobs to the agent's backlog.
 
     Returns:
@@ -150,8 +152,8 @@ async def _delete_all(records: MessageStore, prefix: str) -> None:
 async def _delete_pins(store: RecordStore, is_own: Callable[[str], bool]) -> int:
     """Delete the pins of the jobs whose keys satisfy ``is_own``, and return how many there were.
 
-    A pin is a record that keeps the receipts of an event that a job has published from expiring. Pins are not indexed
-    by job, so this reads the headers of all pins.
+    When a job publishes an event, it stores a *pin*: a record that prevents the event's receipts from expiring. Pins
+    are not indexed by job, so this scans all of them.
     """
     count = 0
     async for page in by_prefix(store.list_records, PIN.prefix, LARGE_PURGE_PAGE):
@@ -162,9 +164,10 @@ async def _delete_pins(store: RecordStore, is_own: Callable[[str], bool]) -> int
 
 
 async def _delete_marker(records: MessageStore, marker: StoredRecord, *, is_home: bool = False) -> None:
-    """Delete the record that points to an agent's backlog queue, provided that the queue is empty.
+    """Delete ``marker``, the record by which schedulers find an agent's backlog queue, if that queue is empty.
 
-    Without the marker, no scheduler would find jobs that were submitted in the meantime.
+    The agent's home may keep adding jobs to the queue for a short time after writing the marker. Unless this process is
+    the home (``is_home``), the call first waits for that time to pass.
     """
     # For MARKER_RENEWAL_MS after writing the marker, the home may add jobs without rewriting it.
     if not is_home:
@@ -234,9 +237,10 @@ async def _reminder_rows(store: Store, agent: AgentKey) -> AsyncIterator[Row]:
 
 
 def _is_foreign(value: bytes, agent: AgentKey) -> bool:
-    """Return whether a reminder row belongs to an agent other than ``agent``.
+    """Return whether the encoded reminder row ``value`` belongs to an agent other than ``agent``.
 
-    Row keys are not escaped, so an agent's prefix also matches agents whose keys continue with U+001F.
+    A scan by ``agent``'s key prefix can return such rows, because the separator in row keys (U+001F) is not escaped and
+    may also occur in another agent's key.
     """
     try:
         return msgspec.msgpack.decode(value, type=_RowOwner).agent != agent
@@ -254,13 +258,13 @@ _LAST_CHAR = chr(0x10FFFF)
 class UserDeletion:
     """Deletes the agents under a user's key prefix, and the user's jobs and stored events at all other agents.
 
-    No index leads from a user to a job at a shared agent, so this reads every message of the store.
+    Messages are not indexed by user, so this reads every message in the store.
 
     Args:
         store: The store to delete from.
         user_id: The id of the user whose data is deleted.
         on_deleted: Called with the deleted messages. It must return only once their running handlers are cancelled.
-        drop: Removes an agent's instance from the memory of its host, if the caller can reach that.
+        drop: Removes an agent's instance from the memory of its host. None if the caller can't reach the hosts.
     """
 
     def __init__(
@@ -283,7 +287,8 @@ class UserDeletion:
     async def run(self) -> int:
         """Delete the user's data, repeating until a pass finds nothing more.
 
-        Return the number of deleted agents plus the number of messages deleted at other agents.
+        Returns the number of the user's agents, plus the number of the user's jobs and events that were addressed to
+        agents which the user doesn't own.
         """
         for _ in range(MAX_PASSES):
             found = await self._delete_agents()
@@ -323,16 +328,14 @@ class UserDeletion:
         return len(agents)
 
     async def _own_rows(self, start: str) -> AsyncIterator[str]:
-        """Yield the user's row keys of the form ``{start}TYPE/KEY``, with ``start`` removed.
-
-        The scan skips from one agent type to the next, so it reads only one row of other users per type.
-        """
+        """Yield ``TYPE/KEY`` for each row whose key is ``{start}TYPE/KEY``, where ``KEY`` has the user's prefix."""
         after = ""
         while first := await self._store.raw_rows(start, after, 1):
             agent_type, slash, _ = first[0].key.removeprefix(start).partition("/")
             async for page in by_prefix(self._store.raw_rows, f"{start}{agent_type}/{self._prefix}", BODIES_PAGE):
                 for row in page:
                     yield row.key.removeprefix(start)
+            # Skip to the next agent type, so that at most one row of other users is read per type.
             after = max(first[0].key, f"{start}{agent_type}/{_LAST_CHAR}" if slash else "")
 
     async def _delete_messages(self, records: MessageStore) -> int:
@@ -368,7 +371,8 @@ class UserDeletion:
     async def _delete_references(self, records: MessageStore) -> int:
         """Delete the bookkeeping records that name the user's agents or jobs, and return their count.
 
-        These are the kinds ``PIN``, ``NOTICE`` and ``MARKER`` in ``store/schema.py``.
+        These are the records that keep event receipts alive (``PIN``), report an external tool's change to a job
+        (``NOTICE``), or point to an agent's backlog (``MARKER``).
         """
         count = await _delete_pins(self._store, self._is_own_message)
         async for page in by_prefix(self._store.list_records, NOTICE.prefix):
@@ -393,7 +397,7 @@ _decode_ownership = msgspec.msgpack.Decoder(Ownership).decode
 
 
 async def purge(store: RecordStore, queue: RecordQueue, now_ms: int) -> None:
-    """Delete the records of a queue that have expired, and postpone those that are due but still needed."""
+    """Delete the queue's records whose expiry time has passed. A record that is still needed gets a later expiry."""
     decide = _PURGES[queue.expiry]
     until_ms = now_ms - queue.grace_ms
     after = START
@@ -415,7 +419,11 @@ async def _when_due(_store: RecordStore, due: list[StoredRecord], _now_ms: int) 
 
 
 async def _unless_pinned(store: RecordStore, receipts: list[StoredRecord], now_ms: int) -> list[Write]:
-    """Return writes that delete due event receipts, or postpone them if a job may publish their event again."""
+    """Return writes that delete the expired event ``receipts``, except those that are still needed.
+
+    A receipt is needed while the job that published its event may run again and publish a duplicate. The write for such
+    a receipt postpones its expiry.
+    """
     tokens = [receipt.key.rpartition("/")[2].removesuffix(DURABLE) for receipt in receipts]
     pins = await store.get_records([PIN.prefix + token for token in tokens])
     return [
@@ -425,11 +433,13 @@ async def _unless_pinned(store: RecordStore, receipts: list[StoredRecord], now_m
 
 
 async def _with_job(store: RecordStore, due: list[StoredRecord], now_ms: int) -> list[Write]:
-    """Return writes that delete the ``due`` records, or postpone their expiry if their job still needs them.
+    """Return writes that delete the ``due`` records, or postpone their expiry if the job that owns them needs them.
 
-    Journals and index records last as long as their job's record. Pins, which preserve event receipts, last while the
-    job is pending. A finished child job lasts while its parent can run again, since the parent would otherwise submit
-    it anew. Expired journals are deleted directly rather than through the returned writes.
+    - A job's journal and index records are kept while the job's own record exists.
+    - The records that keep a published event's receipts alive (pins) are kept while the publishing job is pending.
+    - A finished child job is kept while its parent can run again, or the parent would submit the child a second time.
+
+    This function deletes expired journals itself, and returns no writes for them.
     """
     owned = [(record, owner) for record in due if (owner := _owner_of(record)) is not None]
     jobs = await store.get_records([owner.key for _, owner in owned])
@@ -486,19 +496,22 @@ def _next_check_ms(job: DurableMessage, now_ms: int) -> int:
 
 
 async def _delete_journals(store: RecordStore, mailboxes: dict[str, StoredRecord]) -> None:
-    """Delete the journals and approval requests of expired jobs. ``mailboxes`` maps job keys to mailbox records.
+    """Delete the journals, mailboxes and approval requests of expired jobs.
 
-    A mailbox sorts after its journal and is deleted last, so the next purge finishes an interrupted deletion.
+    ``mailboxes`` maps each job's key to its mailbox record.
     """
     if await store.list_records(WAIT_APPROVAL.prefix, "", 1):  # most applications have none
         await _delete_by_prefix(store, {job: approvals_of(job) for job in mailboxes})
+    # A purge finds a journal through its mailbox. The mailbox sorts after the entries and so is deleted last, which
+    # lets the next purge finish an interrupted deletion.
     await _delete_by_prefix(store, {job: mailbox.key.removesuffix(MAILBOX) for job, mailbox in mailboxes.items()})
 
 
 async def _delete_by_prefix(store: RecordStore, prefixes: dict[str, str]) -> None:
-    """Delete the records under each prefix in key order, unless their job has been submitted again.
+    """Delete the records that expired jobs have left behind, in key order.
 
-    ``prefixes`` maps each job's key to the key prefix of its records.
+    ``prefixes`` maps each job's key to the key prefix of its records. A job's records are kept if a new job has been
+    submitted under the same key.
     """
     while prefixes:
         pages = await gather_all(store.list_records(prefix, "", JOURNAL_PAGE) for prefix in prefixes.values())

@@ -42,7 +42,8 @@ FORGET_MESSAGES = OperationSpec[tuple[AgentKey, str], None](
 )
 """The request to delete an agent's jobs, reminders and stored events.
 
-Its argument is the agent, and the key of the calling job or reminder, if any, whose handler must not be interrupted.
+The argument is ``(agent, message_key)``. The handlers of the deleted messages are interrupted, except that of
+``message_key``: the job or reminder that requests the deletion. The key is empty for any other caller.
 """
 FORGET_USER = OperationSpec[str, int](Operation.FORGET_USER, str, int, background=True)
 
@@ -87,7 +88,10 @@ class StoreWork:
         self._is_closed = False
 
     def hosts_changed(self) -> None:
-        """Read the stored queue of each local agent type again if its agents may have moved between schedulers."""
+        """Reload the stored queue of each local agent type whose hosts, or whose connectivity, have changed.
+
+        After such a change, this process may have to schedule messages that another process scheduled before.
+        """
         seen = self._view.version, self._view.is_ceded, self._view.is_split, self._view.refutations
         if seen == self._seen or not self._view.is_active:
             return
@@ -109,7 +113,8 @@ class StoreWork:
     def _current_placements(self) -> dict[str, object]:
         """Return a snapshot of the hosts and the connectivity for each agent type that this process schedules.
 
-        If a type's snapshot changes, other processes may have stored messages that this process doesn't know of.
+        Snapshots are only compared for equality. A change means that the type's queue must be read again, since other
+        processes may have stored messages without notifying this process.
         """
         view = self._view
         contact = view.is_split, view.refutations
@@ -134,8 +139,9 @@ class StoreWork:
     async def _take_over(self) -> None:
         """Reassign durable work after a change of hosts has given agents new homes.
 
-        This wakes requests that wait for jobs now scheduled elsewhere, hands back messages that should no longer run
-        here, and loads the legacy reminders that this process now schedules.
+        - Wake the requests that wait here for jobs which another process now schedules.
+        - Return unstarted messages to their scheduler if their agents now belong on another host.
+        - Load the legacy reminders that this process now schedules.
         """
         while self._stale and not self._is_closed:
             if self.records is not None:
@@ -179,9 +185,10 @@ class StoreWork:
             await records.job_server.interrupt_all(running)
 
     async def forget_unhosted(self, agent: AgentKey) -> bool:
-        """Delete an agent whose type has no host, and return whether this store had any of its data.
+        """Delete an agent whose type has no host, and return whether anything was deleted.
 
-        After False, the agent may still exist in a different store.
+        Only this process's store is searched, and only if it implements ``RecordStore``. So False doesn't prove that
+        the agent doesn't exist.
         """
         try:
             if self.records is None or not await owns_anything(self._store, agent):
@@ -192,10 +199,10 @@ class StoreWork:
         return True
 
     async def forget_user(self, user_id: str, drop: Callable[[AgentKey], Awaitable[None]]) -> int:
-        """Delete a user's agents, jobs and events from the store, and return how many agents and messages it found.
+        """Delete a user's agents, jobs and events from the store. Raises StateError if the deletion is incomplete.
 
-        ``drop`` removes an agent's instance from its host. Messages count only if they belong to other agents than
-        the user's. Raises StateError if the deletion is incomplete.
+        ``drop`` removes an agent's instance from its host. Returns the number of the user's agents, plus the number of
+        the user's jobs and events that were addressed to agents which the user doesn't own.
         """
         await self._services.liveness.require_own()
         records = self.records
@@ -249,7 +256,10 @@ class DurableService:
     It is None if the process has no store, or only observes the cluster, as the command line does.
     """
     session_checks: SessionChecks | None
-    """The component that asks peers to check for lost writes after a failover; None unless the store is a server."""
+    """The component that asks peers whether a database failover has lost any of their writes.
+
+    It is None unless the store is a database server.
+    """
     served: list[Handler]
     """The request handlers that the service's components provide to other processes."""
     delete_instance: Callable[[AgentKey], Awaitable[None]]
@@ -326,7 +336,8 @@ class DurableService:
     async def forget(self, agent: AgentKey) -> bool:
         """Delete an agent's jobs, reminders and stored events, through the process that schedules them.
 
-        Return True if the agent's host has yet to delete its state, or False if it has no host and the state is gone.
+        Returns True if the caller must still ask the agent's host to delete the agent's state. Returns False if the
+        agent has no host, in which case this call has deleted the state too.
         """
         try:
             home = await self.view.home_of(agent)

@@ -1,8 +1,8 @@
-"""Skips the time of waits, retries and reminders, for ``zmqagents.testing``.
+"""Fast-forwards through durable waits, retry delays and reminders, for ``zmqagents.testing``.
 
-All of them follow the store's clock, so that is what jumps: to each due time in turn, and only while no durable work is
-in progress. The work therefore runs in the order, and with the times, that it would have had. The event loop's clock
-stays as it is, since the timeouts of connections and calls follow that.
+These are all timed by the store's clock. This module moves that clock to each due time in turn, and only while no
+durable work is in progress. The work therefore runs in the same order, and sees the same times, as it would in real
+time. The event loop's clock is not changed, so connections and calls don't time out.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class _Snapshot(NamedTuple):
 class TimeSkipper:
     """Fast-forwards the store's clock in a test, running durable work as it falls due.
 
-    ``services`` returns the durable services of all runtimes that share the store of ``records``.
+    ``records`` gives access to the store. ``services`` returns the service of each runtime that uses that store.
     """
 
     def __init__(
@@ -96,7 +96,7 @@ class TimeSkipper:
         return _Snapshot(messages, min((at_ms for at_ms, _ in times), default=math.inf), busy)
 
     def _next_ms(self, message: DurableMessage, messages: Mapping[str, DurableMessage]) -> int:
-        """Return when a pending message next has work to do. A time in the past means that it is busy now."""
+        """Return the time at which a pending message next needs to run; a past time if it is due or working now."""
         pause_ends_ms = self._skipped.pause_ends_ms(message.key)
         if not message.waits:
             return min(pause_ends_ms, default=0) if message.is_running else message.due_ms

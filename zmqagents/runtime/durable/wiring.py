@@ -1,7 +1,8 @@
 """Constructs the components for jobs, reminders and stored events, according to what this process's store supports.
 
-Every process can submit jobs, set reminders and publish durable events, through a member that has the store. Only one
-with a store acts as a home, and only one whose store has records as the home of jobs and events.
+Every process can submit jobs, set reminders and publish durable events. A process without a store does so through a
+member that has one. To schedule reminders, a process needs a store. To schedule jobs and events, it needs a store that
+implements ``RecordStore``.
 """
 
 from __future__ import annotations
@@ -281,10 +282,11 @@ class _Wiring:
     # -- with records ------------------------------------------------------------------------------------------
 
     def _refusing_ceded(self, handler: Handler) -> Handler:
-        """Wrap a handler that changes a stored job, so that it fails while another cluster has claimed the store.
+        """Wrap a request handler so that it raises StateError while the store belongs to another cluster.
 
-        Other handlers are returned unchanged. Submissions of new jobs are checked separately.
+        Only the handlers that cancel, retry, resume or signal a job are wrapped. Any other is returned unchanged.
         """
+        # Submissions of new jobs are checked separately.
         if handler.spec not in (CANCEL_JOB, RETRY_JOB, RESUME_JOB, SIGNAL_JOB):
             return handler
 

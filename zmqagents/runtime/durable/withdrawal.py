@@ -1,11 +1,12 @@
-"""Hands this process's work to other hosts while it alone can't reach the store (SPEC.md section 8.4.6).
+"""Hands this process's work to other hosts while they can reach the store and it can't (SPEC.md section 8.4.6).
 
-It withdraws from a type by announcing weight 0, so that every release computes other homes. It does so only after
-another host of the type has just written to the store on its request: if all have lost the store, nothing moves.
-Persisted agents then migrate at once. Others would lose their memory, so they stay until durable work arrives for them.
+The process *withdraws* from an agent type by announcing a placement weight of 0, which makes peers of any release
+choose other homes for the type's agents. First it asks another host of the type to make a test write, so nothing moves
+if the store is down for everyone. Persisted agents migrate at once. Agents that are not persisted would lose their
+in-memory state, so they stay until durable work arrives for them.
 
-*Rejected:* unregistering the types, which would hide the remaining agents from a census; and trusting peers that merely
-haven't announced a failure, since an idle or hung one hasn't noticed it yet.
+*Rejected:* unregistering the types, which would hide the remaining agents from a census; and skipping the test write
+for peers that have reported no failure, since an idle or hung peer may not have noticed the outage.
 """
 
 from __future__ import annotations
@@ -49,10 +50,10 @@ class StoreHealth:
         self._score = self._good_ticks = self._withdrawals = 0
 
     def record(self, *, failed: bool, is_needed: bool) -> None:
-        """Add one periodic sample of whether the store has ``failed``, and update the verdict ``is_lost``.
+        """Add one periodic sample of whether the store has ``failed``, and update ``is_lost``.
 
-        ``is_needed`` means that no other host can do this process's work. The store then counts as recovered after the
-        minimum number of good samples, however often it was lost before.
+        After repeated outages, more and more good samples are normally required to clear ``is_lost``. Pass
+        ``is_needed`` if no other host can do this process's work: the minimum number of good samples then suffices.
         """
         self._score = min(self._score + 1, FAILED_TICKS) if failed else max(self._score - 1, 0)
         self._good_ticks = 0 if failed else self._good_ticks + 1
@@ -65,15 +66,15 @@ class StoreHealth:
             self._withdrawals = 0
 
     def withdrew(self) -> None:
-        """Count that this process has given up its work after losing the store.
+        """Record that this process has handed its work to other hosts because it lost the store.
 
-        To prevent flapping, each repeat doubles how long the store must stay healthy before it counts as recovered.
+        To prevent flapping, each further call doubles how long the store must stay healthy to count as recovered.
         """
         self._withdrawals += 1
 
 
 class Withdrawal:
-    """Monitors access to the store, and gives up hosting while only other processes can reach the store."""
+    """Monitors the store, and hands this process's work to peers while they can reach the store and it can't."""
 
     def __init__(
         self,
@@ -166,9 +167,9 @@ class Withdrawal:
         ]
 
     async def _confirm_peers(self) -> set[NodeId]:
-        """Ask peers to make a test write to the store, and return those that succeeded.
+        """Ask peers to make a test write to the store, and return the peers that succeeded.
 
-        One host is asked for each agent type that this process has not given up yet.
+        The peers are chosen to include another host of each agent type that this process still hosts, where possible.
         """
         asked: set[NodeId] = set()
         for agent_type in [*self._node.record.types.keys() - self._types, *([] if self._is_withdrawn else [None])]:
@@ -193,7 +194,11 @@ class Withdrawal:
             )
 
     def _announce(self) -> None:
-        """Tell the cluster whether this process can reach the store, and move away the work that it has given up."""
+        """Tell the cluster whether this process can reach the store.
+
+        If this process has stopped hosting some agent types because it lost the store, also abandon their running
+        durable work and migrate their persisted agents.
+        """
         hosted = self._node.record.types
         standing_in = frozenset(name for name, how in hosted.items() if how.weight <= 1 and self._needs_standby(name))
         access = StoreAccess(not self._health.is_lost, self._is_withdrawn, frozenset(self._types), standing_in)
@@ -209,9 +214,10 @@ class Withdrawal:
             self._driver.schedule_flush()
 
     def _needs_standby(self, agent_type: str) -> bool:
-        """Return whether the type's standby hosts must raise their placement weight from 0 to 1 to take over.
+        """Return whether the agent type's standby hosts (those configured with weight 0) should announce weight 1.
 
-        A host that has lost the store announces weight 0, so it would otherwise tie with them.
+        They should if some host has lost the store and no host has a weight above 1. A host that has lost the store
+        announces weight 0, so the standby hosts need a higher weight to take over all of its agents.
         """
         hosts = self._view.hosts(agent_type)
         has_withdrawn = any(self._view.supports(host, WITHDRAWN + agent_type) for host in hosts)
