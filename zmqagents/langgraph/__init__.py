@@ -1,4 +1,4 @@
-"""Hosts compiled graphs of LangGraph. ``zmqagents.conversations.host`` picks this adapter by itself."""
+"""Hosts compiled LangGraph graphs. ``zmqagents.conversations.host`` selects this adapter automatically for a graph."""
 
 from zmqagents._extras import importing_extra
 

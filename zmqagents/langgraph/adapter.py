@@ -1,4 +1,4 @@
-"""Runs a compiled graph for each turn of a conversation, whose state is the latest checkpoint."""
+"""Runs a compiled graph for each turn of a conversation. The latest checkpoint is the conversation's state."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class LangGraphAdapter(Adapter[Graph]):
     """
 
     _run: GraphRun | None = None
-    """The graph run of the current turn, or of the last turn if that did not finish."""
+    """The graph run in progress. It is kept after a turn ends early, so that ``stopped`` can save the finished work."""
     _long_lists: LongLists | None = None
     """The long lists in the last turn's state, such as its messages, cached so that the next turn needn't load them."""
 
@@ -70,9 +70,12 @@ class LangGraphAdapter(Adapter[Graph]):
     def input_of(self, turn: TurnContext) -> Any:
         """Return the graph's input for the turn's message.
 
-        If the graph takes ``messages``, the keys of the message's ``data`` that match its other input keys are passed
-        as they are, and the rest becomes one ``HumanMessage``. Any other graph gets the data or the text. If
-        ``host(..., input_keys=)`` is given, an HTTP client may set only those keys; a chat graph's default is none.
+        If the graph takes ``messages``, each item of the message's ``data`` whose key is another input key of the graph
+        is passed under that key. The text, files and remaining data become one ``HumanMessage``. A graph without
+        ``messages`` gets the data, or the text if there is no data.
+
+        An HTTP client may set only the keys in ``host(..., input_keys=)``. Without that option, the client may set no
+        keys of a graph with ``messages``, and all keys of any other graph.
         """
         return graph_input(self.agent, turn)
 
@@ -163,10 +166,8 @@ class LangGraphAdapter(Adapter[Graph]):
         return getattr(self.agent.checkpointer, "serde", None)
 
     def _graph_with(self, saver: TurnSaver) -> Graph:
-        """Return a shallow copy of the graph that uses ``saver`` as its checkpointer.
-
-        ``Pregel.copy`` would forget which types a strict serializer may load.
-        """
+        """Return a shallow copy of the graph that uses ``saver`` as its checkpointer."""
+        # ``Pregel.copy`` would drop the graph's allowlist of the types that a strict serializer may deserialize.
         graph = copy.copy(self.agent)
         graph.checkpointer = saver
         return graph
@@ -232,7 +233,8 @@ class LangGraphAdapter(Adapter[Graph]):
         return run.state(is_waiting=False)
 
     async def recover(self) -> bool:
-        """Drop the cached data of a failed turn, and return True: the graph holds no history, so it can be reused."""
+        """Drop the cached data of a failed turn, and return True, meaning that this adapter can serve the next turn."""
+        # The graph object keeps no history between turns, so a failure leaves nothing in it to undo.
         self._run = None
         self._long_lists = None
         return True
@@ -240,7 +242,8 @@ class LangGraphAdapter(Adapter[Graph]):
     async def migrated(self, state: Any, convert: Callable[[Any], Awaitable[Any]]) -> Any:
         """Return the stored state after passing the graph's values through the migration ``convert``.
 
-        The value of a ``DeltaChannel`` is not passed, and stays as it is.
+        ``convert`` takes and returns a dictionary of values by state key. Keys that are stored in a ``DeltaChannel``
+        are left out of that dictionary, and are not migrated.
         """
         if not state:
             return state
@@ -273,11 +276,12 @@ class LangGraphAdapter(Adapter[Graph]):
 
 
 def _note_failed_tool(turn: TurnContext, values: Any) -> None:
-    """Add the output's last message to the turn's tool errors, if it is the result of a failed tool.
+    """If the graph's output ends with a tool's error message, add the text to ``turn.tool_errors``.
 
-    Errors are normally noted as they are streamed. That misses a ``return_direct`` tool that failed in an earlier
-    attempt, or whose result is hidden from the stream.
+    The texts in ``turn.tool_errors`` are hidden from HTTP clients.
     """
+    # A tool's error is normally added when it is streamed. That misses a ``return_direct`` tool that failed in an
+    # earlier attempt, or whose result is hidden from the stream.
     messages = values.get("messages") if isinstance(values, dict) else None
     last = messages[-1] if isinstance(messages, list) and messages else None
     if isinstance(last, ToolMessage) and last.status == "error":

@@ -35,11 +35,12 @@ def why_unguarded(root: Graph, tool: str) -> str | None:
 
 
 def check_reviews(requests: list[InputRequest], approvers: Mapping[str, str]) -> None:
-    """Raise ConfigError if one of ``requests`` would let the user approve a tool that is listed in ``approvers``.
+    """Raise ConfigError if one of ``requests`` would let an ordinary user approve a tool that requires an approver.
 
-    That happens if ``HumanInTheLoopMiddleware`` asks about the tool in a free-form question, since only approval
-    requests are restricted to approvers. ``host()`` checks for this in advance, but can't find every subagent.
+    ``approvers`` has those tools' names as keys. The restriction is enforced only on yes-or-no approval requests, so a
+    review that ``HumanInTheLoopMiddleware`` presents as a free-form question would bypass it.
     """
+    # ``host()`` checks the graph for this at startup, but can't find every subagent.
     for request in requests:
         value = request.arguments if request.tool is None and isinstance(request.arguments, dict) else {}
         # A question with a response schema nests the interrupt's value. Other questions may hold any data.

@@ -1,8 +1,9 @@
-"""Serializes a graph's values, and stores the bytes that they share with earlier values as references.
+"""Serializes a graph's values, replacing bytes that repeat an earlier value with a reference to that value.
 
-A list, a dictionary or a string that has grown contains its earlier serialization, except for a header. So does a
-``Send`` or a subgraph's input that passes it on. Searching for those bytes needs no knowledge of reducers, and can't be
-wrong: where nothing is found, as with a serializer that encrypts, the value is stored whole.
+For example, after a message is appended to a list, the new list's bytes contain the old list's bytes, apart from the
+length header. The same holds for a growing dictionary or string, and for a ``Send`` or subgraph input that includes an
+earlier value. Repeats are found by a plain byte search, so this works with any reducer. If none is found, as with an
+encrypting serializer, the value is stored whole.
 """
 
 from __future__ import annotations
@@ -23,9 +24,10 @@ MIN_SHARED_BYTES = 256  # a reference takes about 100
 MAX_SEARCHES = 16  # per value; a superstep can have thousands of writes
 
 Stored: TypeAlias = str | list[Any]
-"""The JSON form of a serialized value: ``"<format>:<base64>"``, or a list of the format and pieces of the bytes.
+"""The JSON form of a serialized value: either ``"<format>:<base64>"`` or ``[format, piece, piece, ...]``.
 
-Each piece is Base64, or a reference ``[key, offset]`` to another value's bytes from that offset on.
+The pieces are concatenated to get the bytes. Each piece is either Base64 text or a reference ``[key, offset]``, which
+stands for ``content[offset:]`` of the blob with that key.
 """
 
 
@@ -43,7 +45,7 @@ class Blob:
     blocks: lists.Blocks = field(default=(), repr=False)
     """If the value is a long list, its slices with their serialized bytes, so that unchanged ones can be reused."""
     spare_blocks: lists.Blocks = field(default=(), repr=False)
-    """If the value is a long list, its slices as the previous turn left them, kept to avoid deserializing them."""
+    """If the value is a long list, the slices cached by the previous turn, which save deserializing the list again."""
 
     @classmethod
     def of_channel(cls, value: Any, serde: SerializerProtocol, earlier: Blob | None) -> Blob:
@@ -144,7 +146,8 @@ def _with_references(pieces: list[bytes | list[Any]], blob: Blob) -> list[bytes 
 
 
 def _split(content: bytes, shared: bytes) -> list[bytes]:
-    """Return ``content.split(shared)``, but look for a prefix first: preparing a 1 MB search takes milliseconds."""
+    """Return the same result as ``content.split(shared)``, but faster if ``shared`` is large."""
+    # Search for a short prefix first: just setting up a search for a 1 MB pattern takes milliseconds.
     start = content.find(shared[:MIN_SHARED_BYTES])
     if start < 0:
         return [content]

@@ -23,16 +23,16 @@ class _Run:
 
 
 class RunTree:
-    """The tree of the running LangChain chains and tools, which marks those that run concurrently."""
+    """Tracks the running LangChain chains and tools as a tree, and records which of them run concurrently."""
 
     def __init__(self) -> None:
         self._runs: dict[UUID, _Run] = {}
         self._siblings: dict[tuple[Hashable, UUID | None], set[_Run]] = {}
 
     def start(self, run_id: UUID, parent_id: UUID | None, scope: Hashable) -> None:
-        """Add a starting LangChain run, and mark it and its siblings as concurrent if any are still running.
+        """Add a starting LangChain run. If sibling runs are still active, mark them and the new run as concurrent.
 
-        Siblings have the same parent run and the same ``scope``, which is the graph task that they run in.
+        Runs are siblings if they have the same ``parent_id`` and belong to the same graph task (``scope``).
         """
         siblings = self._siblings.setdefault((scope, parent_id), set())
         run = self._runs[run_id] = _Run(parent_id, siblings, is_spawned_by_application())
@@ -47,7 +47,11 @@ class RunTree:
             run.siblings.discard(run)
 
     def is_on_main_path(self, run_id: UUID | None, root_id: UUID | None) -> bool:
-        """Return whether the calling code, in run ``run_id``, was reached from ``root_id`` without any concurrency."""
+        """Return whether the calling code runs sequentially within the LangChain run ``root_id``.
+
+        ``run_id`` is the innermost run around the calling code. The result is False if a concurrent branch, such as one
+        of ``asyncio.gather``, begins anywhere between ``root_id`` and the calling code.
+        """
         while run_id != root_id:
             run = None if run_id is None else self._runs.get(run_id)
             if run is None or run.is_branch:

@@ -28,10 +28,10 @@ add_run_contexts(Runtime, ToolRuntime)
 
 @contextmanager
 def context_for(graph: Graph, options: Mapping[str, Any], turn: TurnContext) -> Iterator[Any]:
-    """Yield the ``runtime.context`` for a graph's run: the one in ``options``, or else the schema's defaults.
+    """Yield the ``runtime.context`` for a graph's run: ``options["context"]``, or else the context schema's defaults.
 
-    If the schema has required fields, this yields None. A ``NoneType`` error in the block then gets a hint on how to
-    pass a context.
+    If no context is given and the schema has required fields, this yields None. If the ``with`` block then raises an
+    error such as "'NoneType' object has no attribute", advice on how to pass a context is added to the error's message.
     """
     schema = graph.context_schema
     if schema is None or "context" in options:
@@ -101,7 +101,10 @@ class ContextLog:
             self._watcher.begin()
 
     def task_ended(self, task: Task, *, is_logged: bool) -> dict[str, Any]:
-        """Stop watching a task, and return the context changes to add to its log entry; empty unless ``is_logged``."""
+        """Stop watching a graph task, and return its changes to ``runtime.context`` as fields for its log entry.
+
+        The result is empty if nothing has changed, or if the task gets no log entry (``is_logged`` is False).
+        """
         with self._lock:
             try:
                 return self._take_changes(task) if is_logged else {}
@@ -116,10 +119,8 @@ class ContextLog:
         return {"context": {"changes": changes, "or_by": others}} if changes else {}
 
     def replay(self, entries: Iterable[Entry]) -> None:
-        """Reapply the logged context changes of the tasks that finished in earlier attempts.
-
-        Running those tasks again is no option, since LangGraph would also repeat all later ones.
-        """
+        """Reapply the changes to ``runtime.context`` made by the graph tasks that finished in earlier attempts."""
+        # The changes can't be recreated by rerunning those tasks, since LangGraph would then rerun all later tasks too.
         finished = [entry for entry in entries if "task_id" in entry and "task" in entry]
         self.replayed = {entry["task"] for entry in finished}
         for entry in (one for one in finished if "context" in one):

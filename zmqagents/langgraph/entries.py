@@ -1,13 +1,17 @@
-"""The entries of a turn's log, and which of them a retry uses.
+"""Selects the entries of a turn's progress log that a retry applies, and the finished graph tasks that it reruns.
 
-| kind | its mark | other members |
-|---|---|---|
-| a checkpoint | ``last_step`` | ``place``, ``record``, and the ids of the ``enclosing`` graphs' checkpoints |
-| a finished task | ``task_id`` | the same; ``memories``, ``untracked``; if it had callbacks, ``task``, ``parts``, ... |
-| a finished tool in a running task | ``tool`` | ``task`` |
-| a memo of a running task | ``memo`` | for a finished call of a ``ToolNode``, ``task``, ``parts``, ... |
-| the start of a turn whose ``ToolNode`` calls are tasks | ``has_call_tasks`` | |
-| tasks that must run again | ``void`` | |
+Each entry is a dictionary, whose kind is identified by one key:
+
+- ``last_step``: a checkpoint. The entry also has ``place`` (thread id and namespace), ``record`` (the serialized data)
+  and ``enclosing`` (the checkpoint ids of the parent graphs).
+- ``task_id``: the writes of a finished task. The entry has the same three keys, plus ``memories`` (the checkpoint ids
+  of subgraphs with ``checkpointer=True``) and ``untracked`` (values for ``UntrackedValue`` channels). If LangChain's
+  callbacks reported the task, it also has details such as ``task`` (the name) and ``parts`` (the streamed output).
+- ``tool``: a tool call that has finished within a running task. ``task`` is that task's name.
+- ``memo``: an action of a running task, such as a subgraph call. For a finished ``ToolNode`` call, the entry also has
+  details such as ``task`` and ``parts``.
+- ``has_call_tasks``: the first entry of a turn in which each ``ToolNode`` call is recorded as a separate task.
+- ``void``: the ids of finished tasks whose results are discarded, so that a retry runs those tasks again.
 """
 
 from __future__ import annotations
@@ -28,8 +32,11 @@ _PARSE_ERRORS = (json.JSONDecodeError, OutputParserException, ValidationError)
 def in_force(log: Sequence[Entry], state: Mapping[str, Any]) -> list[Entry]:
     """Return the entries of a turn's progress log that a retry should apply to the conversation's ``state``.
 
-    This omits tasks that were marked to run again, tasks whose checkpoints are in neither the log nor the state, and
-    checkpoints that no finished task needs.
+    The result omits the entries of:
+
+    - graph tasks whose results a later entry has discarded;
+    - graph tasks that depend on a checkpoint which is in neither the log nor ``state``;
+    - checkpoints on which no finished task depends.
     """
     entries: list[Entry] = []
     for entry in log:
@@ -53,22 +60,24 @@ def in_force(log: Sequence[Entry], state: Mapping[str, Any]) -> list[Entry]:
 
 
 def _needs_of(entry: Entry) -> list[str]:
-    """Return the ids of the checkpoints that a log entry depends on."""
+    """Return the ids of the checkpoints that must be available for a retry to apply this log entry."""
     own = entry["record"]["id"] if "task_id" in entry else entry["record"]["parent"]
     return [own, *entry["enclosing"].values(), *entry.get("memories", ())]
 
 
 def _only_delegates(caller: Entry, inner: Entry) -> bool:
-    """Return whether the task ``caller`` has run the task ``inner``, and called no model or tool itself."""
+    """Return whether the graph task logged in ``caller`` ran the task in ``inner``, and no model or tool of its own."""
     return not caller["calls"] and inner["outer"] == caller["task"]
 
 
 def invalid_answers(entries: Sequence[Entry], turn_id: str, error: Exception) -> list[Entry]:
-    """Return the log entries of the tasks whose model output has caused ``error``, so that a retry can rerun them.
+    """Return the log entries of the graph tasks whose model output appears to have caused ``error``.
 
-    Rerunning a task may repeat side effects, so the result is empty unless ``error`` is a parsing error or quotes the
-    output. Only the last superstep of turn ``turn_id`` is considered. Call this only if the task that raised called no
-    model or tool itself.
+    A retry reruns those tasks to get new output. A rerun may repeat side effects, so the result is empty unless
+    ``error`` is a parsing error or its message contains the model's text. Only the most recently finished tasks of turn
+    ``turn_id`` are considered.
+
+    Don't call this if the task that raised ``error`` made a model or tool call, since that call may be the real cause.
     """
     finished = [entry for entry in reversed(entries) if "task_id" in entry]
     # A person has already seen the output of earlier turns, so it must not be generated again.

@@ -1,7 +1,8 @@
-"""Wraps the functions of LangGraph that match a task's answers, subgraphs and tool calls to its earlier run.
+"""Patches LangGraph, so that a graph task which is rerun gets the right answers, subgraph state and tool results.
 
-No callback can change what these do, and nothing finds the graphs that nodes and tools call, so they are wrapped for
-the whole process. Outside a turn each wrapper only delegates. ``internals`` lists what they rely on.
+The patches are process-wide, because callbacks can't alter this behaviour, and the graphs that nodes and tools call
+can't all be found in advance. Outside a hosted turn, each patch just calls the original function. The ``internals``
+module lists the private LangGraph APIs that the patches rely on.
 """
 
 # A wrapper's parameters have LangGraph's names, so that it takes them by position or by keyword.
@@ -55,7 +56,8 @@ is_in_turn: ContextVar[bool] = ContextVar("zmqagents_langgraph_turn", default=Fa
 def _wrapping(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
     """Return a decorator that patches ``owner.name``, so that calls during a hosted turn go to the decorated function.
 
-    That function receives ``proceed``, which makes the original call, followed by the call's arguments.
+    The decorated function is called as ``function(proceed, *args, **kwargs)``. Calling ``proceed()`` runs the original
+    ``owner.name`` with the same arguments.
     """
 
     def install(wrapper: Callable[..., Any]) -> None:
@@ -77,7 +79,8 @@ def _wrapping(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
 def _hosted_task() -> tuple[Hooks, Task] | None:
     """Return the current turn's ``Hooks`` and the running graph task; None if either is missing.
 
-    The result is also None in a graph that was called with its own ``thread_id``, which the application resumes itself.
+    Also returns None inside a graph that the application has called with a separate ``thread_id``, since zmqagents
+    doesn't manage such a graph's checkpoints.
     """
     hooks, task = current_hooks.get(), current_task()
     return None if hooks is None or task is None or task.is_foreign else (hooks, task)
@@ -85,10 +88,12 @@ def _hosted_task() -> tuple[Hooks, Task] | None:
 
 @_wrapping(langgraph.config, "get_config")
 def _get_config(proceed: partial[Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Return LangGraph's config; if the caller is ``interrupt``, adjust it to supply the answer to that question.
+    """Wrap LangGraph's ``get_config``, so that ``interrupt(value)`` gets a config with the answer to that question.
 
-    ``interrupt`` has no hook that sees its value before it returns an answer, but it calls ``get_config`` each time.
+    Any other caller gets the config unchanged.
     """
+    # LangGraph has no hook into ``interrupt``. But ``interrupt`` always calls ``get_config`` before it looks up the
+    # answer, so the question can be read from its stack frame here.
     config = proceed()
     if (hosted := _hosted_task()) is None:
         return config
@@ -109,9 +114,10 @@ def _get_config(proceed: partial[Any], /, *args: Any, **kwargs: Any) -> Any:
 
 @_wrapping(internals.PregelLoop, "__init__")
 def _start_graph(proceed: partial[None], loop: Any, /, input: Any, *args: Any, config: Any, **kwargs: Any) -> None:
-    """Wrap LangGraph's setup of a graph's run (``proceed``), so that the run continues its earlier work.
+    """Wrap ``PregelLoop.__init__``, which begins each graph run, so that the run resumes its earlier work.
 
-    For the root graph, this records the answers in its input. For a subgraph, it selects the checkpoints to resume.
+    For the root graph, this records the person's answers if ``input`` is a ``Command(resume=...)``. For a subgraph, it
+    selects the checkpoints to resume from. ``proceed`` calls the original ``__init__``.
     """
     configurable, hooks = config["configurable"], current_hooks.get()
     if hooks is not None and not hooks.questions.has_answers:  # the first graph is the hosted one
@@ -182,10 +188,8 @@ async def _run_call_async(
 
 
 def _refusal_of(request: Any) -> Any:
-    """Return the error message that replaces a tool call which a reviewer has rejected; None if the call may run.
-
-    This is checked just before the tool runs, so that middleware can first ask the reviewer again.
-    """
+    """Return an error ``ToolMessage`` if a reviewer has rejected or edited this tool call; None if the call may run."""
+    # This runs after the tool's middleware, which may ask the reviewer again and thereby unblock the call.
     hosted = _hosted_task()
     return None if hosted is None else hosted[0].refusals.result_of(request.tool_call)
 
@@ -201,10 +205,8 @@ async def _execute_async(proceed: partial[Any], node: ToolNode, /, request: Any,
 
 
 def _serde_of(runtime: Any) -> Any:
-    """Return the serializer of the graph that runs a tool, given the tool's ``ToolRuntime``.
-
-    With strict deserialization, only that serializer may load the graph's state types.
-    """
+    """Return the serializer of the graph that runs a tool, given the tool's ``ToolRuntime``."""
+    # In LangGraph's strict mode, only this serializer has the graph's state types on its allowlist.
     return runtime.config["configurable"][internals.CHECKPOINTER].serde
 
 

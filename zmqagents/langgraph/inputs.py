@@ -1,7 +1,7 @@
-"""Translates a turn's message into a graph's input, and decides which keys of the state its sender may fill.
+"""Converts a turn's message into a graph's input, and decides which state keys the message's sender may set.
 
-A key's presence in a chat graph's input schema doesn't let HTTP clients set it, since that schema is the whole state by
-default, and ``create_agent`` generates one.
+If the graph takes ``messages``, HTTP clients may set only the keys in ``host(..., input_keys=)``. The graph's input
+schema is not a safe allowlist: by default it is the whole state, and ``create_agent`` generates it automatically.
 """
 
 from __future__ import annotations
@@ -22,16 +22,20 @@ from zmqagents.langgraph.tasks import Graph
 
 
 def input_keys_of(graph: Graph) -> set[str]:
-    """Return the keys of a ``StateGraph``'s input schema; for any other graph, only ``messages`` if it has that."""
+    """Return the keys of a ``StateGraph``'s input schema.
+
+    For any other kind of graph, return ``{"messages"}`` if the graph has a channel of that name, or else an empty set.
+    """
     if isinstance(graph, CompiledStateGraph):
         return set(graph.builder.schemas[graph.builder.input_schema])
     return graph.channels.keys() & {"messages"}
 
 
 def data_schema_of(graph: Graph, allowed_keys: Collection[str] | None) -> dict[str, Any] | None:
-    """Return the JSON Schema of the graph's allowed input keys; None if it takes ``messages`` or has no named keys.
+    """Return the JSON Schema of the graph's input, limited to ``allowed_keys`` if they are given.
 
-    No key is required, since the input schema is often the whole state, including the results.
+    Returns None if the graph takes ``messages``, or its input has no named keys. All keys are marked optional, because
+    a graph's input schema is often its whole state, including keys that only hold results.
     """
     keys = input_keys_of(graph)
     if not isinstance(graph, CompiledStateGraph) or keys & {"messages", ROOT}:
@@ -81,7 +85,11 @@ def graph_input(graph: Graph, turn: TurnContext) -> Any:
 
 
 def _chat_input(turn: TurnContext, keys: set[str]) -> dict[str, Any]:
-    """Return the input of a graph with ``messages``: the state keys that the sender may set, and a ``HumanMessage``."""
+    """Build the input of a graph that takes ``messages`` from the turn's text, data and files.
+
+    ``keys`` are the graph's input keys. An item of the data is passed under its own key if that key is in ``keys`` and
+    the sender may set it. Everything else goes into one ``HumanMessage``.
+    """
     given = turn.input
     values = {}
     rest = given.data

@@ -1,24 +1,26 @@
 """The private names and undocumented behaviours of LangGraph that the adapter relies on.
 
-A release that lacks one of the required names fails here, at import, before anything is wrapped. No import can check
-the string constants below, or these behaviours; ``zmqagents doctor`` runs graphs that use the main ones.
+Importing this module fails if the installed LangGraph lacks a required name, before anything is patched. The string
+constants and the behaviours listed below can't be checked at import. ``zmqagents doctor`` checks the main ones by
+running small graphs.
 
-| module | relies on |
-|---|---|
-| ``hooks`` | ``interrupt`` itself imports and calls ``get_config``, each time |
-| | each run of a graph creates a ``PregelLoop``, and each call of a ``@task`` goes through ``accept_push`` |
-| | the order of the leading parameters of each wrapped function |
-| ``questions`` | ``interrupt`` returns ``resume[interrupt_counter()]`` of the scratchpad, or asks by ``interrupt_id`` |
-| ``subgraphs`` | ``subgraph_counter`` selects a subgraph's namespace, and ``write_idx`` the id of a ``@task`` |
-| ``tool_calls`` | ``ToolNode`` passes the very objects from ``_parse_input`` to ``_run_one`` or ``_arun_one`` |
-| ``refusals`` | its middleware runs within those two, and around ``_execute_tool_sync`` or ``_execute_tool_async`` |
-| ``tasks`` | a task's callbacks have its node's name, and a namespace is like ``outer:<id>|1|node:<id>`` |
-| ``branches`` | the frameworks' own asyncio tasks and threads begin in their modules |
-| ``logging_saver`` | a run passes its own config to ``get_tuple``, and then adds ``recursion_limit`` to its step |
-| ``adapter`` | a shallow copy of a graph takes another checkpointer; the class name ``TranscriptChannel`` |
-| ``stopping`` | a channel that merges its updates has an ``operator`` or a ``reducer`` |
-| ``approvers`` | a node's ``bound.func`` or ``afunc`` is a method of its middleware, which has ``interrupt_on`` |
-| ``legacy`` | a node runs its attribute ``node``, which can be replaced |
+- ``hooks``: ``interrupt`` imports and calls ``get_config`` on every call. Each graph run creates a ``PregelLoop``. Each
+  ``@task`` call goes through ``accept_push``. The leading parameters of the patched functions keep their order.
+- ``questions``: ``interrupt`` returns ``scratchpad.resume[scratchpad.interrupt_counter()]`` if that answer exists, and
+  otherwise raises an interrupt whose id comes from ``interrupt_id``.
+- ``subgraphs``: ``subgraph_counter`` determines a subgraph's namespace. ``write_idx`` determines the id of a ``@task``.
+- ``tool_calls``: ``ToolNode`` passes the calls from ``_parse_input`` to ``_run_one`` or ``_arun_one`` without copying.
+- ``refusals``: tool middleware runs inside ``_run_one`` or ``_arun_one``, and wraps ``_execute_tool_sync`` or
+  ``_execute_tool_async``.
+- ``tasks``: a graph task's callbacks get the node's name as ``name``. Namespaces look like ``outer:<id>|1|node:<id>``.
+- ``branches``: an asyncio task or thread that LangChain or LangGraph starts has its entry point in those packages.
+- ``logging_saver``: a starting run passes its config to ``get_tuple`` without copying, and afterwards computes
+  ``step + recursion_limit``.
+- ``adapter``: a shallow copy of a graph can be given another checkpointer. ``TranscriptChannel`` keeps its class name.
+- ``stopping``: a channel that merges its updates has an ``operator`` or a ``reducer`` attribute.
+- ``approvers``: a middleware node's ``bound.func`` or ``bound.afunc`` is a method of the middleware object.
+  ``HumanInTheLoopMiddleware`` has an ``interrupt_on`` attribute.
+- ``legacy``: a node executes the runnable in its ``node`` attribute, which can be replaced.
 """
 
 from __future__ import annotations
@@ -86,4 +88,4 @@ ERROR_HANDLER = "node_error_handler"  # in the path of its task
 NO_TASK = _constants.NULL_TASK_ID  # its pending writes are applied when their checkpoint is loaded
 
 with_state_types = Pregel._apply_checkpointer_allowlist  # noqa: SLF001
-"""A function of a graph and a checkpointer, returning a checkpointer that may load the types in the graph's schemas."""
+"""``with_state_types(graph, saver)`` returns a version of ``saver`` that may deserialize the graph's state types."""

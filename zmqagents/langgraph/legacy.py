@@ -1,8 +1,8 @@
-"""Records a turn in the format of release 0.3.0, if a host of that release began the turn or may continue it.
+"""Records a turn in the format of zmqagents 0.3.0, if a host of that release began the turn or may continue it.
 
-Each node is wrapped, and is a step whose record is what it wrote to the graph's channels. A retry runs the graph again
-from the conversation's state, and finished nodes only repeat their writes. The graphs that tools, ``@task`` calls and
-sync nodes call are not recorded.
+Each node runs as a durable step, which stores the node's writes to the graph's channels. A retry reruns the graph from
+the conversation's state, and applies a finished node's stored writes instead of executing the node. A graph is not
+recorded if it is called from a tool, a ``@task`` or a sync node.
 """
 
 from __future__ import annotations
@@ -63,8 +63,9 @@ current_scope: ContextVar[NodeScope | None] = ContextVar("zmqagents_langgraph_no
 def recording(root: Graph, turn: TurnContext, saver: TurnSaver) -> Iterator[None]:
     """Record each node that runs within the block as a durable step of the turn.
 
-    The nodes are wrapped in place, since a node that calls a subgraph can't be given a copy of it.
+    This permanently wraps the nodes of ``root`` and its subgraphs. Outside a turn, the wrappers have no effect.
     """
+    # Wrapping copies would not work, since a node's code refers directly to the subgraph that it calls.
     for graph in graphs_in(root):
         for node in graph.nodes.values():
             if node.node is not None and not isinstance(node.node, _RecordedNode):
@@ -86,7 +87,11 @@ class _Outcome:
     writes: list[tuple[str, Any]] = field(default_factory=list)
     result: Any = None
     error: Exception | None = None
-    """The node's ``ParentCommand``, or a failure that its retry policy may retry. No other exception is recorded."""
+    """The exception that the node raised, if any.
+
+    It is recorded only if it is a ``ParentCommand`` (a jump to the parent graph), or a failure of a node that has a
+    retry policy.
+    """
 
 
 class _RecordedNode(Runnable[Any, Any]):
@@ -163,8 +168,8 @@ class _RecordedNode(Runnable[Any, Any]):
 def _step_name(outer: NodeScope, given: Any, config: RunnableConfig) -> str | None:
     """Return a step name that identifies this run of a node in every attempt, or None if there is no such name.
 
-    ``outer`` describes the enclosing node, and ``given`` is this node's input. There is no stable name in a graph that
-    a ``@task`` runs, or that is not a subgraph.
+    ``outer`` describes the enclosing node, and ``given`` is this node's input. The result is None if the node's graph
+    was called from a ``@task``, or runs independently of the hosted graph, as with its own ``thread_id``.
     """
     namespace, metadata = config["configurable"]["checkpoint_ns"], config["metadata"]
     if not namespace.startswith(outer.namespace) or config["configurable"].get("thread_id") != _thread_of(outer):

@@ -1,10 +1,11 @@
-"""Serializes and loads a long list in a channel, such as the messages, in blocks.
+"""Caches a long list in a graph's state, such as the messages, in slices (blocks), to save serialization work.
 
-LangGraph serializes all of a channel after each superstep, and loads it at the start of each run. A MessagePack array
-is a header followed by its items, so blocks add up to the very bytes that the graph's serializer would write.
+LangGraph serializes a whole channel after each superstep, and deserializes it at the start of each run. With the cache,
+only new and changed slices are processed. The stored bytes stay the same, because a MessagePack array is just a header
+followed by its items.
 
-A run must get what a checkpointer would have loaded, not the objects that nodes have returned: loading turns a tuple
-into a list, for example. So the next turn reuses only objects that were loaded, and have not changed since.
+A serialization round trip can change a value: a tuple comes back as a list, for example. A graph must see the same
+values as with any other checkpointer, so the next turn reuses only unmodified objects that came from deserialization.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class PackedItems(NamedTuple):
 
     content: bytes
     is_loaded: bool
-    """Whether this slice's items in memory came from deserializing it, rather than from a node's output."""
+    """Whether the slice's cached Python objects were deserialized from ``content``, rather than returned by a node."""
 
 
 Blocks: TypeAlias = Sequence[Block[PackedItems]]
@@ -65,12 +66,15 @@ def content_of(blocks: Blocks) -> bytes:
 
 
 def as_loaded(items: list[Any], content: bytes) -> Block[PackedItems]:
-    """Pair a just deserialized list with its bytes, ``content``, to avoid serializing it again if unchanged."""
+    """Return a cache block for the list ``items``, which was just deserialized from the bytes ``content``.
+
+    As long as the items are unchanged, the block's bytes are reused instead of serializing the items again.
+    """
     return Block(list(items), lambda _: PackedItems(content[len(_header(len(items))) :], is_loaded=True))
 
 
 def reloaded(blocks: Iterable[Block[PackedItems]], serde: SerializerProtocol) -> Blocks:
-    """Return a list's cached slices, with their items as a checkpointer would load them.
+    """Return a list's cached slices, with items equal to those that deserializing the slices' bytes would give.
 
     A slice is deserialized again, unless its items already came from deserialization and haven't changed since.
     """

@@ -1,15 +1,15 @@
-"""The checkpointer that logs a turn's progress, from which LangGraph resumes the graph in the next attempt.
+"""A checkpointer that logs a turn's progress, so that a retry of the turn can resume the graph.
 
-The log has each checkpoint, as its difference from the one before, and the writes of each finished task. It has no
-interrupts, answers or errors: a task that has not finished starts from what the conversation's state says about it, so
-a retry can't apply an answer twice.
+The log has each checkpoint, as its difference from the previous checkpoint, and the writes of each finished graph task.
+Nothing is logged here for a task that interrupts or fails. Such a task restarts from the conversation's stored state,
+so a retry can't apply a person's answer twice.
 
-LangGraph assumes that a graph resumes because a person chose to go on. For a retry, these effects must be undone:
+LangGraph's resumption is designed for a person who chooses to continue. A retry has to avoid these side effects:
 
-- Resuming passes a breakpoint. So it resumes only from a checkpoint from which some task has finished.
-- It starts counting the recursion limit again, and loses the values of ``UntrackedValue`` channels.
-- It makes a subgraph with its own memory ignore its input, though that call may not have begun.
-- It runs an error handler again that has finished.
+- LangGraph continues past a breakpoint. So a retry uses a checkpoint only if a task that started from it has finished.
+- LangGraph restarts the count for the recursion limit, and loses the values of ``UntrackedValue`` channels.
+- A subgraph with ``checkpointer=True`` ignores its input, even in a new call.
+- An error handler that has already finished runs again.
 """
 
 from __future__ import annotations
@@ -49,10 +49,10 @@ class _Resumption:
 
 
 class _RecursionLimit(int):
-    """A recursion limit that doesn't start counting again when a retry resumes the graph.
+    """An ``int`` to use as ``recursion_limit``, so that a retry gets only the supersteps that were left.
 
-    LangGraph adds the limit to the step at which a run starts or resumes, and this class caps the sum at ``last_step``.
-    A smaller plain number would not do, since subgraphs inherit the limit.
+    LangGraph computes the final superstep as ``step + limit`` whenever a run starts or resumes. This class overrides
+    the addition to cap the sum at ``last_step``. Lowering the limit instead would also lower it for subgraphs.
     """
 
     last_step: int
@@ -77,9 +77,10 @@ class LoggingSaver(TurnSaver):
         """The ids of the checkpoints that could not be logged completely. No later entry may depend on them."""
         self._last_steps: dict[Place, int] = {}
         self._undecided: dict[str, list[tuple[str, Any]]] = {}
-        """The state updates that may write to ``UntrackedValue`` channels, as (task id, update) by checkpoint id.
+        """The state updates still to be checked for writes to ``UntrackedValue`` channels, which checkpoints omit.
 
-        They are held until the next checkpoint shows which channels are untracked.
+        Maps a checkpoint id to (task id, update) pairs. The check has to wait for the following checkpoint, which
+        reveals which channels are untracked.
         """
 
     # -- replaying ---------------------------------------------------------------------------------------------
@@ -122,9 +123,11 @@ class LoggingSaver(TurnSaver):
         return latest is not None and latest.id in self._replayed
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        """Return the requested or latest checkpoint, with what a retry needs to resume from it.
+        """Return the requested or latest checkpoint. A retry also gets the logged ``UntrackedValue`` writes.
 
-        A starting graph passes its own config, whose recursion limit and resume flag this adjusts in place.
+        When LangGraph calls this to start a run, recording of that graph begins. In a retry, ``config`` is also
+        modified in place, so that the recursion limit counts the supersteps of earlier attempts, and a new subgraph
+        call doesn't ignore its input.
         """
         found, given, place = super().get_tuple(config), config["configurable"], Place.of(config)
         # A lookup, as by ``get_state``, starts no run.
@@ -155,7 +158,7 @@ class LoggingSaver(TurnSaver):
         )
 
     def _untracked_writes(self, resumption: _Resumption, found: CheckpointTuple) -> Iterator[tuple[str, str, Any]]:
-        """Yield the (task id, channel, value) writes that restore the ``UntrackedValue`` channels in a retry."""
+        """Yield (task id, channel, value) writes to restore ``UntrackedValue`` channels, which checkpoints omit."""
         # Every channel that was written has a version, so a logged key without one is not a channel.
         versions = found.checkpoint["channel_versions"]
         settled = [(internals.NO_TASK, name, blob) for name, blob in resumption.untracked.items() if name in versions]
@@ -216,10 +219,10 @@ class LoggingSaver(TurnSaver):
     def _entry_of(
         self, config: RunnableConfig, record: CheckpointRecord, needs: Iterable[str | None]
     ) -> dict[str, Any] | None:
-        """Return the log entry for a checkpoint or a task's writes, or None if they can't be logged.
+        """Return the log entry for ``record``, a checkpoint or a graph task's writes; None if it can't be logged.
 
-        They can't if a value is unserializable, or if a checkpoint that they depend on was not logged: one whose id is
-        in ``needs``, or that of an enclosing graph.
+        A record can't be logged if it has an unserializable value, or depends on a checkpoint that was not logged. The
+        record depends on the checkpoints whose ids are in ``needs``, and on the checkpoints of the parent graphs.
         """
         place, enclosing = Place.of(config), _enclosing(config)
         named = [*record.values.items(), *((write.channel, write.value) for write in record.writes)]
@@ -261,11 +264,11 @@ class LoggingSaver(TurnSaver):
     # -- untracked values --------------------------------------------------------------------------------------
 
     def _dropped_by(self, record: CheckpointRecord, task_id: str, task_path: str, written: set[str]) -> dict[str, Any]:
-        """Return the values in a task's output that LangGraph has not passed to the checkpointer, by key.
+        """Return the items of a graph task's output that LangGraph has not passed to the checkpointer.
 
-        These may belong to ``UntrackedValue`` channels, which a retry must restore. ``written`` names the channels that
-        were passed. Only dictionaries are examined: other outputs, and the graph's input, are set aside until the next
-        checkpoint shows which channels are untracked.
+        These items may belong to ``UntrackedValue`` channels, which a retry must restore. ``written`` names the
+        channels that the checkpointer did receive. The result covers only outputs that are dictionaries. Other outputs,
+        and the graph's input, are queued for ``_log_undecided`` to examine at the next checkpoint.
         """
         task = self._recorder.task_with(task_id)
         if written & _WHOLE_OUTPUTS:
@@ -285,7 +288,7 @@ class LoggingSaver(TurnSaver):
     def _log_undecided(self, config: RunnableConfig, record: CheckpointRecord, changed: Iterable[str]) -> None:
         """Log the previous superstep's writes to ``UntrackedValue`` channels, so that a retry can restore them.
 
-        Such a channel is recognized by being in ``changed`` without having a value in the new checkpoint, ``record``.
+        ``record`` is the new checkpoint, and ``changed`` names the channels that the superstep has updated.
         """
         updates = self._undecided.pop(record.parent or "", [])
         if not updates or record.parent is None:
@@ -316,7 +319,11 @@ class LoggingSaver(TurnSaver):
 
 
 def _with_handlers_merged(writes: list[tuple[str, str, Any]], record: CheckpointRecord) -> list[tuple[str, str, Any]]:
-    """Return the writes, crediting those of a finished error handler to its failed task, so that neither reruns."""
+    """Return ``writes`` with each finished error handler's writes reassigned to the graph task whose error it handled.
+
+    Each write is (task id, channel, value). LangGraph then regards the failed task as finished, and reruns neither the
+    task nor the handler.
+    """
     failed = {write.path: write.task for write in record.writes if write.channel == internals.HANDLED_ERROR}
     # A handler's path starts with its failed task's. It has finished if it has a regular write: errors and interrupts
     # have negative positions.

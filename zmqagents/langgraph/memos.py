@@ -1,16 +1,17 @@
-"""Memos: records of what an unfinished task has already done, for when LangGraph runs it again from its start.
+"""Memos: records of what an unfinished graph task has already done, used when LangGraph reruns the task from its start.
 
-LangGraph matches a task's answers, subgraphs and ``@task`` calls by their order, which concurrent code doesn't repeat.
-Memos say what each of them was for. They are logged for a retry, and are part of the state while the graph waits.
+In a rerun, LangGraph matches ``interrupt``, subgraph and ``@task`` calls to their stored results by call order, which
+can vary in concurrent code. Memos identify each call by its content instead. They are logged for a retry, and stored in
+the conversation's state while the graph waits for an answer.
 
-| kind | one memo for each |
+| kind | what one memo records |
 |---|---|
-| ``questions`` | call of ``interrupt``: an ``Occurrence`` with its ``id``, and later its ``answer`` |
-| ``subgraphs`` | call of a graph: an ``Occurrence`` with its ``number`` |
-| ``tasks`` | call of a ``@task``, with its ``index`` |
-| ``calls`` | finished call of a ``ToolNode``, with its output |
-| ``tools`` | finished tool, to notice if it is repeated |
-| ``refusals`` | decision on a tool call that was rejected; these belong to no task |
+| ``questions`` | an ``interrupt`` call: an ``Occurrence`` with the interrupt's ``id``, and later the ``answer`` |
+| ``subgraphs`` | a subgraph call: an ``Occurrence`` with the ``number`` that selects its checkpoint namespace |
+| ``tasks`` | a ``@task`` call, with the ``index`` under which LangGraph stores the result |
+| ``calls`` | a finished ``ToolNode`` call, with its output |
+| ``tools`` | any finished tool call, so that a rerun can warn if it repeats the call |
+| ``refusals`` | the blocking or unblocking of a rejected tool call; kept for the whole graph, not for one task |
 """
 
 from __future__ import annotations
@@ -43,47 +44,47 @@ _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 
 
 class Memos:
-    """The records of what unfinished tasks have already done, by task name and kind. Any thread may use them."""
+    """A thread-safe record of what each unfinished graph task has done so far, such as its questions and tool calls."""
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
         self._by_task: dict[str, dict[str, list[Memo]]] = {}
 
     def of(self, task: str, kind: Kind) -> list[Memo]:
-        """Return the records of one kind of action that the named task has taken. The caller may append to the list."""
+        """Return the named graph task's records of one kind, such as ``"questions"``. The caller may append to them."""
         with self.lock:
             return self._by_task.setdefault(task, {}).setdefault(kind, [])
 
     def lists(self, kind: Kind) -> list[list[Memo]]:
-        """Return the records of one kind of action, such as asking a question, as one list for each unfinished task."""
+        """Return the records of one kind, such as ``"questions"``, as a separate list per unfinished graph task."""
         with self.lock:
             return [memos[kind] for memos in self._by_task.values() if kind in memos]
 
     def forget(self, task: str) -> None:
-        """Delete the records of what a task and its nested tasks have done, once the task has finished."""
+        """Delete the progress records of the named graph task, which has finished, and of the tasks nested in it."""
         with self.lock:
             for name in [name for name in self._by_task if name == task or name.startswith(f"{task}/")]:
                 del self._by_task[name]
 
     def restore(self, stored: Mapping[str, Any]) -> None:
-        """Load the records of unfinished tasks' progress from their JSON form."""
+        """Load the progress records of unfinished graph tasks from the JSON data that ``stored()`` has returned."""
         self._by_task.update(copy.deepcopy(stored))
 
     def stored(self) -> dict[str, Any]:
-        """Return a copy of the records of all unfinished tasks' progress, as JSON data."""
+        """Return the progress records of all unfinished graph tasks as JSON data, for the conversation's state."""
         with self.lock:
             return copy.deepcopy({name: memos for name, memos in self._by_task.items() if any(memos.values())})
 
 
 def occurrence_of(value: Any, *, scope: str, position: int, is_alone: bool, since_s: float) -> Occurrence:
-    """Return a memo by which a later run of the task can recognize an ``interrupt`` value or a subgraph's input.
+    """Return a record by which a rerun of a graph task can recognize the same ``interrupt`` or subgraph call.
 
     Args:
-        value: The question or input. Only its digests and timestamps are retained.
-        scope: The name of the task, or of the call of a ``ToolNode`` within it.
+        value: The question, or the subgraph's input. Only hashes of the value and the timestamps in it are kept.
+        scope: The name of the graph task or ``ToolNode`` call in which this call is made.
         position: The number of earlier calls of the same kind in that scope.
-        is_alone: Whether it is on the scope's main path, rather than in one of several concurrent branches.
-        since_s: The Unix time at which the attempt began.
+        is_alone: Whether the call is made sequentially, rather than in one of several concurrent branches.
+        since_s: The Unix time at which the current attempt at the turn began.
     """
     text = text_of(value)
     timeless, times = split_times(text, since_s)
@@ -94,10 +95,11 @@ def occurrence_of(value: Any, *, scope: str, position: int, is_alone: bool, sinc
 def counterpart_of(new: Occurrence, unused: Sequence[Occurrence]) -> Occurrence | None:
     """Return the ``interrupt`` or subgraph call from a task's earlier run that has the same value as ``new``, or None.
 
-    ``unused`` has the earlier calls that are not yet matched. Values also match if they differ only in timestamps that
-    have advanced with the clock, or else such a graph would never finish. The caller has to warn of that kind of match.
+    ``unused`` has the earlier calls that are not yet matched. Two values also match if they differ only in timestamps
+    that have advanced with the clock. Otherwise, a question that includes the current time would be asked forever. The
+    caller must warn about such an inexact match.
 
-    *Rejected:* tolerating other differences. An approval of one price must not apply to another.
+    No other difference is tolerated: the approval of one price, for example, must not apply to another price.
     """
     candidates = [one for one in unused if one["scope"] in (new["scope"], None)]
     for earlier in candidates:
@@ -118,10 +120,11 @@ def counterpart_of(new: Occurrence, unused: Sequence[Occurrence]) -> Occurrence 
 
 
 def predecessor_of(new: Occurrence, unused: Sequence[Occurrence], *, is_placed: bool = False) -> Occurrence | None:
-    """Return the ``interrupt`` or subgraph call from a task's earlier run at the same position as ``new``, or None.
+    """Return the ``interrupt`` or subgraph call that had the position of ``new`` in the task's earlier run, or None.
 
-    ``unused`` has the earlier calls that are not yet matched. Calls in concurrent branches never match, unless the
-    caller knows that their order is reliable (``is_placed``).
+    For example, a graph task's second question corresponds to its earlier second question, whatever their values.
+    ``unused`` has the earlier calls that are not yet matched. If either call was made in a concurrent branch, the
+    result is None, unless ``is_placed`` says that the order of the calls is reproducible anyway.
     """
     for earlier in reversed(unused):
         if (earlier["scope"], earlier["position"]) == (new["scope"], new["position"]):
@@ -131,15 +134,17 @@ def predecessor_of(new: Occurrence, unused: Sequence[Occurrence], *, is_placed: 
 
 
 def without(memos: Iterable[Memo], used: Iterable[Memo]) -> list[Memo]:
-    """Return the items of ``memos`` that are not in ``used``, by identity, since a task may repeat a question."""
+    """Return the items of ``memos`` that are not in ``used``, comparing by identity."""
+    # A task that asks the same question twice may have two equal memos, of which only one is used.
     used_ids = set(map(id, used))
     return [memo for memo in memos if id(memo) not in used_ids]
 
 
 def text_of(value: Any, enclosing: tuple[int, ...] = ()) -> str:
-    """Return a canonical text for hashing a value: the same in every process, and for the value's deserialized copy.
+    """Return a canonical text of a value, for hashing.
 
-    ``enclosing`` has the ids of the containers being visited, to detect cycles.
+    The text is the same in every process, and after a serialization round trip of the value. ``enclosing`` has the ids
+    of the containers being visited, to detect cycles.
     """
     if id(value) in enclosing:
         return "..."

@@ -86,12 +86,10 @@ class PartCollector(BaseCallbackHandler):
             self._put(TextDelta(str(text), call.source))
 
     def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
-        """Forget a failed model call.
-
-        If it has streamed text, no later call of the task gets the same ``source`` label. Otherwise clients would
-        append a fallback model's text to the failed one's.
-        """
+        """Stop tracking a model call that has failed."""
         call = self._models.pop(run_id, None)
+        # A call that has streamed text keeps its ``source`` label reserved. Clients join text by label, and would
+        # otherwise append a fallback model's text to the failed model's text.
         if call is not None and not call.has_streamed:
             call.busy_sources.remove(call.source)
 
@@ -138,11 +136,9 @@ class WrittenMessages(BaseCallbackHandler):
             self._silent.update(task.and_outer())
 
     def task_returned(self, task: Task, run_id: UUID, outputs: Any) -> None:
-        """Stream the new agent messages in a task's output that have not been streamed yet.
-
-        The ``TaskTracker`` calls this before it ends the task. An ``on_chain_end`` here could come too late, since
-        callback handlers have no fixed order in a subgraph.
-        """
+        """Stream the agent messages that a graph task has returned, except those in its input or already streamed."""
+        # ``TaskTracker`` calls this just before it marks the task as ended. An ``on_chain_end`` callback in this class
+        # could run too late, since callback handlers have no fixed order in a subgraph.
         earlier = self._inputs.pop(run_id, [])
         if task in self._silent:
             return
@@ -169,7 +165,8 @@ def _messages_in(values: Any) -> list[Any]:
 
 
 def _identity_of(message: Any) -> object:
-    """Return a message's id, or else its object identity: only ``add_messages`` gives every message an id."""
+    """Return ``message.id``, or ``id(message)`` if the message has no id."""
+    # Messages may lack ids unless their channel uses the ``add_messages`` reducer.
     return getattr(message, "id", None) or id(message)
 
 
@@ -193,7 +190,10 @@ def _source_of(metadata: Mapping[str, Any] | None) -> str:
 
 
 class UsageCounter(BaseCallbackHandler):
-    """Reports the token usage of each uncached chat model call to ``add``, in any thread."""
+    """A callback handler that passes each chat model call's token usage to the function ``add``.
+
+    Responses from LangChain's cache are not counted. ``add`` may be called from any thread.
+    """
 
     run_inline = True
     ignore_chain = True
@@ -209,7 +209,11 @@ class UsageCounter(BaseCallbackHandler):
                 self._add(Usage(tokens["input_tokens"], tokens["output_tokens"]))
 
     def on_llm_error(self, error: BaseException, *, response: LLMResult | None = None, **kwargs: Any) -> None:
-        """Count the tokens that a failed model call has reported, and add advice on streaming if the error needs it."""
+        """Count any tokens that a failed model call has used.
+
+        If the error suggests that the provider accepts only streaming requests, a note on how to enable streaming is
+        added to the exception.
+        """
         hint_at_stream(error, "create the model with streaming=True")
         if response is not None:
             self.on_llm_end(response)

@@ -1,11 +1,12 @@
 """Matches answers to ``interrupt`` calls by the question's value, so that no answer goes to a different question.
 
-LangGraph keeps a list of answers for each task, and hands them out in the order of the calls. That list is still
-maintained, for hosts of earlier releases, but it is read only for a question that one of them has asked.
+LangGraph itself keeps a list of answers for each graph task, and hands them out in call order. This module still fills
+that list for hosts that run older zmqagents releases, and reads it only for questions that such a host has asked.
 
-An answer is *missed* if its task runs again, and asks something else instead of taking it. A model's wording would do
-that forever, so the conversation's state counts such turns in a row, and the one that reaches the limit fails.
-With ``bind_answers=False``, a call that has a fixed place in its task takes that place's answer whatever its value.
+An answer is *missed* if the resumed task asks a different question instead of the answered one. If a model words the
+question, that could happen forever, so a turn fails after too many consecutive misses.
+
+With ``bind_answers=False``, questions that a task asks in a fixed order are matched by position instead of by value.
 """
 
 from __future__ import annotations
@@ -45,15 +46,18 @@ class Questions:
         self._since_s = time.time()
         self.has_answers = False
         self._shown: dict[str, Any] = {}
-        """The values of the interrupts that this turn answers, by id."""
+        """The values of the interrupts that were pending when this turn's answers arrived, by interrupt id."""
         self._newest: list[Memo] = []
         """The questions that this turn answers."""
         self._taken: list[Memo] = []
         self._changed_scope: str | None = None
-        """The name of a task that has asked a different question in place of an answered one, if any."""
+        """The name of a graph task that, when rerun, asked something other than the answered question; else None."""
 
     def take_answers(self, answers: Mapping[str, Any]) -> None:
-        """Attach the turn's answers, given by interrupt id, to the recorded questions, and drop the unanswered ones."""
+        """Store each answer with its recorded question, and delete the questions that remain unanswered.
+
+        ``answers`` maps interrupt ids to the answers that this turn brings.
+        """
         self.has_answers = True
         self._shown = {interrupt.id: interrupt.value for _, interrupt in self._saver.interrupts()} if answers else {}
         for questions in self._memos.lists("questions"):
@@ -65,9 +69,10 @@ class Questions:
             questions[:] = [question for question in questions if "answer" in question]
 
     def count_misses(self, turn: TurnContext) -> int:
-        """Return the number of consecutive turns in which a task has asked again instead of using its answer.
+        """Return for how many turns in a row the graph has asked a new question instead of using the person's answer.
 
-        Call this after the run. Raises QuestionChangedError when the number reaches its limit.
+        Call this after the graph's run. Raises QuestionChangedError if the count has reached its limit and this turn
+        has used none of its answers.
         """
         # A task that has finished without asking has no memos left.
         unfinished = [one for questions in self._memos.lists("questions") for one in questions]
@@ -94,11 +99,17 @@ class Questions:
     def configurable_for(
         self, task: Task, value: Any, given: Mapping[str, Any], *, is_alone: bool, is_placed: bool
     ) -> dict[str, Any]:
-        """Return a copy of LangGraph's ``configurable`` mapping, ``given``, prepared for one ``interrupt(value)``.
+        """Return the ``configurable`` mapping that makes ``interrupt(value)`` return the answer to that question.
 
-        With the copy, the call returns the answer to that question if there is one, and otherwise pauses the graph.
-        ``is_alone`` is whether the call is outside any concurrent branch of its task. ``is_placed`` is whether it runs
-        sequentially in a ``@task`` that has the same arguments as in its earlier run.
+        If the question has no answer yet, the mapping makes ``interrupt`` pause the graph instead.
+
+        Args:
+            task: The graph task that calls ``interrupt``.
+            value: The question.
+            given: LangGraph's original ``configurable`` mapping, which is copied.
+            is_alone: Whether ``interrupt`` is called sequentially, rather than in a concurrent branch.
+            is_placed: Whether ``interrupt`` is called sequentially in a ``@task`` that is being rerun with the same
+                arguments. The order of such questions is reproducible even if other ``@task`` calls are running.
         """
         with self._memos.lock:
             questions, used = self._memos.of(task.owner.name, "questions"), task.owner.used_answers
@@ -134,10 +145,10 @@ class Questions:
         return {**given, internals.SCRATCHPAD: scratchpad, internals.NAMESPACE: namespace, internals.SEND: send}
 
     def _answered(self, task: Task, new: Memo, unused: list[Memo], *, is_placed: bool) -> Memo | None:
-        """Return the answered question in ``unused`` that matches the question ``new``; None if it has to be asked.
+        """Return the answered question in ``unused`` that matches ``new``; None if the person has to be asked ``new``.
 
-        Warns if the question has changed since it was answered. ``is_placed`` is whether the order of the task's
-        questions is reliable even though it runs concurrently.
+        Warns if the question has changed since it was answered. ``is_placed`` is True if ``task`` is a ``@task`` that
+        asks its questions in a reproducible order, so that they can be compared by position.
         """
         predecessor = predecessor_of(new, unused, is_placed=is_placed)
         # Without a digest, an earlier release has asked it, and has not kept its value.
@@ -161,10 +172,11 @@ class Questions:
         return found
 
     def _inherited(self, task: Task, given: Mapping[str, Any], *, is_sequential: bool) -> list[Memo]:
-        """Rebuild the records of a task's answered questions, if an earlier zmqagents release asked without them.
+        """Build records of the answered questions of a graph task that paused under an older zmqagents release.
 
-        The answers come from LangGraph's ``configurable`` mapping, ``given``. Only the last question's value is known,
-        so the other answers are kept only if the task asks in a fixed order (``is_sequential``).
+        Older releases kept no such records, so the answers are read from LangGraph's ``configurable`` mapping,
+        ``given``. LangGraph stores every answer, but only the last question. The earlier answers can therefore be
+        matched only by position, and are dropped unless the task asks in a fixed order (``is_sequential``).
         """
         answers, namespace = given[internals.SCRATCHPAD].resume, given[internals.NAMESPACE]
         inherited = []

@@ -1,9 +1,11 @@
-"""Records a running graph in its turn: opens a durable step for each task, streams its output, and logs its progress.
+"""Records a running graph: opens a durable step for each graph task, streams the output, and logs the progress.
 
-A task's step holds no result, and is never replayed: LangGraph skips a task whose writes are in the log. The step runs
-beside the task, so that the job is neither paused nor handed over meanwhile, and its end persists the log.
+A task's step stays open while the task runs, which keeps the job from being paused or handed over mid-task. Ending the
+step persists the turn's log. The step itself stores no result: in a retry, LangGraph skips a finished task because the
+task's writes are restored from the log.
 
-Callbacks and sync subgraphs call from any thread, so one queue takes everything to the event loop, in its order.
+LangChain callbacks and sync subgraphs may call the recorder from any thread. A single queue passes their work to the
+event loop in order.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ MAX_THREAD_WAIT_S = 1.0  # for the event loop, which may itself be waiting for t
 class _OpenStep:
     has_begun: asyncio.Event
     is_logged: asyncio.Future[bool]
-    """A future that resolves when the task ends, to whether its result was logged."""
+    """Resolves when the graph task ends: to True if the task's result was added to the turn's log, else to False."""
     holder: asyncio.Task[None]
 
 
@@ -57,7 +59,7 @@ class Recorder:
         self._namespaces: set[str] = set()
         """The checkpoint namespaces of the graphs whose tasks are recorded."""
         self._tasks: dict[str, Task] = {}
-        """The recorded tasks that have started and are not yet committed, by id."""
+        """The graph tasks being recorded that have yet to log a result or fail, by task id."""
         self._steps: dict[Task, _OpenStep] = {}
         self._ending: set[asyncio.Task[None]] = set()
         self._earlier_parts: dict[tuple[str, str | None], list[TurnPart]] = {}
@@ -65,19 +67,22 @@ class Recorder:
         self._is_log_full = False
         self._is_loop_blocked = False
         self._earlier_tools: Counter[tuple[str, str]] = Counter()
-        """How often each tool call had finished before this attempt, used to warn if an unfinished task repeats it.
+        """How many times each tool call had finished before this attempt, used to warn if the call is repeated.
 
-        The keys are the task's name and a hash of the tool's name and arguments.
+        Each key is a pair: (name of the unfinished graph task, hash of the tool's name and arguments).
         """
         self.memos = Memos()
         self.context: ContextLog | None = None
         """The tracker of changes to ``runtime.context``; None if the run has no context."""
         self.finished_tools: dict[str, dict[str, tuple[ToolCall, ToolResult]]] = {}
-        """The tool calls that have finished within unfinished tasks, by the task's name and then by their id."""
+        """The finished tool calls of unfinished graph tasks, as ``{task name: {call id: (call, result)}}``."""
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Record and stream the graph's progress in the background during the block, and end open steps on exit."""
+        """Run the background worker that logs and streams the graph's progress, for the duration of the block.
+
+        On exit, this finishes the queued work and ends any durable steps that are still open.
+        """
         self._runner = asyncio.current_task()
         worker = create_task(self._work())
         try:
@@ -120,10 +125,8 @@ class Recorder:
                 self._abort(error)
 
     def _abort(self, error: BaseException) -> None:
-        """Cancel the graph's run, and make it raise ``error``.
-
-        The error is not raised inside a node, which could catch it or be retried.
-        """
+        """Cancel the graph's run, and raise ``error`` from the ``running()`` block around the run."""
+        # Raising the error inside a node would be unreliable: the node could catch it, or have a retry policy.
         if self._error is None and self._runner is not None and not self._turn.token.is_cancelled():
             self._error = error
             self._runner.cancel()
@@ -135,9 +138,9 @@ class Recorder:
         await reached.wait()
 
     async def wait_until_ready(self, task: Task) -> None:
-        """Wait until a task may run: finished tasks are persisted, and its durable step has begun.
+        """Wait until the results of finished graph tasks are persisted, and the durable step for ``task`` has begun.
 
-        This also returns if the graph's run ends.
+        Returns early if the graph's run ends.
         """
         ready = create_task(self._until_ready(task))
         try:
@@ -154,7 +157,10 @@ class Recorder:
             await self._steps[task].has_begun.wait()
 
     def _block_until_ready(self, task: Task) -> None:
-        """Block a worker thread until its task may run, unless the event loop is itself blocked."""
+        """Block this worker thread until earlier results are persisted and the durable step for ``task`` has begun.
+
+        Gives up if the event loop doesn't respond, since the loop may be waiting for this very thread.
+        """
         for other in list(self._tasks.values()):
             is_finished_sibling = other.outer is task.outer and other.run_id is None
             if is_finished_sibling and other.superstep < task.superstep:
@@ -169,7 +175,10 @@ class Recorder:
             concurrent.futures.wait([ready], MAX_THREAD_WAIT_S)
 
     def note_blocked_loop(self) -> None:
-        """Note that a sync call is blocking the event loop, so that its threads don't deadlock waiting for the loop."""
+        """Mark the event loop as blocked by a sync call, until the loop runs again.
+
+        Meanwhile, graph tasks in worker threads start without waiting for the loop, since waiting would deadlock.
+        """
         self._is_loop_blocked = True
         self._submit(partial(setattr, self, "_is_loop_blocked", False))
 
@@ -215,14 +224,12 @@ class Recorder:
         return task.namespace in self._namespaces and not task.is_foreign
 
     def task_with(self, task_id: str) -> Task | None:
-        """Return the recorded, uncommitted task with this id, or None.
-
-        A task without callbacks, such as the one that copies the graph's input, is never found.
-        """
+        """Return the graph task with this id if it is being recorded and its result is not yet logged; else None."""
+        # LangGraph's internal tasks, such as the one that copies the graph's input, fire no callbacks and are absent.
         return self._tasks.get(task_id)
 
     def uncommitted_tasks(self) -> list[Task]:
-        """Return the recorded tasks that have started and are not yet committed, including those of subgraphs."""
+        """Return the graph tasks being recorded that have yet to log a result or fail, including those of subgraphs."""
         return list(self._tasks.values())
 
     @property
@@ -231,10 +238,11 @@ class Recorder:
         return self._has_ended.done()
 
     def commit(self, task_id: str, entry: dict[str, Any] | None, memo: Memo | None = None) -> None:
-        """Log a task's result, and end its durable step.
+        """Append a graph task's result to the turn's log, and end the task's durable step.
 
-        ``entry`` is the log entry with the task's writes, or None if it must run again. If the task is a ``ToolNode``
-        call, ``memo`` is the record of its output, to which this adds the context fields that it has changed.
+        ``entry`` is the log entry with the result, or None if there is nothing to log and a retry must rerun the task.
+        For a ``ToolNode`` call, ``memo`` is the record of the call's output. If the call has modified
+        ``runtime.context``, ``memo["changed"]`` is set to the modified fields.
         """
         task = self._tasks.pop(task_id, None)
         changes = {}
@@ -257,9 +265,10 @@ class Recorder:
             task.is_committed.set()
 
     def _warn_of_unread_refusal(self, task: Task) -> None:
-        """Warn if a task has finished without reading an answer of False to one of its questions.
+        """Warn if a person declined a graph task's request, but the resumed task finished without reading the answer.
 
-        A question that was asked again counts only with its latest answer.
+        Such a task may have done what the person declined. If a question was asked more than once, only the latest
+        answer is checked.
         """
         with self.memos.lock:
             own = [one for one in self.memos.of(task.owner.name, "questions") if one["scope"] == task.name]
@@ -278,9 +287,10 @@ class Recorder:
         self.commit(call.id, None if memo is None else {"memo": [call.owner.name, "calls", memo]}, memo)
 
     def skip_call(self, call: Task, memo: Memo) -> None:
-        """Note that a tool call's recorded output (``memo``) is reused, and warn if that loses its context changes.
+        """Warn if skipping an already finished tool call loses the changes that the call made to ``runtime.context``.
 
-        Changes to ``runtime.context`` are restored in a retry, but not when the graph resumes after a person's answer.
+        ``memo`` is the record of the finished call. Context changes are restored in a retry, but not when the graph
+        resumes after a person's answer.
         """
         is_change_lost = "changed" in memo and not (self.context is not None and call.name in self.context.replayed)
         if is_change_lost:
@@ -290,9 +300,10 @@ class Recorder:
             )
 
     def run_ended(self, run_id: UUID) -> None:
-        """End the steps of the tasks that a finished graph has left uncommitted.
+        """End the durable steps that are still open for the nodes of the finished graph run ``run_id``.
 
-        LangGraph saves no writes for a task that is cancelled, or that hands over to the parent graph.
+        A step normally ends when LangGraph saves the node's writes. LangGraph saves none for a node that is cancelled,
+        or that jumps to the parent graph with a ``Command``.
         """
         for task in list(self._tasks.values()):
             if task.caller_run_id == run_id and task.namespace is not None:
@@ -349,7 +360,7 @@ class Recorder:
             self.report("the nodes after one with large writes", str(error))
 
     def restore(self, entries: Iterable[Mapping[str, Any]]) -> None:
-        """Restore tasks' partial progress, finished tool calls and streamed output from earlier attempts' entries."""
+        """Load what earlier attempts have logged: graph tasks' progress, finished tool calls and streamed output."""
         for entry in entries:
             if "memo" in entry:
                 owner, kind, memo = entry["memo"]
@@ -374,12 +385,12 @@ class Recorder:
         )
 
     def add_memo(self, owner: str, kind: Kind, memo: Memo) -> None:
-        """Record an action of the task named ``owner``, such as a subgraph call, for when the task runs again."""
+        """Record that the graph task named ``owner`` did something, such as call a subgraph, for use in a rerun."""
         self.memos.of(owner, kind).append(memo)
         self.log({"memo": [owner, kind, memo]})
 
     def warn(self, text: str) -> None:
-        """Attach a warning to the job that runs the turn, or log it if there is none. Safe to call from any thread."""
+        """Add a warning to the job that runs the turn; outside a job, log the warning. Safe to call from any thread."""
         self._submit(partial(warn_of_tool_change, text))
 
     def tool_started(self, task: Task, tool: str, digest: str) -> None:
@@ -400,10 +411,10 @@ class Recorder:
             self._submit(partial(self._persist, task, task.last_tool))
 
     def _persist_unlogged_tools(self, task: Task, *, is_logged: bool) -> Awaitable[None] | None:
-        """Persist the fact that a task's tool has finished, so that a retry can warn when it repeats the tool.
+        """Return an awaitable that persists the fact that a graph task's tool has run, so a retry can warn of a repeat.
 
-        Returns the write to await, or None if none is needed, as when the task's whole result is logged
-        (``is_logged``).
+        Returns None if no write is needed: the task's whole result is in the log (``is_logged``), no tool has finished,
+        or the turn can't be retried.
         """
         is_persisted = is_logged and not self._is_log_full
         if is_persisted or task.last_tool is None or not self._turn.may_be_continued:
@@ -421,9 +432,10 @@ class Recorder:
             self._submit(partial(_within, current_prefix() or "graph/", self._turn.unrecorded, what, why))
 
     def calls_overlap(self, task: Task) -> None:
-        """Handle a task that makes several model or tool calls: report that a retry may repeat the finished ones.
+        """Report that a graph task makes several model or tool calls, so a retry may repeat those that had finished.
 
-        Its finished tool calls are logged, so that the history shows them if the user stops the turn.
+        This also logs the task's finished tool calls, so that the message history can include them if the user stops
+        the turn before the task ends.
         """
         if task.id not in self._tasks:
             return
@@ -450,15 +462,16 @@ class Recorder:
         self._submit(partial(self._turn.emit, part))
 
     def _replay_parts(self, namespace: str | None) -> None:
-        """Stream again the output of the tasks that finished in earlier attempts.
+        """Stream the logged output of graph tasks that finished in earlier attempts, and so won't run again.
 
-        ``namespace`` selects the tasks of a graph; None selects the current task's ``@task`` and tool calls.
+        This covers the nodes of the graph with the checkpoint namespace ``namespace``. If ``namespace`` is None, it
+        covers the ``@task`` calls and tool calls of the current task.
         """
         for part in self._earlier_parts.pop((_name_of(current_task()), namespace), ()):
             self.put(part)
 
     def _description_of(self, task: Task) -> dict[str, Any]:
-        """Return the log fields that describe a finished task, and clear its recorded parts."""
+        """Return a finished graph task's name, location and streamed output for its log entry; clear ``task.parts``."""
         parts = [_stored_part(part) for part in task.parts.joined()]
         task.parts = TaskParts()
         where = {"task": task.name, "node": task.node, "outer": _name_of(task.outer), "graph": task.namespace}
@@ -478,33 +491,29 @@ class TaskGate(AsyncCallbackHandler):
 
     @property
     def ignore_chain(self) -> bool:
-        """Whether LangChain should skip this handler's chain callbacks: True outside the turn's event loop.
-
-        There, LangChain would start a new event loop for each callback.
-        """
+        """Whether LangChain should skip this handler's chain callbacks: True outside the turn's event loop."""
+        # In a worker thread, LangChain would start a new event loop for each call of an async handler.
         return not self._recorder.is_on_loop()
 
     ignore_agent = ignore_chat_model = ignore_custom_event = ignore_llm = ignore_retriever = ignore_retry = True
 
     async def on_chain_start(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:  # noqa: ARG002
-        """Wait until the starting task may run.
-
-        If a sync graph is blocking the turn's event loop, LangChain calls this in another loop, and it must not wait.
-        """
+        """Delay a starting graph task until earlier results are persisted and the task's durable step has begun."""
         task = current_task()
         if task is None or task.run_id != run_id:
             return
         if self._recorder.is_on_loop():
             await self._recorder.wait_until_ready(task)
         else:
+            # A sync graph is blocking the turn's event loop, so LangChain has called this in another loop. Waiting for
+            # the turn's loop would deadlock.
             self._recorder.note_blocked_loop()
 
 
 async def _within(prefix: str, function: Callable[..., Awaitable[None]], *arguments: Any) -> None:
-    """Call ``function`` so that its durable steps are nested in the running step that ``prefix`` names.
-
-    As top-level steps they could deadlock: a stopping worker starts none of those until its running steps have ended.
-    """
+    """Await ``function(*arguments)``, nesting its durable steps under the running step named by ``prefix``."""
+    # A top-level step could deadlock. A worker that is shutting down starts no top-level step until the running steps
+    # have ended, and a running step may be waiting for this call.
     with setting(step_prefix, lambda: prefix):
         await function(*arguments)
 

@@ -1,8 +1,9 @@
-"""Keeps a tool call that a reviewer has rejected from running, if ``HumanInTheLoopMiddleware`` no longer asks about it.
+"""Blocks a tool call that a reviewer has rejected, even if ``HumanInTheLoopMiddleware`` no longer reviews that call.
 
-The middleware reads its decisions only if it interrupts again. If its ``when`` or ``interrupt_on`` has changed while
-the request was open, LangGraph drops them and runs the call. So a rejection or an edit is noted for the call's name and
-arguments. It stands until the middleware gets a decision on such a call, or the graph ends.
+When a graph resumes, the middleware gets the reviewer's decisions by calling ``interrupt`` again. If its ``when`` or
+``interrupt_on`` setting has changed in the meantime, the middleware may skip the ``interrupt``, and the rejected tool
+call would run. So this module records each rejected or edited call by tool name and arguments. The call stays blocked
+until the middleware reads a decision on it, or the graph ends.
 """
 
 from __future__ import annotations
@@ -31,9 +32,10 @@ class Refusals:
         self._recorder = recorder
 
     def take_answers(self, interrupts: Iterable[Interrupt], answers: Mapping[str, Any]) -> None:
-        """Record the tool calls that the turn's answers reject or edit.
+        """Block the tool calls that the reviewer's ``answers`` to these ``interrupts`` reject or edit.
 
-        Call this before restoring earlier attempts' progress, which may have unblocked some of these calls since.
+        Call this before restoring the log of earlier attempts. The log may say that a call was later unblocked, and the
+        record that is added last wins.
         """
         for interrupt in interrupts:
             calls, decisions = _calls_in(interrupt.value), _decisions_in(answers.get(interrupt.id))
@@ -42,9 +44,10 @@ class Refusals:
                     self._memos.of(_GRAPH, "refusals").append({"digest": _digest_of(call), "reason": reason})
 
     def answered(self, value: Any) -> None:
-        """Stop blocking the tool calls under review in ``interrupt(value)``, which is about to return its answer.
+        """Unblock the tool calls listed in ``value``, the review request of a ``HumanInTheLoopMiddleware``.
 
-        ``HumanInTheLoopMiddleware`` then enforces the reviewer's decisions itself.
+        Called when the middleware's ``interrupt(value)`` is about to return the reviewer's decisions. From then on, the
+        middleware enforces any rejection itself.
         """
         for call in _calls_in(value):
             if self._refusal_of(call) is not None:
@@ -84,7 +87,10 @@ def _decisions_in(answer: Any) -> list[Any]:
 
 
 def _why_refused(call: Mapping[str, Any], decision: Any) -> str | None:
-    """Return the reason to give the model for a rejected or edited call, possibly empty; None if it may run."""
+    """Return the explanation for the model if ``decision`` rejects or edits the tool call; None if the call may run.
+
+    The explanation is an empty string if the reviewer rejected the call without giving a reason.
+    """
     kind = decision.get("type") if isinstance(decision, Mapping) else None
     if kind in ("reject", "respond"):
         return str(decision.get("message") or "")

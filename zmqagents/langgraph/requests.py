@@ -1,7 +1,8 @@
-"""Translates a graph's interrupts into requests, and their answers into the command that resumes it.
+"""Converts a graph's interrupts into requests for a person, and the answers into a ``Command`` that resumes the graph.
 
-A request has its interrupt's id. A tool approval of ``HumanInTheLoopMiddleware`` has ``"<interrupt id> <index>"``, with
-the call's index in the batch under review, or ``"<interrupt id> call"`` if each call has its own interrupt.
+A request's id is normally the id of its interrupt. Tool approvals from ``HumanInTheLoopMiddleware`` add a suffix:
+``"<interrupt id> <index>"`` if the interrupt covers a batch of tool calls, or ``"<interrupt id> call"`` if each tool
+call has its own interrupt.
 """
 
 from __future__ import annotations

@@ -1,10 +1,11 @@
 """Sets up a graph's run for one attempt at a turn: its checkpointer, its callbacks, and earlier attempts' progress.
 
-A retry doesn't replay the graph. The checkpointer's log brings back its last checkpoint with the writes of the finished
-tasks, and LangGraph resumes from there as it would from a database, with all its subgraphs and ``@task`` calls.
+A retry doesn't run the graph from the start. The last checkpoint and the writes of the finished graph tasks are
+restored from the turn's log. LangGraph then resumes as it would from a database, including subgraphs and ``@task``
+calls.
 
-*Rejected:* making each node a step whose result is its writes. That takes a wrapper around every node, and nothing
-finds the graphs that tools call.
+The alternative, replaying each node as a durable step, would require wrapping every node. That is impossible for the
+graphs that tools call, which can't all be found in advance.
 """
 
 from __future__ import annotations
@@ -117,11 +118,9 @@ class GraphRun:
 
     @property
     def durability(self) -> Literal["async", "exit"]:
-        """The ``durability`` argument for LangGraph, which says when it saves checkpoints.
-
-        It is never ``"sync"``, which fails in a subgraph without a checkpointer. Instead, a callback delays each task
-        until the finished ones are persisted.
-        """
+        """The ``durability`` argument for the graph's run, which controls when LangGraph saves checkpoints."""
+        # "sync" would fail in a subgraph without a checkpointer. ``TaskGate`` has the same effect: it delays each task
+        # until the results of the finished tasks are persisted.
         return "exit" if self.is_legacy else "async"
 
     @asynccontextmanager
@@ -194,7 +193,10 @@ class GraphRun:
         )
 
     async def _void_invalid_answers(self, error: Exception) -> None:
-        """Make a retry rerun the tasks whose model output caused ``error``, or it would fail on the same output."""
+        """Discard the logged results of the graph tasks whose model output caused ``error``.
+
+        A retry then calls the model again, instead of failing on the same stored output.
+        """
         entries = in_force(await self.turn.read_log() or (), self.turn.state or {})
         if tasks := invalid_answers(entries, self.turn.log_id, error):
             self.turn.log({"void": [task["task_id"] for task in tasks]})

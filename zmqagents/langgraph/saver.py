@@ -27,7 +27,7 @@ from zmqagents.langgraph.lists import Blocks
 from zmqagents.langgraph.memos import Memos
 
 LongLists: TypeAlias = Mapping[tuple[str, str], Blocks]
-"""The long lists in a graph's state, such as its messages, cached in slices, by checkpoint namespace and channel."""
+"""A cache of the long lists in a graph's state, such as the messages: ``{(checkpoint namespace, channel): slices}``."""
 
 
 class Place(NamedTuple):
@@ -39,15 +39,13 @@ class Place(NamedTuple):
 
     @classmethod
     def of(cls, config: RunnableConfig) -> Place:
-        """Return the thread id and checkpoint namespace that a config addresses."""
+        """Return the thread id and checkpoint namespace in ``config``."""
         return cls(config["configurable"]["thread_id"], config["configurable"].get("checkpoint_ns", ""))
 
     @property
     def has_memory(self) -> bool:
-        """Whether these checkpoints last across turns: those of the root, or a subgraph with ``checkpointer=True``.
-
-        Any other namespace contains the id of the calling task, after a colon.
-        """
+        """Whether the graph keeps state across turns: true for the root and subgraphs with ``checkpointer=True``."""
+        # The namespace of any other subgraph contains the id of the calling task, as in "node:<id>".
         return ":" not in self.namespace
 
     def config(self, checkpoint_id: str) -> RunnableConfig:
@@ -118,8 +116,8 @@ class CheckpointRecord:
 class TurnSaver(BaseCheckpointSaver[int]):
     """A LangGraph checkpointer that holds one turn's checkpoints in memory.
 
-    Sync subgraphs call it from other threads. Never rebind its attributes: with a strict serializer, LangGraph makes
-    shallow copies of it, which must share their data.
+    Sync subgraphs call the checkpointer from other threads. Mutate its attributes in place and never reassign them:
+    LangGraph's strict deserialization mode makes shallow copies of a checkpointer, and all copies must share one state.
     """
 
     def __init__(self, *, serde: SerializerProtocol | None = None, memos: Memos | None = None) -> None:
@@ -163,7 +161,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
         return {key: blob.blocks for key, blob in self._lasting_values(thread_id) if blob.blocks}
 
     def reuse(self, thread_id: str, long_lists: LongLists) -> None:
-        """Offer the previous turn's list items to the restored checkpoints, to avoid deserializing them again."""
+        """Attach the previous turn's cached lists to the restored checkpoints, to avoid deserializing them again."""
         for key, blob in self._lasting_values(thread_id):
             blob.spare_blocks = long_lists.get(key, ())
 
@@ -199,10 +197,8 @@ class TurnSaver(BaseCheckpointSaver[int]):
                     yield from ((write.task, one) for one in (found if isinstance(found, list | tuple) else [found]))
 
     def latest(self, place: Place) -> CheckpointRecord | None:
-        """Return the most recently added checkpoint of a graph or subgraph, or None if it has none.
-
-        This doesn't compare ids: they are timestamps, and the previous turn's host may have had a clock that is ahead.
-        """
+        """Return the most recently added checkpoint of a graph or subgraph, or None if it has none."""
+        # Use insertion order. Checkpoint ids are timestamps, and the clock of the previous turn's host may be ahead.
         with self._lock:
             return next((one for one in reversed(self._places.get(place, {}).values()) if one.checkpoint), None)
 
@@ -290,7 +286,8 @@ class TurnSaver(BaseCheckpointSaver[int]):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,  # noqa: ARG002
     ) -> RunnableConfig:
-        """Store a checkpoint with all its values, not only the new versions: a node may have changed one in place."""
+        """Store a checkpoint with the values of all its channels, and return the config that addresses it."""
+        # ``new_versions`` is ignored: a node may have mutated a value in place, which gives the channel no new version.
         parent_id = config["configurable"].get("checkpoint_id")
         parent = self._places.get(Place.of(config), {}).get(parent_id)
         earlier = {} if parent is None else parent.values

@@ -1,8 +1,10 @@
-"""Delays a task's exception until concurrent work has finished and is recorded, so that a rerun doesn't repeat it.
+"""Delays a graph task's exception until concurrent work is finished and recorded, so a rerun doesn't repeat the work.
 
-A failure makes LangGraph cancel the other tasks of the superstep, but a tool in a thread goes on. And any exception,
-also an interrupt, leaves behind the task's own concurrent branches: the other calls of a ``ToolNode``, or the other
-subgraphs and tools of an ``asyncio.gather``.
+Without the delay, work would finish unrecorded in two cases:
+
+- When a task fails, LangGraph cancels the other tasks of the superstep, but a tool in a thread keeps running.
+- When a task fails or interrupts, whatever it has started concurrently keeps running, such as the other calls of a
+  ``ToolNode``, or the other subgraphs and tools in an ``asyncio.gather``.
 """
 
 from __future__ import annotations
@@ -27,17 +29,17 @@ POLL_S = 0.02  # for other tasks, which are committed in any thread
 
 
 class _PausedWithItsCallerError(GraphInterrupt):
-    """Interrupts a subgraph whose calling task has already raised, so that it resumes when the caller runs again.
+    """Raised to pause a subgraph that is still running after the graph task that called it has raised.
 
-    LangChain logs the name of this class.
+    The subgraph resumes when the calling task runs again. Users see this class's name in LangChain's log messages.
     """
 
 
 class Settler(AsyncCallbackHandler):
-    """A callback handler that delays a task's exception until the concurrent tools and subgraphs have finished.
+    """A callback handler that delays a graph task's exception until concurrent tools and subgraphs have finished.
 
-    It acts only on the event loop, since a sync graph waits for its threads anyway. It must come before the
-    ``TaskTracker``, which ends the task.
+    Only async graphs need this, since a sync graph waits for its threads anyway. In the list of handlers, this handler
+    must precede ``TaskTracker``, which marks the failed task as ended.
     """
 
     # ruff: noqa: ARG002, D102
@@ -51,7 +53,7 @@ class Settler(AsyncCallbackHandler):
         self._recorder = recorder
         self._raising: set[Task] = set()
         self._left: set[str] = set()
-        """The namespaces of the tasks that have raised. Nothing that begins within them is recorded any more."""
+        """The namespaces of the graph tasks that have raised. Work that starts inside such a task is not recorded."""
         self._tools: dict[UUID, tuple[Task, asyncio.Task[Any]]] = {}
         """The running tools by run id, each with its graph task and its asyncio task.
 
@@ -117,26 +119,24 @@ class Settler(AsyncCallbackHandler):
     on_tool_error = on_tool_end
 
     def _is_left_behind(self, metadata: Mapping[str, Any]) -> bool:
-        """Return whether the run with this metadata is nested in a task that has already raised."""
+        """Return whether the node or tool with this callback metadata runs inside a graph task that has raised."""
         namespace = f"{metadata.get(internals.TASK_NAMESPACE)}|"
         return any(namespace.startswith(f"{one}|") for one in self._left)
 
     def _open_tasks(self) -> list[Task]:
-        """Return the uncommitted tasks that a failing task may have to wait for before it raises.
-
-        Other failing tasks are left out, since they would wait for each other.
-        """
+        """Return the graph tasks that have started and have yet to save a result, except those that are failing."""
+        # A failing task waits for the tasks in this list, so two failing tasks would otherwise wait for each other.
         return [one for one in self._recorder.uncommitted_tasks() if one not in self._raising]
 
     def _has_branches(self, task: Task) -> bool:
-        """Return whether a tool or a nested task is still running within the task."""
+        """Return whether a tool or a nested graph task is still running inside ``task``."""
         return bool(self._tools_within(task)) or any(task in one.and_outer() for one in self._open_tasks())
 
     def _tools_within(self, task: Task) -> list[asyncio.Task[Any]]:
         return [runner for owner, runner in self._tools.values() if task in owner.and_outer() and not runner.done()]
 
     def _has_tools_beside(self, task: Task) -> bool:
-        """Return whether another task of the same superstep has a tool call that is not yet committed."""
+        """Return whether another graph task in the superstep of ``task`` uses a tool and has yet to save its result."""
         place = task.namespace, task.superstep
         with_tools = (one for one in self._open_tasks() if one.has_call_as_input or "tool" in one.running_calls)
         return any((outer.namespace, outer.superstep) == place for one in with_tools for outer in one.and_outer())

@@ -26,7 +26,10 @@ async def end_run(
     finished_tools: Iterable[FinishedTool],
     unread_input: Mapping[str, Any] | None,
 ) -> None:
-    """Apply the writes of finished tasks, drop the other tasks, and close their tool calls. No node or edge runs.
+    """Finalize a stopped graph's state, without running any node or edge.
+
+    The writes of finished graph tasks are applied, and unfinished tasks are dropped. Each unanswered tool call in
+    ``messages`` gets its real result if that is known, or else an error saying that the user stopped the turn.
 
     Args:
         graph: The stopped graph, with ``saver`` as its checkpointer.
@@ -57,9 +60,10 @@ async def end_run(
 
 
 def _closing(messages: list[BaseMessage], finished_tools: list[FinishedTool]) -> list[BaseMessage]:
-    """Return the messages that complete a stopped turn's history.
+    """Return the messages to append to a stopped turn's history, so that every tool call has a result.
 
-    These are a result for each open tool call, followed by the finished calls that the history doesn't show.
+    First comes a ``ToolMessage`` for each unanswered call in the last model message. Then comes a call message and a
+    result message for each item of ``finished_tools`` that is still missing from the history.
     """
     answered = {message.tool_call_id for message in messages if isinstance(message, ToolMessage)}
     unknown = {call.id: (call, result) for call, result in finished_tools if call.id not in answered}

@@ -34,11 +34,17 @@ class Subgraphs:
         self._since_s = time.time()
 
     def start(self, task: Task, nodes: Iterable[str], given: Any, place: Place, *, is_alone: bool) -> Start:
-        """Return which checkpoint namespace a subgraph that ``task`` calls should use, and whether it may resume.
+        """Choose the checkpoint namespace for a subgraph that ``task`` calls, and whether the subgraph may resume.
 
-        A call with the same node names (``nodes``) and input (``given``) as one in the task's earlier run resumes that
-        call. ``place`` is the thread and namespace of the task's first subgraph. ``is_alone`` is whether the call is
-        outside any concurrent branch, so that it can also be matched by order.
+        If an earlier run of the task called a subgraph with the same nodes and input, this call resumes that subgraph.
+
+        Args:
+            task: The calling graph task.
+            nodes: The names of the subgraph's nodes.
+            given: The subgraph's input.
+            place: The thread id and checkpoint namespace of the first subgraph that the task calls.
+            is_alone: Whether the call is made sequentially, rather than in a concurrent branch. Only then can it be
+                matched to an earlier call by position.
         """
         call = [sorted(nodes), None if task.has_input(given) else [_without_step_counts(given)]]
         with self._memos.lock:
@@ -77,9 +83,10 @@ class Subgraphs:
             return start
 
     def _is_inherited(self, first: Place, number: int) -> bool:
-        """Return whether an unrecorded subgraph call already has checkpoints, left by an earlier zmqagents release.
+        """Return whether a seemingly new subgraph call already has checkpoints, left by an older zmqagents release.
 
-        ``number`` is its index among its task's subgraph calls, and ``first`` locates the checkpoints of call 0.
+        A graph task's subgraph calls are numbered from 0, and ``number`` is this call's number. ``first`` is the thread
+        id and checkpoint namespace of call 0.
         """
         place = Place(first.thread_id, f"{first.namespace}|{number}") if number else first
         return not first.has_memory and self._saver.latest(place) is not None
@@ -88,10 +95,11 @@ class Subgraphs:
         self._recorder.warn(f"a graph that {task.name!r} calls {text}")
 
     def start_task(self, caller: Task, function: str, arguments: Any, push: Callable[[int], Any]) -> Any:
-        """Schedule a ``@task`` call with ``push(index)``, and return what that returns.
+        """Choose the index under which LangGraph stores a ``@task`` call's result, and return ``push(index)``.
 
-        LangGraph finds a call's stored result by the index. So this reuses the index of an unmatched call of
-        ``function`` from the caller's earlier run, preferring one with equal arguments, or else assigns a new index.
+        ``push`` schedules the call. If ``caller`` is being rerun, the call takes over the index, and thus any stored
+        result, of a call of ``function`` from the earlier run, preferably one with equal arguments. Each earlier index
+        is reused only once. If none is left, the call gets a new index.
         """
         new = {"scope": caller.name, "function": function, "digest": digest_of(text_of(arguments))}
         with self._memos.lock:
@@ -125,7 +133,10 @@ class Subgraphs:
 
 
 def _without_step_counts(given: Any) -> Any:
-    """Return a graph's input without the step counters of the prebuilt agents, which change after each answer."""
+    """Return a graph's input without the keys ``is_last_step`` and ``remaining_steps`` of LangGraph's prebuilt agents.
+
+    Their values change when a graph resumes, which would make an otherwise identical input look different.
+    """
     if not isinstance(given, dict):
         return given
     return {key: value for key, value in given.items() if key not in ("is_last_step", "remaining_steps")}

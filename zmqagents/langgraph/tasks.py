@@ -1,7 +1,7 @@
-"""Follows the tasks of a graph and of the graphs within it through LangChain's callbacks.
+"""Tracks the tasks of a graph and its subgraphs through LangChain's callbacks.
 
-A task is one run of a node or of a ``@task``, or one call of a ``ToolNode``. Its name comes from its position, since
-LangGraph's ids are random.
+A task is one run of a node or of a ``@task``, or one tool call of a ``ToolNode``. Tasks are named after their position
+in the run, such as node and superstep, because LangGraph's task ids differ between attempts.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ class _Text(NamedTuple):
 
 
 class TaskParts:
-    """The response parts that a task has streamed, collected for its log entry. Any thread may add to them.
+    """The response parts that a graph task has streamed, collected for its log entry. Any thread may add parts.
 
-    The tokens of a model call make one part, also if those of concurrent calls have come in between.
+    A model call's tokens are joined into one text part, even if they arrive interleaved with another call's tokens.
     """
 
     def __init__(self) -> None:
@@ -76,17 +76,17 @@ class Task:
     node: str
     outer: Task | None
     namespace: str | None
-    """The checkpoint namespace of the task's graph; None for a ``@task`` or a tool call, which uses its caller's."""
+    """The checkpoint namespace of the graph that contains this node; None if the task is a ``@task`` or a tool call."""
     superstep: int
     caller_run_id: UUID | None
     own_namespace: str = ""
-    """The prefix of the checkpoint namespaces of the tasks nested in this task."""
+    """This task's own checkpoint namespace, such as ``node:<id>``. The namespaces of nested tasks start with it."""
     name: str = ""
     """The name that identifies the task in every attempt, such as ``tools ask_clerk 2.0/model 1``."""
     source: str = ""
     """The label on the response parts that the task streams, such as ``ask_clerk/model``."""
     inner_source: str = ""
-    """The prefix of the labels that tell clients which of this task's nested tasks has streamed a response part."""
+    """The prefix of the ``source`` labels of the tasks nested in this task: ``ask_clerk`` in ``ask_clerk/model``."""
     is_foreign: bool = False
     """Whether the task belongs to a graph that was called with its own ``thread_id``, and so is not a subgraph."""
     is_call: bool = False
@@ -117,21 +117,21 @@ class Task:
     call_count: int = 0
     """The number of ``ToolNode`` calls that the task has made in its current try."""
     task_count: int = 0
-    """The next free sequence number for this task's ``@task`` calls. Repeated calls keep their earlier numbers."""
+    """The sequence number for the next ``@task`` call that doesn't repeat a call from an earlier run of this task."""
     unused_tasks: dict[int, Memo] | None = None
     """The ``@task`` calls from this task's earlier runs that it has not repeated yet, by sequence number.
 
     None until this run first calls a ``@task``.
     """
     repeated_tasks: set[str] = field(default_factory=set)
-    """The ids of the ``@task`` calls that this task has made with the same arguments as in an earlier run."""
+    """The ids of this task's ``@task`` calls that have the same arguments as before the task was rerun."""
     used_answers: list[tuple[str, Memo]] = field(default_factory=list)
-    """The questions whose answers ``interrupt`` has returned in the current try, as (task name, question) pairs."""
+    """The questions whose answers this task has read since it last started, as (asking task's name, question) pairs."""
     used_subgraphs: list[Memo] = field(default_factory=list)
 
     @property
     def owner(self) -> Task:
-        """The task that LangGraph reruns as a whole: this task, or the enclosing one if this is a ``ToolNode`` call."""
+        """The task that LangGraph reruns as a unit: for a ``ToolNode`` call the enclosing task, otherwise ``self``."""
         return next(task for task in self.and_outer() if not task.is_call)
 
     @property
@@ -158,11 +158,9 @@ _task: ContextVar[Task | None] = ContextVar("zmqagents_langgraph_task", default=
 
 
 def current_task() -> Task | None:
-    """Return the innermost running graph task, or None outside any task.
-
-    The context variable may still hold a task that has ended, which is skipped. It can't be reset, since LangGraph may
-    report a task's end in a copy of the context in which the task started.
-    """
+    """Return the innermost running graph task, or None outside any task."""
+    # Skip tasks that have ended. The variable can't be reset when a task ends, because LangGraph may report the end in
+    # a copy of the context in which the task started.
     task = _task.get()
     while task is not None and task.run_id is None:
         task = task.outer
@@ -191,7 +189,8 @@ def call_within(outer: Task, tool: str) -> Task:
 
 
 def running(call: Task) -> AbstractContextManager[None]:
-    """Return a context manager that makes a ``ToolNode`` call the current task, since no callback does so."""
+    """Return a context manager within which ``current_task()`` returns the tool call ``call``."""
+    # ``TaskTracker`` does this for other tasks in their start callback, which a ``ToolNode`` call doesn't have.
     return setting(_task, call)
 
 
@@ -238,16 +237,19 @@ class TaskTracker(BaseCallbackHandler):
         self._runs = RunTree()
 
     def is_alone(self, task: Task, run_id: UUID | None) -> bool:
-        """Return whether the calling code, in run ``run_id``, is outside any concurrent branch of its task."""
+        """Return whether the calling code runs sequentially in ``task``, rather than in a concurrent branch.
+
+        ``run_id`` identifies the LangChain run (chain or tool) that the calling code is in.
+        """
         # A concurrent @task may take the place of another, so the way from its caller counts too.
         root = next((one for one in task.and_outer() if one.is_call or one.namespace is not None), task)
         return not root.is_spawned and self._runs.is_on_main_path(run_id, root.run_id)
 
     def is_placed(self, task: Task, run_id: UUID | None) -> bool:
-        """Return whether the calling code has a reproducible position in its ``@task``, so answers can match by order.
+        """Return whether ``task`` is a ``@task`` that is being rerun and asks its questions in a reproducible order.
 
-        It has if the ``@task`` got the same arguments as in its earlier run, and the LangChain run ``run_id`` is
-        outside any concurrent branch within it.
+        Two conditions must hold: the ``@task`` has the same arguments as in its earlier run, and the calling code (in
+        the LangChain run ``run_id``) is not in a concurrent branch of the ``@task``.
         """
         is_repeated = task.outer is not None and task.id in task.outer.repeated_tasks
         return is_repeated and self._runs.is_on_main_path(run_id, task.run_id)

@@ -1,7 +1,8 @@
 """Detects whether two texts differ only in timestamps that were derived from the current time.
 
-Format alone can't tell the current time from a duration or an appointment. So a timestamp counts only if it has
-advanced by the time that passed between the two texts. That works in any time zone, and for deadlines relative to now.
+A string like ``10:30:00`` could be the current time, a duration or an appointment. So a changed timestamp is attributed
+to the clock only if it has advanced by the time that passed between producing the two texts. This test works in any
+time zone, and also for a deadline such as "now plus one hour".
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class Times(TypedDict):
 def split_times(text: str, since_s: float) -> tuple[str, Times]:
     """Return the text with placeholders for its timestamps, and the parsed timestamps.
 
-    The text must have been produced between ``since_s`` and now.
+    ``since_s`` is the earliest Unix time at which the text may have been produced.
     """
     times = Times(readings=[], since_s=since_s, until_s=time.time())
 
@@ -49,9 +50,10 @@ def split_times(text: str, since_s: float) -> tuple[str, Times]:
 
 
 def have_aged(earlier: Times, later: Times, slack_s: float) -> bool:
-    """Return whether the timestamps of two texts are equal, or have advanced by the time between writing the texts.
+    """Return whether each timestamp in ``later`` equals its counterpart in ``earlier``, or has advanced with the clock.
 
-    ``slack_s`` is the tolerance.
+    For example, if the later text was produced a minute after the earlier text, a timestamp may be a minute later, give
+    or take ``slack_s`` seconds.
     """
     least_s = later["since_s"] - earlier["until_s"] - slack_s
     most_s = later["until_s"] - earlier["since_s"] + slack_s

@@ -1,7 +1,8 @@
-"""Makes each call of a ``ToolNode`` a task of its own, whose output is recorded. LangGraph persists only whole nodes.
+"""Records the output of each tool call in a ``ToolNode``, so that a rerun of the node skips the finished calls.
 
-*Rejected:* making each call a ``@task``. That would change the node and the namespace that the tool sees, and with them
-the memory of its subgraphs.
+LangGraph itself persists only the result of a whole node. Wrapping each call in a LangGraph ``@task`` is not an option:
+that would change the tool's node name and checkpoint namespace, so a subgraph that the tool calls would no longer find
+its saved state.
 """
 
 from __future__ import annotations
@@ -47,13 +48,13 @@ class ToolCalls:
         self._saver = saver
         self._recorder = recorder
         self._inherited = set() if has_memos else {task_id for task_id, _ in saver.interrupts()}
-        """The ids of the tasks interrupted under an earlier zmqagents release, which recorded no tool calls."""
+        """The ids of the graph tasks that paused under an older zmqagents release, which didn't record tool calls."""
         self._announced: dict[tuple[Task, int], PendingCall] = {}
 
     def announce(self, task: Task, requests: Sequence[Mapping[str, Any]]) -> None:
-        """Create a task for each call that a ``ToolNode`` is about to make.
+        """Create a ``Task`` for each tool call in ``requests``, which a ``ToolNode`` is about to run within ``task``.
 
-        The calls are numbered here, since their threads start in any order.
+        The calls are numbered in advance, because the threads that run them may start in any order.
         """
         if task.has_call_as_input or not self._recorder.task_with(task.id):
             return
