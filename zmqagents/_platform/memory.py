@@ -9,6 +9,8 @@ from __future__ import annotations
 import gc
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 _DEFAULT_THRESHOLDS = {(700, 10, 10), (2_000, 10, 10), (2_000, 10, 0)}  # until 3.12, since 3.13, and incremental
@@ -17,6 +19,23 @@ _DEFAULT_THRESHOLDS = {(700, 10, 10), (2_000, 10, 10), (2_000, 10, 0)}  # until 
 def has_default_collector() -> bool:
     """False if the application has configured the collector itself."""
     return gc.isenabled() and gc.get_threshold() in _DEFAULT_THRESHOLDS
+
+
+@contextmanager
+def reading_other_stacks() -> Iterator[None]:
+    """Make it safe to walk the stack of another thread, by postponing garbage collection on Python 3.11.
+
+    That version allocates a frame object when ``f_back`` is read. If the allocation starts a collection whose
+    finalizers let the other thread return from the frame, the interpreter crashes.
+    """
+    must_pause = sys.version_info[:2] == (3, 11) and gc.isenabled()
+    if must_pause:
+        gc.disable()
+    try:
+        yield
+    finally:
+        if must_pause:
+            gc.enable()
 
 
 def memory_bytes() -> int:

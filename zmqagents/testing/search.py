@@ -74,8 +74,10 @@ class Search:
         """Play and judge a schedule, and return the schedules that have one more fault."""
         __tracebackhide__ = True
         run = await self._play(schedule)
-        self._crashed_runs += not run.pending
-        self._unreached += run.pending
+        if run.pending:
+            self._unreached.append(" ".join(schedule))
+        else:
+            self._crashed_runs += 1
         if self._subject.check is None:
             await self._compare(run)
         return [(*schedule, fault) for fault in run.next_faults]
@@ -114,7 +116,8 @@ class Search:
             )
         if all(fault.startswith(("kill@after-effect", "stop")) for fault in self._baseline.next_faults):
             yield "the worker stored nothing, so no recovery was tested: submit a job, or use a persisted agent"
-        if missed := [fault for fault in self._unreached if "effect" in fault]:
+        # The number of other writes depends on timing, so a fault at one of those may come after the last effect.
+        if missed := [faults for faults in self._unreached if "effect" in faults and "write" not in faults]:
             yield f"{missed} were not tried, since those runs had fewer effects: does the scenario reset its fakes?"
         if paths := sorted({re.sub(r"\[\d+](?=\[)", "[*]", path) for path in self._comparison.varying}):
             yield (

@@ -20,6 +20,7 @@ from types import FrameType
 from typing import Any
 from unittest import mock
 
+from zmqagents._platform.memory import reading_other_stacks
 from zmqagents._tasks import cancel_and_wait, create_task
 from zmqagents.runner.loading import enter_setup
 from zmqagents.runtime.durable.introspection import suspended_frames
@@ -84,6 +85,7 @@ class Worker:
         self.is_dead = True
         await cancel_and_wait(*(task for task in self._tasks if not task.done()))
 
+    @reading_other_stacks()
     def frames(self) -> list[FrameType]:
         """Return the frames of the worker's tasks and then of all threads, outermost first, for display.
 
