@@ -9,10 +9,13 @@ from autogen_core import (
 )
 
 from zmqagents.errors import StateError, StateStoreError, StoreError
+from zmqagents.runtime.context import User, user_in
+from zmqagents.runtime.durable.core.message import Kind, decode_body
 from zmqagents.runtime.durable.jobs.client import JobClient
 from zmqagents.runtime.durable.jobs.handle import Job
 from zmqagents.runtime.durable.replay.outcomes import StoredJournal
 from zmqagents.runtime.durable.service import DurableService
+from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.identities import agent_key
 from zmqagents.runtime.inspection.summaries import StateSummaries
@@ -62,6 +65,15 @@ class RuntimeInternals:
             return await records.job_server.journal_of(agent_key(job.agent), job.id)
         except StoreError as error:
             raise StateStoreError(f"could not read the steps of {job!r}: {error}") from error
+
+    async def user_of(self, job: Job) -> User | None:
+        """Return the user for whom a job was submitted, or None. Raises StateStoreError."""
+        records = self.records()
+        try:
+            stored = None if records is None else await records.get(key_of(agent_key(job.agent), Kind.JOB, job.id))
+        except StoreError as error:
+            raise StateStoreError(f"could not read {job!r}: {error}") from error
+        return user_in(decode_body(stored.body).trace) if stored is not None and stored.body else None
 
     def records(self) -> MessageStore | None:
         """The durable messages in this process's store; None if it has none."""

@@ -470,6 +470,7 @@ class ParrotAdapter(Adapter):
         is_job = move != "send"
         replay = Replay(self.agent.world, turn.input.text, data["work_s"], is_job=is_job, user=ANN if is_job else None)
         self._turn, self._finished_tools = turn, []
+        check_user(self.agent.world.oracle, ANN if is_job else None, replay.id)  # also in the replay of a stopped turn
 
         async def refund():
             approvers = "managers" if move == "approve" else None

@@ -555,7 +555,8 @@ class ConversationAgent(LoadedConversation):
             message = await job.message()
             if (await job.status()).state == "succeeded":  # so long ago that it has left the history
                 return False
-            request = TurnRequest.of(message)
+            # The replay works for the turn's user, whoever has stopped the turn.
+            request = replace(TurnRequest.of(message), user=await internals_of(self._cluster).user_of(job))
             verdict = await self._admit(request, turn_id, is_stopped=True)
         except (JobNotFoundError, InputRequiredError, InvalidAnswerError, ReplaceRefusedError):
             return False  # that turn could not have run
