@@ -35,69 +35,102 @@ _is_invalid_resume = getattr(errors, "is_invalid_resume", lambda _: False)  # La
 
 
 class LangGraphAdapter(Adapter[Graph]):
-    """The adapter for LangGraph. Subclass it for a graph with its own input or output."""
+    """The adapter that hosts a LangGraph graph as a conversation.
+
+    To customize the graph's input or the response, override ``input_of`` or ``response_of`` in a subclass.
+    """
 
     can_keep = True
     can_edit_arguments = True
     reviews_as_approvals: ClassVar[bool] = True
-    """Whether each tool call that ``HumanInTheLoopMiddleware`` reviews becomes a yes-or-no approval.
+    """Whether ``HumanInTheLoopMiddleware`` reviews are presented as yes-or-no approvals.
 
-    If False, the whole review is one question, whose answer may use any of the middleware's decision types.
+    If True, the person gets one approval request per tool call. If False, the person gets one question for all the
+    calls under review. The answer may then use any of the middleware's decision types.
     """
     bind_answers: ClassVar[bool] = True
-    """Whether an answer applies only if ``interrupt`` is called again with the value that the person was shown.
+    """Whether an answer is valid only for the question that the person saw.
 
-    Set it with ``host(..., bind_answers=)``.
+    A resumed node calls ``interrupt(question)`` again. If this setting is True and the question has changed, the person
+    is asked again. Configure the setting with ``host(..., bind_answers=)``.
     """
 
     _run: GraphRun | None = None
-    """The graph run in progress. It is kept after a turn ends early, so that ``stopped`` can save the finished work."""
+    """The graph run in progress, if any.
+
+    The attribute stays set if the turn is stopped, because ``stopped()`` needs the run's finished work.
+    """
     _long_lists: LongLists | None = None
-    """The long lists in the last turn's state, such as its messages, cached so that the next turn needn't load them."""
+    """A cache of the long lists in the previous turn's graph state, such as the message history.
+
+    The next turn reuses the cached items instead of deserializing them.
+    """
 
     @classmethod
     def accepts(cls, agent: object) -> bool:
-        """Return whether this is a compiled graph, or an ``@entrypoint``. Raises TypeError for an uncompiled one."""
+        """Return True if ``agent`` is a compiled graph or an ``@entrypoint``.
+
+        Raises TypeError if ``agent`` is a ``StateGraph`` that has not been compiled.
+        """
         if isinstance(agent, StateGraph):
             raise TypeError("host() takes a compiled graph: pass graph.compile()")
         return isinstance(agent, Pregel)
 
     @property
     def name(self) -> str | None:
-        """The name that was passed to ``compile`` or ``create_agent``."""
+        """The graph's name, as passed to ``compile`` or ``create_agent``. None if the graph has the default name."""
         return None if self.agent.name == "LangGraph" else self.agent.name
 
     def input_of(self, turn: TurnContext) -> Any:
-        """Return the graph's input for the turn's message.
+        """Convert the turn's message into the graph's input.
 
-        If the graph takes ``messages``, each item of the message's ``data`` whose key is another input key of the graph
-        is passed under that key. The text, files and remaining data become one ``HumanMessage``. A graph without
-        ``messages`` gets the data, or the text if there is no data.
+        If the graph's input has a ``messages`` key, the message's ``data`` is split. An item that matches another input
+        key is passed under that key. The remaining data, the text and the files become one ``HumanMessage``.
 
-        An HTTP client may set only the keys in ``host(..., input_keys=)``. Without that option, the client may set no
-        keys of a graph with ``messages``, and all keys of any other graph.
+        Any other graph gets the data as its input, or the text if there is no data.
+
+        An HTTP client may set only the keys in ``host(..., input_keys=)``. If that option is omitted, a graph with
+        ``messages`` lets the client set no keys. Any other graph then lets the client set all keys.
         """
         return graph_input(self.agent, turn)
 
     def fillable_keys(self) -> Collection[str] | None:
-        """Return the input keys of the graph, except ``messages``; None if unknown, as for an ``@entrypoint``."""
+        """Return the graph's input keys that a user's message can set through its ``data``.
+
+        The key ``messages`` is never included. Returns None if the input keys are unknown, as for an ``@entrypoint``.
+        """
         keys = input_keys_of(self.agent)
         return keys - {"messages", internals.ROOT} if keys - {internals.ROOT} else None
 
     def data_schema(self, keys: Collection[str] | None) -> dict[str, Any] | None:
-        """Return the JSON Schema of a message's ``data``, limited to ``keys`` if they are given.
+        """Return the JSON Schema of the ``data`` that a user's message may carry.
 
-        Returns None if the graph takes ``messages``, its input keys are unknown, or a subclass overrides ``input_of``.
+        If ``keys`` is given, the schema includes only those keys.
+
+        Returns None in any of these cases:
+
+        - The graph's input has a ``messages`` key.
+        - The graph's input keys are unknown.
+        - A subclass overrides ``input_of``.
         """
         has_own_input = type(self).input_of is not LangGraphAdapter.input_of
         return None if has_own_input else data_schema_of(self.agent, keys)
 
     def run_options(self, turn: TurnContext) -> Mapping[str, Any]:  # noqa: ARG002
-        """Return extra arguments for the graph's ``astream``. Those from ``host(..., options=)`` take precedence."""
+        """Return extra keyword arguments for the graph's ``astream`` method.
+
+        The default is no arguments. If ``host(..., options=)`` sets the same argument, the value from ``host`` wins.
+        """
         return {}
 
     def response_of(self, values: Any) -> TurnResponse:
-        """Return the response for the graph's output: its last message as text, and all other keys as output."""
+        """Convert the graph's output, ``values``, into the turn's response.
+
+        If ``values`` has a ``messages`` key, the last message supplies the response's ``text``. The response's
+        ``output`` is then the ``structured_response`` item if there is one, or else a dictionary of the other items.
+
+        A plain string becomes the ``text``. Any other value becomes the ``output``.
+        """
         if isinstance(values, str):
             return TurnResponse(values)
         if not isinstance(values, dict) or "messages" not in values:
@@ -109,7 +142,7 @@ class LangGraphAdapter(Adapter[Graph]):
         return TurnResponse(text, others.get(STRUCTURED, others or None))
 
     async def run(self, turn: TurnContext) -> TurnResult:
-        """Run the graph until it ends or interrupts."""
+        """Run the graph for one turn, until the graph finishes or pauses at an interrupt."""
         state, answers = turn.state or {}, turn.input.answers
         if state and "checkpoints" not in state:
             raise ValueError("this conversation was stored by another framework: delete it, or use another name")
@@ -173,7 +206,10 @@ class LangGraphAdapter(Adapter[Graph]):
         return graph
 
     async def _stream(self, graph: Graph, given: Any, run: GraphRun, options: dict[str, Any]) -> tuple[Any, bool]:
-        """Run the graph on the input ``given``, and return its output and whether it was interrupted."""
+        """Run the graph with ``given`` as its input.
+
+        Returns ``(output, is_interrupted)``. The flag is True if the graph has paused at an interrupt.
+        """
         own_config = options.pop("config", None)
         modes = ["values", "updates"]
         if run.turn.is_streaming:
@@ -198,11 +234,12 @@ class LangGraphAdapter(Adapter[Graph]):
         return values, is_interrupted
 
     async def replay(self, turn: TurnContext) -> None:
-        """Restore the progress of a turn that a user has stopped, so that its finished work can be kept.
+        """Load the work that a turn had finished before a user stopped the turn.
 
-        This loads the turn's logged checkpoints, or replays its steps if it was recorded in the 0.3.0 format.
+        ``stopped()`` can then include that work in the conversation's state.
         """
         run = await GraphRun.restored(turn, self._serde)
+        # A turn stored in the format of zmqagents 0.3.0 has no logged checkpoints, so its steps are replayed instead.
         if run.is_legacy:
             await self.run(turn)
         else:
@@ -210,9 +247,10 @@ class LangGraphAdapter(Adapter[Graph]):
             self._run = run
 
     async def stopped(self, turn: TurnContext) -> Any:
-        """Return the conversation's state after a user has stopped the turn.
+        """Return the conversation state to store after a user has stopped the turn.
 
-        The state includes the turn's message and the writes of the finished nodes, and every tool call has a result.
+        The state includes the user's message and the updates from finished nodes. Each unfinished tool call in the
+        message history gets a placeholder result.
         """
         run, self._run = self._run, None
         if run is None or run.turn is not turn:
@@ -233,17 +271,20 @@ class LangGraphAdapter(Adapter[Graph]):
         return run.state(is_waiting=False)
 
     async def recover(self) -> bool:
-        """Drop the cached data of a failed turn, and return True, meaning that this adapter can serve the next turn."""
+        """Reset the adapter after a failed turn, by dropping its cached data.
+
+        Always returns True, which means that the adapter can be reused for the next turn.
+        """
         # The graph object keeps no history between turns, so a failure leaves nothing in it to undo.
         self._run = None
         self._long_lists = None
         return True
 
     async def migrated(self, state: Any, convert: Callable[[Any], Awaitable[Any]]) -> Any:
-        """Return the stored state after passing the graph's values through the migration ``convert``.
+        """Apply the migration function ``convert`` to a stored conversation state, and return the new state.
 
-        ``convert`` takes and returns a dictionary of values by state key. Keys that are stored in a ``DeltaChannel``
-        are left out of that dictionary, and are not migrated.
+        ``convert`` takes and returns the graph's values as a dictionary, by state key. Values in a ``DeltaChannel`` are
+        not passed to ``convert``, and stay unchanged.
         """
         if not state:
             return state
@@ -264,11 +305,17 @@ class LangGraphAdapter(Adapter[Graph]):
         return result
 
     def why_unguarded(self, tool: str) -> str | None:
-        """Return why a call of the tool might run without an approval request; None if every call makes one."""
+        """Explain why the named tool might run without a person's approval.
+
+        Returns None if every call of the tool asks for approval.
+        """
         return why_unguarded(self.agent, tool) if self.reviews_as_approvals else "reviews_as_approvals is False"
 
     def unsupported(self) -> Iterator[str]:
-        """Yield a message for each channel that can't be hosted, because it needs a special checkpointer."""
+        """Yield an explanation for each channel of the graph that zmqagents doesn't support.
+
+        The only such channel type is ``TranscriptChannel``, which needs a special checkpointer.
+        """
         for graph in graphs_in(self.agent):
             for name, channel in graph.channels.items():
                 if type(channel).__name__ == "TranscriptChannel":
@@ -276,9 +323,9 @@ class LangGraphAdapter(Adapter[Graph]):
 
 
 def _note_failed_tool(turn: TurnContext, values: Any) -> None:
-    """If the graph's output ends with a tool's error message, add the text to ``turn.tool_errors``.
+    """Hide a tool's error text from HTTP clients, if that error is the graph's last message.
 
-    The texts in ``turn.tool_errors`` are hidden from HTTP clients.
+    ``values`` is the graph's output. The text is added to ``turn.tool_errors``, the collection of texts to hide.
     """
     # A tool's error is normally added when it is streamed. That misses a ``return_direct`` tool that failed in an
     # earlier attempt, or whose result is hidden from the stream.
@@ -289,6 +336,9 @@ def _note_failed_tool(turn: TurnContext, values: Any) -> None:
 
 
 def _version_of(channel: str, run: GraphRun) -> Any:
-    """Return a channel's version in the latest checkpoint, which changes with each write; None if it has none."""
+    """Return a channel's version in the root graph's latest checkpoint.
+
+    Each write to the channel changes the version. Returns None if the channel has no version yet.
+    """
     latest = run.saver.latest(run.root)
     return None if latest is None else run.saver.loaded(latest.checkpoint)["channel_versions"].get(channel)

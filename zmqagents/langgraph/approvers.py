@@ -1,4 +1,8 @@
-"""Checks that ``approvers=`` can be enforced: every call of a listed tool must ask for approval, also in subagents."""
+"""Checks that a graph can enforce the option ``host(..., approvers=)``.
+
+The option says who may approve the calls of certain tools. So every call of those tools must ask for approval,
+including calls that subagents make.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +22,10 @@ _DEPTH = 3  # of the closures and containers between a tool and its subagent
 
 
 def why_unguarded(root: Graph, tool: str) -> str | None:
-    """Return why the graph or a subagent might call the tool without an approval request; None if neither can."""
+    """Explain why the named tool might run without a person's approval.
+
+    The check covers the graph ``root`` and its subagents. Returns None if every call of the tool asks for approval.
+    """
     is_found = False
     for graph in _agents_in(root):
         reviews = _reviews_of(graph)
@@ -35,10 +42,10 @@ def why_unguarded(root: Graph, tool: str) -> str | None:
 
 
 def check_reviews(requests: list[InputRequest], approvers: Mapping[str, str]) -> None:
-    """Raise ConfigError if one of ``requests`` would let an ordinary user approve a tool that requires an approver.
+    """Raise ConfigError if one of ``requests`` would bypass ``host(..., approvers=)``.
 
-    ``approvers`` has those tools' names as keys. The restriction is enforced only on yes-or-no approval requests, so a
-    review that ``HumanInTheLoopMiddleware`` presents as a free-form question would bypass it.
+    The keys of ``approvers`` name the tools that only designated people may approve. That rule is enforced only on
+    yes-or-no approval requests. So a free-form question must not ask for the review of such a tool.
     """
     # ``host()`` checks the graph for this at startup, but can't find every subagent.
     for request in requests:
@@ -55,7 +62,10 @@ def check_reviews(requests: list[InputRequest], approvers: Mapping[str, str]) ->
 
 
 def _agents_in(root: Graph) -> list[Graph]:
-    """Return the graph, its subgraphs, and the graphs that their tools refer to."""
+    """Return ``root``, its subgraphs and its subagents, recursively.
+
+    A subagent is a graph that a tool's function refers to, for example through a closure.
+    """
     found: dict[int, Graph] = {}
     pending = [root]
     while pending:
@@ -68,7 +78,10 @@ def _agents_in(root: Graph) -> list[Graph]:
 
 
 def _graphs_behind(value: Any, depth: int) -> Iterator[Graph]:
-    """Yield the graphs that a value refers to, through at most ``depth`` levels of closures and containers."""
+    """Yield the graphs that are reachable from ``value`` through closures and containers.
+
+    ``depth`` limits how many levels are searched.
+    """
     # A subagent may be hidden in a RunnableBinding, as ``bind`` returns it.
     value = getattr(value, "bound", value) if type(value).__name__ == "RunnableBinding" else value
     if isinstance(value, Pregel):

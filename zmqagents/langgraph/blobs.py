@@ -1,9 +1,11 @@
-"""Serializes a graph's values, replacing bytes that repeat an earlier value with a reference to that value.
+"""Serializes a graph's values without storing the same bytes twice.
 
-For example, after a message is appended to a list, the new list's bytes contain the old list's bytes, apart from the
-length header. The same holds for a growing dictionary or string, and for a ``Send`` or subgraph input that includes an
-earlier value. Repeats are found by a plain byte search, so this works with any reducer. If none is found, as with an
-encrypting serializer, the value is stored whole.
+A new value often contains the bytes of an earlier value. Those bytes are replaced with a reference. For example, after
+a message is appended to a list, the new list's bytes contain the old list's bytes, except for the length header. The
+same holds for a growing dictionary or string, and for a ``Send`` or subgraph input that includes an earlier value.
+
+A plain byte search finds the repeats, so the technique works with any reducer. A value without repeats is stored whole,
+as happens with an encrypting serializer.
 """
 
 from __future__ import annotations
@@ -33,25 +35,35 @@ stands for ``content[offset:]`` of the blob with that key.
 
 @dataclass(eq=False)
 class Blob:
-    """A value as the graph's serializer has encoded it: a format name (``kind``) and bytes."""
+    """A serialized graph value, consisting of a format name (``kind``) and bytes (``content``)."""
 
     kind: str
     content: bytes = field(repr=False)
     key: str = ""
-    """The id by which later values refer to these bytes instead of repeating them; empty until it is assigned."""
+    """The id of this blob, or an empty string until an id is assigned.
+
+    Other stored blobs can use the id instead of repeating this blob's bytes.
+    """
     error: Exception | None = None
-    """The exception from serializing the value, if any. It is raised only when the value has to be stored."""
+    """The exception that the serializer raised for this value, or None. ``stored()`` re-raises the exception."""
     value: Any = None
     blocks: lists.Blocks = field(default=(), repr=False)
-    """If the value is a long list, its slices with their serialized bytes, so that unchanged ones can be reused."""
+    """The value split into slices, each with its serialized bytes. Empty unless the value is a long list.
+
+    When the list is serialized again, the bytes of unchanged slices are reused.
+    """
     spare_blocks: lists.Blocks = field(default=(), repr=False)
-    """If the value is a long list, the slices cached by the previous turn, which save deserializing the list again."""
+    """The slices of this blob's list that the previous turn has cached.
+
+    ``load_channel`` reuses the slices instead of deserializing the whole list. Empty unless the value is a long list.
+    """
 
     @classmethod
     def of_channel(cls, value: Any, serde: SerializerProtocol, earlier: Blob | None) -> Blob:
-        """Serialize a channel's value.
+        """Serialize a graph channel's value into a blob.
 
-        A long list reuses the bytes of its unchanged slices from ``earlier``, the channel's previous value.
+        ``earlier`` is the blob of the channel's previous value. If the value is a long list, the bytes of unchanged
+        slices are copied from ``earlier``.
         """
         if lists.is_long_list(value, serde):
             with suppress(Exception):  # fall back to serializing the whole list
@@ -69,13 +81,19 @@ class Blob:
 
     @classmethod
     def of_file(cls, encoded: str) -> Blob:
-        """Return a blob of a file's Base64 text, keyed by its hash, to which stored messages can refer."""
+        """Create a blob from an attached file's Base64 text.
+
+        The blob's key is a hash of the text. A stored message can use that key instead of repeating the file.
+        """
         content = encoded.encode()
         return cls("file", content, hashlib.sha256(content).hexdigest()[:32])
 
     @classmethod
     def restored(cls, stored: Stored, known: Mapping[str, Blob]) -> Blob:
-        """Rebuild a blob from its JSON form. ``known`` has the blobs that it may refer to, by key."""
+        """Rebuild a blob from its JSON form, ``stored``.
+
+        The JSON form may refer to other blobs by key. ``known`` maps those keys to the blobs.
+        """
         if isinstance(stored, str):
             kind, _, encoded = stored.rpartition(":")
             return cls(kind, base64.b64decode(encoded))
@@ -87,13 +105,17 @@ class Blob:
         return cls(kind, b"".join(contents))
 
     def load(self, serde: SerializerProtocol) -> Any:
-        """Return the deserialized value, or the original object if it could not be serialized."""
+        """Deserialize the blob and return the value.
+
+        If serialization had failed, the blob holds the original object, and that object is returned.
+        """
         return self.value if self.error is not None else serde.loads_typed((self.kind, self.content))
 
     def load_channel(self, serde: SerializerProtocol) -> Any:
-        """Deserialize a channel's value, reusing the previous turn's list items if they are unchanged.
+        """Deserialize this blob as the value of a graph channel.
 
-        The cached items are handed out only once, so that no two callers share them.
+        For a long list, the first call reuses the unchanged items that the previous turn cached. Later calls
+        deserialize the whole list, because two callers must not share the same objects.
         """
         spare = self.spare_blocks
         self.spare_blocks = ()
@@ -106,9 +128,10 @@ class Blob:
         return value
 
     def stored(self, known: Iterable[Blob] = ()) -> Stored:
-        """Return the blob as JSON data, with references in place of the ``known`` blobs that it contains.
+        """Convert the blob to JSON data for storage.
 
-        Raises the serializer's error if the value could not be serialized.
+        If this blob contains the bytes of a blob in ``known``, a reference replaces those bytes. Raises the
+        serializer's error if the value could not be serialized.
         """
         if self.error is not None:
             raise self.error
@@ -125,12 +148,16 @@ class Blob:
 
 
 def keys_in(stored: Stored) -> list[str]:
-    """Return the keys of the blobs to which a stored blob refers."""
+    """Return the keys of the other blobs that ``stored`` refers to. ``stored`` is a blob in its JSON form."""
     return [] if isinstance(stored, str) else [piece[0] for piece in stored if isinstance(piece, list)]
 
 
 def _with_references(pieces: list[bytes | list[Any]], blob: Blob) -> list[bytes | list[Any]]:
-    """Replace each copy of ``blob``'s content in the byte strings of ``pieces`` with a ``[key, offset]`` reference."""
+    """Return a copy of ``pieces`` that refers to ``blob`` instead of repeating the blob's bytes.
+
+    Each piece is either bytes or a reference. The reference ``[key, offset]`` stands for ``content[offset:]`` of the
+    blob with that key.
+    """
     offset = 0 if blob.kind == "file" else HEADER_BYTES
     shared = blob.content[offset:]
     result: list[bytes | list[Any]] = []

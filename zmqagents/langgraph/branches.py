@@ -1,6 +1,9 @@
-"""Detects whether code runs sequentially in its graph task (on the *main path*), or in a concurrent branch.
+"""Detects whether code in a graph task runs sequentially or in a concurrent branch.
 
-A branch is an asyncio task or a thread that the application has started, or a chain or tool that overlaps a sibling.
+Sequential code is said to be on the task's *main path*. A *branch* is one of these:
+
+- An asyncio task or a thread that the application has started.
+- A LangChain chain or tool that runs at the same time as another with the same parent.
 """
 
 from __future__ import annotations
@@ -23,16 +26,17 @@ class _Run:
 
 
 class RunTree:
-    """Tracks the running LangChain chains and tools as a tree, and records which of them run concurrently."""
+    """A tree of the LangChain chains and tools that are running, used to detect concurrent branches."""
 
     def __init__(self) -> None:
         self._runs: dict[UUID, _Run] = {}
         self._siblings: dict[tuple[Hashable, UUID | None], set[_Run]] = {}
 
     def start(self, run_id: UUID, parent_id: UUID | None, scope: Hashable) -> None:
-        """Add a starting LangChain run. If sibling runs are still active, mark them and the new run as concurrent.
+        """Add a LangChain run to the tree as the run starts.
 
-        Runs are siblings if they have the same ``parent_id`` and belong to the same graph task (``scope``).
+        ``scope`` is the graph task that contains the run. If other active runs have the same ``parent_id`` and
+        ``scope``, those runs and the new run are marked as concurrent.
         """
         siblings = self._siblings.setdefault((scope, parent_id), set())
         run = self._runs[run_id] = _Run(parent_id, siblings, is_spawned_by_application())
@@ -42,15 +46,15 @@ class RunTree:
                 sibling.is_branch = True
 
     def end(self, run_id: UUID) -> None:
-        """Remove a run that has returned or raised."""
+        """Remove a LangChain run from the tree, after the run has finished or failed."""
         if (run := self._runs.pop(run_id, None)) is not None:
             run.siblings.discard(run)
 
     def is_on_main_path(self, run_id: UUID | None, root_id: UUID | None) -> bool:
-        """Return whether the calling code runs sequentially within the LangChain run ``root_id``.
+        """Return True if the calling code runs sequentially within the LangChain run ``root_id``.
 
-        ``run_id`` is the innermost run around the calling code. The result is False if a concurrent branch, such as one
-        of ``asyncio.gather``, begins anywhere between ``root_id`` and the calling code.
+        Returns False if the code is inside a concurrent branch of that run, such as a coroutine passed to
+        ``asyncio.gather``. ``run_id`` identifies the innermost LangChain run that contains the calling code.
         """
         while run_id != root_id:
             run = None if run_id is None else self._runs.get(run_id)
@@ -61,7 +65,11 @@ class RunTree:
 
 
 def is_spawned_by_application() -> bool:
-    """Return whether the current asyncio task or thread began in the application's code, as with ``asyncio.gather``."""
+    """Return True if the entry point of the current asyncio task or thread is application code.
+
+    An example is a coroutine that a node defines and passes to ``asyncio.gather``. Returns False if the entry point is
+    in LangChain, LangGraph, LangSmith or zmqagents.
+    """
     frame: FrameType | None = sys._getframe()  # noqa: SLF001
     entry = ""
     while frame is not None and not (module := f"{frame.f_globals.get('__name__')}.").startswith(_SCHEDULERS):

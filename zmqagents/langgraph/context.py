@@ -1,4 +1,7 @@
-"""Creates LangGraph's ``runtime.context``, and logs tasks' changes to it for a retry, since checkpoints omit it."""
+"""Creates LangGraph's ``runtime.context``, and preserves changes to that context across retries.
+
+Checkpoints don't include the context. So each graph task's changes are saved in the turn's progress log.
+"""
 
 from __future__ import annotations
 
@@ -28,10 +31,16 @@ add_run_contexts(Runtime, ToolRuntime)
 
 @contextmanager
 def context_for(graph: Graph, options: Mapping[str, Any], turn: TurnContext) -> Iterator[Any]:
-    """Yield the ``runtime.context`` for a graph's run: ``options["context"]``, or else the context schema's defaults.
+    """Yield the object to use as ``runtime.context`` in a graph run.
 
-    If no context is given and the schema has required fields, this yields None. If the ``with`` block then raises an
-    error such as "'NoneType' object has no attribute", advice on how to pass a context is added to the error's message.
+    The object is the first of these that is available:
+
+    1. ``options["context"]``.
+    2. An instance of the graph's context schema, with default values.
+    3. None.
+
+    A graph that has a context schema may fail on None, with an error that mentions ``'NoneType'``. This context manager
+    adds advice on passing a context to that error's message.
     """
     schema = graph.context_schema
     if schema is None or "context" in options:
@@ -61,7 +70,10 @@ def _is_record(schema: Any) -> bool:
 
 
 def _defaults_of(schema: Any) -> Any:
-    """Return an instance of a context schema with its default values. Raises an error if it has required fields."""
+    """Create an instance of a context schema, using the schema's default values.
+
+    Raises an exception if the schema has required fields.
+    """
     if _is_record(schema):
         return schema()
     if not is_typeddict(schema):
@@ -72,14 +84,17 @@ def _defaults_of(schema: Any) -> Any:
 
 
 def paths_in(logged: Mapping[str, Any]) -> str:
-    """Return the dotted paths of the context fields that a task has changed, separated by commas."""
+    """Return the changed fields of ``runtime.context`` as text, such as ``"context.user, context.count"``.
+
+    ``logged`` is the ``"context"`` item of a graph task's entry in the turn's progress log.
+    """
     return ", ".join(".".join(change["path"]) for change in logged["changes"])
 
 
 class ContextLog:
-    """Records the changes that tasks make to ``runtime.context``, and reapplies them in a retry.
+    """Tracks how graph tasks change ``runtime.context``, and reapplies the changes in a retry.
 
-    An instance serves one attempt at a turn. Tasks may start and end in any thread.
+    Each attempt at a turn has its own instance. ``task_started`` and ``task_ended`` are thread-safe.
     """
 
     def __init__(self, context: Any) -> None:
@@ -87,12 +102,15 @@ class ContextLog:
         self._lock = threading.Lock()
         self._running: set[Task] = set()
         self._suspects: set[Task] = set()
-        """The tasks that may have made the context changes which are not yet logged."""
+        """The graph tasks that have been running since ``runtime.context`` was last checked for changes.
+
+        Any of these tasks may have made a change that the next check finds.
+        """
         self.replayed: set[str] = set()
-        """The names of the tasks that had finished in earlier attempts."""
+        """The names of the graph tasks that finished in earlier attempts at this turn."""
 
     def task_started(self, task: Task) -> None:
-        """Start watching the context for the changes of a task that is about to run."""
+        """Start watching ``runtime.context`` for changes. Call this method just before the graph task runs."""
         with self._lock:
             if not self._running:
                 self._suspects.clear()
@@ -101,9 +119,10 @@ class ContextLog:
             self._watcher.begin()
 
     def task_ended(self, task: Task, *, is_logged: bool) -> dict[str, Any]:
-        """Stop watching a graph task, and return its changes to ``runtime.context`` as fields for its log entry.
+        """Return the changes that a graph task has made to ``runtime.context``, and stop tracking the task.
 
-        The result is empty if nothing has changed, or if the task gets no log entry (``is_logged`` is False).
+        The caller merges the result into the task's entry in the turn's progress log. Pass ``is_logged=False`` if the
+        task gets no entry. The result is then empty, as it is when nothing has changed.
         """
         with self._lock:
             try:
@@ -119,7 +138,10 @@ class ContextLog:
         return {"context": {"changes": changes, "or_by": others}} if changes else {}
 
     def replay(self, entries: Iterable[Entry]) -> None:
-        """Reapply the changes to ``runtime.context`` made by the graph tasks that finished in earlier attempts."""
+        """Reapply the ``runtime.context`` changes from earlier attempts at this turn.
+
+        ``entries`` come from the turn's progress log. Only the changes of finished graph tasks are applied.
+        """
         # The changes can't be recreated by rerunning those tasks, since LangGraph would then rerun all later tasks too.
         finished = [entry for entry in entries if "task_id" in entry and "task" in entry]
         self.replayed = {entry["task"] for entry in finished}

@@ -1,6 +1,7 @@
-"""Selects the entries of a turn's progress log that a retry applies, and the finished graph tasks that it reruns.
+"""Decides which entries of a turn's progress log a retry should use.
 
-Each entry is a dictionary, whose kind is identified by one key:
+The progress log stores the work that a graph has finished during the turn. Each entry is a dictionary. The presence of
+one of these keys identifies the entry's kind:
 
 - ``last_step``: a checkpoint. The entry also has ``place`` (thread id and namespace), ``record`` (the serialized data)
   and ``enclosing`` (the checkpoint ids of the parent graphs).
@@ -30,13 +31,13 @@ _PARSE_ERRORS = (json.JSONDecodeError, OutputParserException, ValidationError)
 
 
 def in_force(log: Sequence[Entry], state: Mapping[str, Any]) -> list[Entry]:
-    """Return the entries of a turn's progress log that a retry should apply to the conversation's ``state``.
+    """Return the entries of a turn's progress log that are still valid for a retry.
 
-    The result omits the entries of:
+    ``state`` is the conversation's stored state. These entries are left out:
 
-    - graph tasks whose results a later entry has discarded;
-    - graph tasks that depend on a checkpoint which is in neither the log nor ``state``;
-    - checkpoints on which no finished task depends.
+    - A graph task's result, if a later entry has discarded that result.
+    - A graph task's result, if the task depends on a checkpoint that is missing from both ``log`` and ``state``.
+    - A checkpoint, if no finished task depends on that checkpoint.
     """
     entries: list[Entry] = []
     for entry in log:
@@ -60,24 +61,31 @@ def in_force(log: Sequence[Entry], state: Mapping[str, Any]) -> list[Entry]:
 
 
 def _needs_of(entry: Entry) -> list[str]:
-    """Return the ids of the checkpoints that must be available for a retry to apply this log entry."""
+    """Return the ids of the checkpoints that a progress log entry depends on.
+
+    A retry can apply the entry only if all of those checkpoints are available.
+    """
     own = entry["record"]["id"] if "task_id" in entry else entry["record"]["parent"]
     return [own, *entry["enclosing"].values(), *entry.get("memories", ())]
 
 
 def _only_delegates(caller: Entry, inner: Entry) -> bool:
-    """Return whether the graph task logged in ``caller`` ran the task in ``inner``, and no model or tool of its own."""
+    """Return True if the task ``caller`` merely delegated its work to the task ``inner``.
+
+    That means that ``caller`` is the parent of ``inner``, and made no model or tool call itself. Both arguments are
+    progress log entries of finished graph tasks.
+    """
     return not caller["calls"] and inner["outer"] == caller["task"]
 
 
 def invalid_answers(entries: Sequence[Entry], turn_id: str, error: Exception) -> list[Entry]:
-    """Return the log entries of the graph tasks whose model output appears to have caused ``error``.
+    """Find the graph tasks whose model output appears to have caused ``error``.
 
-    A retry reruns those tasks to get new output. A rerun may repeat side effects, so the result is empty unless
-    ``error`` is a parsing error or its message contains the model's text. Only the most recently finished tasks of turn
-    ``turn_id`` are considered.
+    Returns those tasks' items from ``entries``, the turn's progress log. A retry reruns the tasks to get new output.
+    Only the most recently finished tasks of turn ``turn_id`` are considered. The result is empty unless ``error`` is a
+    parsing error or quotes the model's output.
 
-    Don't call this if the task that raised ``error`` made a model or tool call, since that call may be the real cause.
+    Don't call this function if the failed task made a model or tool call of its own. That call may be the real cause.
     """
     finished = [entry for entry in reversed(entries) if "task_id" in entry]
     # A person has already seen the output of earlier turns, so it must not be generated again.
@@ -92,5 +100,6 @@ def invalid_answers(entries: Sequence[Entry], turn_id: str, error: Exception) ->
     answers = list(takewhile(is_last_answer, finished))
     texts = [part["part"].get("text", "").strip() for entry in answers for part in entry["parts"]]
     is_quoted = isinstance(error, ValueError | KeyError) and any(text and text in str(error) for text in texts)
+    # A rerun may repeat side effects, so there must be evidence that the model's output is at fault.
     is_evident = is_quoted or isinstance(error, _PARSE_ERRORS) or isinstance(error.__cause__, _PARSE_ERRORS)
     return [*callers, *answers] if answers and is_evident else []

@@ -1,8 +1,10 @@
-"""Patches LangGraph, so that a graph task which is rerun gets the right answers, subgraph state and tool results.
+"""Patches LangGraph to make the rerun of a graph task reliable.
 
-The patches are process-wide, because callbacks can't alter this behaviour, and the graphs that nodes and tools call
-can't all be found in advance. Outside a hosted turn, each patch just calls the original function. The ``internals``
-module lists the private LangGraph APIs that the patches rely on.
+With the patches, a task that runs again gets the answers, subgraph state and tool results of its earlier run.
+
+Patches are needed because callbacks can't change what a task gets. The patches are process-wide, because nodes and
+tools may call graphs that can't be found in advance. Outside a hosted turn, each patch just calls the original
+function. The ``internals`` module lists the private LangGraph APIs that the patches rely on.
 """
 
 # A wrapper's parameters have LangGraph's names, so that it takes them by position or by keyword.
@@ -35,29 +37,35 @@ from zmqagents.langgraph.tool_calls import ToolCalls
 
 @dataclass(frozen=True)
 class Hooks:
-    """The objects to which the patched LangGraph functions delegate during one attempt at a turn."""
+    """The helper objects that the patched LangGraph functions call.
+
+    Each attempt at a turn has its own instance.
+    """
 
     tracker: TaskTracker
     questions: Questions
     refusals: Refusals
     subgraphs: Subgraphs
     tool_calls: ToolCalls | None
-    """The recorder of individual ``ToolNode`` calls.
+    """The object that runs each ``ToolNode`` call as a separate durable step.
 
-    None if zmqagents 0.4.0 began the turn: that release recorded only whole nodes, and step names must stay the same.
+    None if zmqagents 0.4.0 began the turn. That release uses one step per node, and a retry must use the same steps.
     """
 
 
 current_hooks: ContextVar[Hooks | None] = ContextVar("zmqagents_langgraph_hooks", default=None)
 is_in_turn: ContextVar[bool] = ContextVar("zmqagents_langgraph_turn", default=False)
-"""Whether the current code runs in a hosted conversation's turn. Elsewhere the patches of LangGraph only delegate."""
+"""Whether the current code runs in a turn of a hosted conversation.
+
+While the value is False, the patched LangGraph functions behave like the originals.
+"""
 
 
 def _wrapping(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
-    """Return a decorator that patches ``owner.name``, so that calls during a hosted turn go to the decorated function.
+    """Return a decorator that installs a function as a wrapper around ``getattr(owner, name)``.
 
-    The decorated function is called as ``function(proceed, *args, **kwargs)``. Calling ``proceed()`` runs the original
-    ``owner.name`` with the same arguments.
+    During a hosted turn, the wrapper is called as ``wrapper(proceed, *args, **kwargs)``. ``proceed()`` calls the
+    original function with the same arguments. Outside a turn, the wrapper is bypassed.
     """
 
     def install(wrapper: Callable[..., Any]) -> None:
@@ -88,9 +96,10 @@ def _hosted_task() -> tuple[Hooks, Task] | None:
 
 @_wrapping(langgraph.config, "get_config")
 def _get_config(proceed: partial[Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Wrap LangGraph's ``get_config``, so that ``interrupt(value)`` gets a config with the answer to that question.
+    """Wrap LangGraph's ``get_config`` to supply ``interrupt`` with the right answer.
 
-    Any other caller gets the config unchanged.
+    If the caller is ``interrupt(question)``, the returned config carries the person's answer to that question, if any.
+    Other callers get the original config, which ``proceed()`` returns.
     """
     # LangGraph has no hook into ``interrupt``. But ``interrupt`` always calls ``get_config`` before it looks up the
     # answer, so the question can be read from its stack frame here.
@@ -114,10 +123,11 @@ def _get_config(proceed: partial[Any], /, *args: Any, **kwargs: Any) -> Any:
 
 @_wrapping(internals.PregelLoop, "__init__")
 def _start_graph(proceed: partial[None], loop: Any, /, input: Any, *args: Any, config: Any, **kwargs: Any) -> None:
-    """Wrap ``PregelLoop.__init__``, which begins each graph run, so that the run resumes its earlier work.
+    """Prepare a starting graph run to resume its earlier work.
 
-    For the root graph, this records the person's answers if ``input`` is a ``Command(resume=...)``. For a subgraph, it
-    selects the checkpoints to resume from. ``proceed`` calls the original ``__init__``.
+    This function wraps ``PregelLoop.__init__``, and ``proceed`` calls the original method. For the root graph, the
+    function passes any answers in ``input`` to ``Questions``. For a subgraph, the function selects the checkpoints to
+    resume from.
     """
     configurable, hooks = config["configurable"], current_hooks.get()
     if hooks is not None and not hooks.questions.has_answers:  # the first graph is the hosted one
@@ -137,9 +147,10 @@ def _start_graph(proceed: partial[None], loop: Any, /, input: Any, *args: Any, c
 def _start_task(
     proceed: partial[Any], loop: Any, /, task: Any, write_idx: int, call: Any = None, *args: Any, **kwargs: Any
 ) -> Any:
-    """Wrap LangGraph's scheduling of a ``@task`` call, so that a repeated call finds its stored result.
+    """Schedule a ``@task`` call, reusing the call's sequence number from an earlier run if there is one.
 
-    LangGraph identifies the call by its sequence number, ``write_idx``, so this passes the number that it had before.
+    LangGraph looks up a call's stored result by that number, ``write_idx``. This function wraps
+    ``PregelLoop.accept_push``, and ``proceed`` calls the original method.
     """
     if call is None or (hosted := _hosted_task()) is None:
         return proceed()
@@ -188,7 +199,10 @@ async def _run_call_async(
 
 
 def _refusal_of(request: Any) -> Any:
-    """Return an error ``ToolMessage`` if a reviewer has rejected or edited this tool call; None if the call may run."""
+    """Return an error ``ToolMessage`` if the tool call in ``request`` is blocked, or None if the call may run.
+
+    A call is blocked if a person has rejected it. If the person has edited a call, the unedited version is blocked.
+    """
     # This runs after the tool's middleware, which may ask the reviewer again and thereby unblock the call.
     hosted = _hosted_task()
     return None if hosted is None else hosted[0].refusals.result_of(request.tool_call)
@@ -213,9 +227,10 @@ def _serde_of(runtime: Any) -> Any:
 async def _pass_config(
     proceed: partial[Any], runnable: Any, /, input: Any, config: Any = None, *args: Any, **kwargs: Any
 ) -> Any:
-    """Run an async node with ``config`` in LangChain's context variable, where ``interrupt`` looks for it.
+    """Run an async node, and make ``config`` available to the node's ``interrupt`` calls.
 
-    LangGraph does this itself only on Python 3.11 and later.
+    ``interrupt`` reads the config from a context variable. Before Python 3.11, LangGraph doesn't set that variable for
+    async nodes, so this wrapper does. ``proceed`` runs the node.
     """
     if config is None:
         return await proceed()

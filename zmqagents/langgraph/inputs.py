@@ -1,7 +1,8 @@
-"""Converts a turn's message into a graph's input, and decides which state keys the message's sender may set.
+"""Converts a turn's message into a graph's input.
 
-If the graph takes ``messages``, HTTP clients may set only the keys in ``host(..., input_keys=)``. The graph's input
-schema is not a safe allowlist: by default it is the whole state, and ``create_agent`` generates it automatically.
+The module also decides which keys of the graph's state the sender may set. If the graph's input has a ``messages`` key,
+HTTP clients may set only the keys in ``host(..., input_keys=)``. The graph's input schema would not be a safe
+allowlist. That schema is the whole state by default, and ``create_agent`` generates the schema automatically.
 """
 
 from __future__ import annotations
@@ -32,10 +33,10 @@ def input_keys_of(graph: Graph) -> set[str]:
 
 
 def data_schema_of(graph: Graph, allowed_keys: Collection[str] | None) -> dict[str, Any] | None:
-    """Return the JSON Schema of the graph's input, limited to ``allowed_keys`` if they are given.
+    """Return the JSON Schema of the graph's input, with every key optional.
 
-    Returns None if the graph takes ``messages``, or its input has no named keys. All keys are marked optional, because
-    a graph's input schema is often its whole state, including keys that only hold results.
+    If ``allowed_keys`` is given, the schema includes only those keys. Returns None if the input has a ``messages`` key.
+    Also returns None if the input has no named keys.
     """
     keys = input_keys_of(graph)
     if not isinstance(graph, CompiledStateGraph) or keys & {"messages", ROOT}:
@@ -46,14 +47,13 @@ def data_schema_of(graph: Graph, allowed_keys: Collection[str] | None) -> dict[s
         if isinstance(channel, BaseChannel) and (allowed_keys is None or key in allowed_keys):
             properties[key] = _schema_of(channel.UpdateType)
             definitions |= properties[key].pop("$defs", {})
+    # No key is required, because an input schema is often the whole state, including keys that only hold results.
     return {"type": "object", "properties": properties, "$defs": definitions}
 
 
 def _schema_of(annotation: Any) -> dict[str, Any]:
-    """Return the JSON Schema of one state key's type, or an empty schema if Pydantic can't describe it.
-
-    Keys are converted separately, because one unknown class would make Pydantic refuse the whole state.
-    """
+    """Return the JSON Schema of a type annotation, or ``{}`` if Pydantic can't generate one."""
+    # This is called for each state key separately, because one unknown class makes Pydantic refuse the whole state.
     try:
         return TypeAdapter(annotation).json_schema()
     except (PydanticUserError, PydanticUndefinedAnnotation):
@@ -85,10 +85,10 @@ def graph_input(graph: Graph, turn: TurnContext) -> Any:
 
 
 def _chat_input(turn: TurnContext, keys: set[str]) -> dict[str, Any]:
-    """Build the input of a graph that takes ``messages`` from the turn's text, data and files.
+    """Convert the turn's text, data and files into the input of a chat graph.
 
-    ``keys`` are the graph's input keys. An item of the data is passed under its own key if that key is in ``keys`` and
-    the sender may set it. Everything else goes into one ``HumanMessage``.
+    A chat graph has ``messages`` among its input keys, ``keys``. A data item is passed under its own key if that key is
+    in ``keys`` and the sender may set that key. Everything else goes into one ``HumanMessage``.
     """
     given = turn.input
     values = {}

@@ -1,8 +1,11 @@
-"""Records a turn in the format of zmqagents 0.3.0, if a host of that release began the turn or may continue it.
+"""Stores a turn's progress in the format of zmqagents 0.3.0.
 
-Each node runs as a durable step, which stores the node's writes to the graph's channels. A retry reruns the graph from
-the conversation's state, and applies a finished node's stored writes instead of executing the node. A graph is not
-recorded if it is called from a tool, a ``@task`` or a sync node.
+This format is used if a 0.3.0 host began the turn, or might have to continue the turn.
+
+Each node runs as a durable step, which stores the node's channel writes. A retry reruns the graph from the
+conversation's state. For a finished node, the retry applies the stored writes instead of executing the node.
+
+The nodes of a subgraph get no steps if a tool, a ``@task`` or a sync node calls that subgraph.
 """
 
 from __future__ import annotations
@@ -35,7 +38,10 @@ _TASK_ID = re.compile(r":[^|]*")  # in a namespace, such as "outer:<id>|1|inner:
 
 @dataclass(frozen=True)
 class NodeScope:
-    """The turn, checkpointer and output queue of a running node, or of the root graph outside any node."""
+    """The objects that a running node needs: the turn, the checkpointer and a queue for streamed output.
+
+    The root graph has a scope too, for code that runs outside any node.
+    """
 
     turn: TurnContext
     saver: TurnSaver
@@ -44,15 +50,16 @@ class NodeScope:
     parts: asyncio.Queue[TurnPart | None] = field(default_factory=asyncio.Queue)
 
     async def emit_parts(self) -> None:
-        """Stream the queued response parts until None is queued.
-
-        LangChain's callbacks only queue parts, since they are synchronous and may run in any thread.
-        """
+        """Stream the response parts from the queue ``self.parts``. A None in the queue ends the stream."""
+        # LangChain's callbacks can't stream parts themselves, since they are synchronous and may run in any thread.
         while (part := await self.parts.get()) is not None:
             await self.turn.emit(part)
 
     def put(self, part: TurnPart | None) -> None:
-        """Queue a response part for streaming, or None to end the stream. Safe to call from any thread."""
+        """Queue a response part for streaming. Pass None to end the stream.
+
+        Safe to call from any thread.
+        """
         self.loop.call_soon_threadsafe(self.parts.put_nowait, part)
 
 
@@ -61,9 +68,10 @@ current_scope: ContextVar[NodeScope | None] = ContextVar("zmqagents_langgraph_no
 
 @contextmanager
 def recording(root: Graph, turn: TurnContext, saver: TurnSaver) -> Iterator[None]:
-    """Record each node that runs within the block as a durable step of the turn.
+    """Make each graph node run as a durable step of ``turn``, for the duration of the ``with`` block.
 
-    This permanently wraps the nodes of ``root`` and its subgraphs. Outside a turn, the wrappers have no effect.
+    The nodes of ``root`` and its subgraphs are wrapped in place. The wrappers remain after the block, but have no
+    effect outside a turn.
     """
     # Wrapping copies would not work, since a node's code refers directly to the subgraph that it calls.
     for graph in graphs_in(root):
@@ -75,27 +83,33 @@ def recording(root: Graph, turn: TurnContext, saver: TurnSaver) -> Iterator[None
 
 
 def put(part: TurnPart, _model_call: object = None) -> None:
-    """Stream a part of the response on behalf of the running node."""
+    """Add ``part`` to the running node's queue of output to stream.
+
+    ``_model_call`` is ignored. The parameter exists only to match the ``PutPart`` protocol.
+    """
     if (scope := current_scope.get()) is not None:
         scope.put(part)
 
 
 @dataclass
 class _Outcome:
-    """The channel writes of one run of a node, and its result or exception."""
+    """What one run of a node has produced: channel writes, and a return value or an exception."""
 
     writes: list[tuple[str, Any]] = field(default_factory=list)
     result: Any = None
     error: Exception | None = None
-    """The exception that the node raised, if any.
+    """The exception that the node raised, or None.
 
-    It is recorded only if it is a ``ParentCommand`` (a jump to the parent graph), or a failure of a node that has a
-    retry policy.
+    The node's durable step completes despite an exception in two cases. The first is a ``ParentCommand``, which jumps
+    to the parent graph. The second is a failure in a node that has a retry policy.
     """
 
 
 class _RecordedNode(Runnable[Any, Any]):
-    """A wrapper that runs a node and its outgoing edges as a durable step. Outside a turn it only delegates."""
+    """A wrapper that runs a graph node as a durable step.
+
+    The step includes the evaluation of the node's outgoing edges. Outside a turn, the wrapper just calls the node.
+    """
 
     # ruff: noqa: A002
 
@@ -166,10 +180,12 @@ class _RecordedNode(Runnable[Any, Any]):
 
 
 def _step_name(outer: NodeScope, given: Any, config: RunnableConfig) -> str | None:
-    """Return a step name that identifies this run of a node in every attempt, or None if there is no such name.
+    """Return the name of the durable step for this run of a node.
 
-    ``outer`` describes the enclosing node, and ``given`` is this node's input. The result is None if the node's graph
-    was called from a ``@task``, or runs independently of the hosted graph, as with its own ``thread_id``.
+    The name is the same in every attempt. ``outer`` describes the enclosing node, and ``given`` is this node's input.
+
+    Returns None if no stable name exists. That happens in a graph called from a ``@task``, and in a graph that is
+    independent of the hosted graph (for example, with its own ``thread_id``).
     """
     namespace, metadata = config["configurable"]["checkpoint_ns"], config["metadata"]
     if not namespace.startswith(outer.namespace) or config["configurable"].get("thread_id") != _thread_of(outer):
@@ -187,11 +203,12 @@ def _thread_of(scope: NodeScope) -> str:
 
 
 def _with_ids(value: Any, holds_messages: bool) -> Any:  # noqa: FBT001
-    """Return ``value``, which a node writes to a channel, with an id assigned to each message that lacks one.
+    """Assign an id to each message in ``value`` that lacks one, and return the result.
 
-    Otherwise each replay would generate different ids. ``holds_messages`` is whether the channel is a message list, in
-    which dictionaries, tuples and strings count as messages too.
+    ``value`` is what a node writes to a channel. Pass ``holds_messages=True`` if that channel is a message list.
+    Dictionaries, tuples and strings are then converted to messages first.
     """
+    # The ids must be stored with the node's writes, or each replay would generate different ones.
     items = value if isinstance(value, list) else [value]
     # The reducer would convert dictionaries, tuples and strings to messages later, with ids that aren't recorded.
     if holds_messages and all(isinstance(item, BaseMessage | dict | tuple | str) for item in items):
@@ -206,7 +223,10 @@ def _with_ids(value: Any, holds_messages: bool) -> Any:  # noqa: FBT001
 
 
 def _dump(scope: NodeScope, outcome: _Outcome | None) -> dict[str, Any] | None:
-    """Return the JSON record of a node's outcome, or None if the node has failed."""
+    """Convert a node's outcome to JSON data, to be stored as the result of the node's durable step.
+
+    Returns None if the node has failed.
+    """
     if outcome is None or not isinstance(outcome.error, ParentCommand | None):
         return None
     saver, own = scope.saver, _TASK_ID.sub("", scope.namespace) + "|"
@@ -224,7 +244,11 @@ def _dump(scope: NodeScope, outcome: _Outcome | None) -> dict[str, Any] | None:
 
 
 def _load(scope: NodeScope, record: dict[str, Any] | None, config: RunnableConfig) -> _Outcome | None:
-    """Repeat a recorded node's writes, and return its outcome; None if the record is that of a failure."""
+    """Replay a node from ``record``, the JSON data that ``_dump`` produced.
+
+    Applies the node's stored writes to the graph's channels, and returns the node's outcome. If ``record`` is None, the
+    node had failed, and the function just returns None.
+    """
     if record is None:
         return None
     saver = config["configurable"][CHECKPOINTER] or scope.saver  # a copy that knows the types of this graph

@@ -1,11 +1,11 @@
-"""Caches a long list in a graph's state, such as the messages, in slices (blocks), to save serialization work.
+"""A cache that speeds up the serialization of long lists, such as a graph's message history.
 
-LangGraph serializes a whole channel after each superstep, and deserializes it at the start of each run. With the cache,
-only new and changed slices are processed. The stored bytes stay the same, because a MessagePack array is just a header
-followed by its items.
+LangGraph serializes a whole channel after each superstep, and deserializes the channel at the start of each run. The
+cache splits a list into slices, called *blocks*, and processes only new and changed blocks. Joining the blocks gives
+the same bytes as serializing the whole list, because a MessagePack array is just a header followed by its items.
 
 A serialization round trip can change a value: a tuple comes back as a list, for example. A graph must see the same
-values as with any other checkpointer, so the next turn reuses only unmodified objects that came from deserialization.
+values as with any other checkpointer. So the next turn reuses only unmodified objects that came from deserialization.
 """
 
 from __future__ import annotations
@@ -30,24 +30,30 @@ class PackedItems(NamedTuple):
 
     content: bytes
     is_loaded: bool
-    """Whether the slice's cached Python objects were deserialized from ``content``, rather than returned by a node."""
+    """True if the list items cached with these bytes were produced by deserializing ``content``.
+
+    False if the items are the original objects, as a node returned them.
+    """
 
 
 Blocks: TypeAlias = Sequence[Block[PackedItems]]
 
 
 def is_long_list(value: Any, serde: SerializerProtocol) -> bool:
-    """Return whether a value is a list that should be serialized in blocks.
+    """Return True if ``value`` is a list that is long enough to serialize in cached slices.
 
-    That requires LangGraph's default serializer, since another may encrypt or compress the whole list.
+    Always False unless ``serde`` is LangGraph's default serializer.
     """
+    # Another serializer may encrypt or compress the list as a whole.
     return type(value) is list and len(value) >= BLOCK_ITEMS and type(serde) is JsonPlusSerializer
 
 
 def packed(items: list[Any], earlier: Blocks, serde: SerializerProtocol) -> Blocks:
-    """Serialize a list in slices, reusing the unchanged slices of its previous serialization, ``earlier``.
+    """Serialize a list in slices, and return the slices.
 
-    Raises whatever the serializer raises, or ValueError if it falls back to a format other than MessagePack.
+    ``earlier`` holds the slices of the list's previous version. Unchanged slices are reused.
+
+    Raises ValueError if the serializer's output is not MessagePack. The serializer's own exceptions propagate.
     """
 
     def serialize(own: list[Any]) -> PackedItems:
@@ -66,17 +72,19 @@ def content_of(blocks: Blocks) -> bytes:
 
 
 def as_loaded(items: list[Any], content: bytes) -> Block[PackedItems]:
-    """Return a cache block for the list ``items``, which was just deserialized from the bytes ``content``.
+    """Create a cache block that pairs a freshly deserialized list with its bytes.
 
-    As long as the items are unchanged, the block's bytes are reused instead of serializing the items again.
+    ``items`` is the result of deserializing ``content``. While the items stay unchanged, serialization reuses the
+    bytes.
     """
     return Block(list(items), lambda _: PackedItems(content[len(_header(len(items))) :], is_loaded=True))
 
 
 def reloaded(blocks: Iterable[Block[PackedItems]], serde: SerializerProtocol) -> Blocks:
-    """Return a list's cached slices, with items equal to those that deserializing the slices' bytes would give.
+    """Return the slices of a cached list as if they had just been deserialized.
 
-    A slice is deserialized again, unless its items already came from deserialization and haven't changed since.
+    A slice is reused if its items came from deserialization and haven't changed since. Every other slice is
+    deserialized from its bytes.
     """
     result = []
     for block in blocks:

@@ -1,12 +1,13 @@
-"""A checkpointer that logs a turn's progress, so that a retry of the turn can resume the graph.
+"""A checkpointer that saves a turn's progress for use in a retry.
 
-The log has each checkpoint, as its difference from the previous checkpoint, and the writes of each finished graph task.
-Nothing is logged here for a task that interrupts or fails. Such a task restarts from the conversation's stored state,
-so a retry can't apply a person's answer twice.
+Each checkpoint goes into the turn's progress log, as its difference from the previous checkpoint. The writes of each
+finished graph task go into the log too. The writes of a task that interrupts or fails are left out. Such a task
+restarts from the conversation's stored state, which prevents a retry from applying a person's answer twice.
 
-LangGraph's resumption is designed for a person who chooses to continue. A retry has to avoid these side effects:
+A retry resumes the graph from a checkpoint. On resuming, LangGraph does several things that are wrong for a retry, and
+that zmqagents works around:
 
-- LangGraph continues past a breakpoint. So a retry uses a checkpoint only if a task that started from it has finished.
+- LangGraph continues past a breakpoint. So a retry uses a checkpoint only if a task after the checkpoint has finished.
 - LangGraph restarts the count for the recursion limit, and loses the values of ``UntrackedValue`` channels.
 - A subgraph with ``checkpointer=True`` ignores its input, even in a new call.
 - An error handler that has already finished runs again.
@@ -38,22 +39,33 @@ _WHOLE_OUTPUTS = frozenset([END, internals.ROOT, internals.RETURN])  # a task th
 
 @dataclass
 class _Resumption:
-    """The data besides a checkpoint that a retry needs to resume a graph: its step limit and its untracked values."""
+    """The data that a retry needs, in addition to a checkpoint, to resume a graph.
+
+    The data consists of the last allowed superstep and the values of ``UntrackedValue`` channels.
+    """
 
     checkpoint_id: str
     last_step: int | None = None
-    """The superstep at which the recursion limit ends the run; None if the checkpoint is from an earlier turn."""
+    """The number of the last superstep that the recursion limit allows.
+
+    None if the graph resumes from an earlier turn's checkpoint. The count then starts afresh.
+    """
     untracked: dict[str, Blob | None] = field(default_factory=dict)
-    """The values of the ``UntrackedValue`` channels, by name; None for a value that could not be serialized."""
+    """The serialized values of the ``UntrackedValue`` channels, by channel name.
+
+    A channel maps to None if its value could not be serialized.
+    """
     untracked_writes: list[tuple[str, str, Blob | None]] = field(default_factory=list)
 
 
 class _RecursionLimit(int):
-    """An ``int`` to use as ``recursion_limit``, so that a retry gets only the supersteps that were left.
+    """A ``recursion_limit`` value that also counts the supersteps of earlier attempts.
 
-    LangGraph computes the final superstep as ``step + limit`` whenever a run starts or resumes. This class overrides
-    the addition to cap the sum at ``last_step``. Lowering the limit instead would also lower it for subgraphs.
+    Whenever a run starts or resumes, LangGraph computes the last allowed superstep as ``step + limit``. This ``int``
+    subclass caps that sum at ``last_step``, the last superstep that the original run was allowed.
     """
+
+    # Simply passing a lower limit would also lower the limit of subgraphs.
 
     last_step: int
 
@@ -62,9 +74,9 @@ class _RecursionLimit(int):
 
 
 class LoggingSaver(TurnSaver):
-    """A checkpointer that logs checkpoints and finished tasks, so that a retry of the turn can resume from them.
+    """A checkpointer that adds checkpoints and graph task results to the turn's progress log.
 
-    It keeps in memory only what the next superstep needs.
+    A retry of the turn resumes from that log. The checkpointer keeps in memory only what the next superstep needs.
     """
 
     def __init__(self, recorder: Recorder, *, serde: SerializerProtocol | None = None) -> None:
@@ -74,21 +86,25 @@ class LoggingSaver(TurnSaver):
         self._replayed: set[str] = set()
         """The ids of the checkpoints that were restored from earlier attempts at this turn."""
         self._unlogged: set[str] = set()
-        """The ids of the checkpoints that could not be logged completely. No later entry may depend on them."""
+        """The ids of the checkpoints that could not be written completely to the turn's progress log.
+
+        Anything that depends on one of these checkpoints is left out of the log too.
+        """
         self._last_steps: dict[Place, int] = {}
         self._undecided: dict[str, list[tuple[str, Any]]] = {}
-        """The state updates still to be checked for writes to ``UntrackedValue`` channels, which checkpoints omit.
+        """The state updates that may contain writes to ``UntrackedValue`` channels.
 
-        Maps a checkpoint id to (task id, update) pairs. The check has to wait for the following checkpoint, which
-        reveals which channels are untracked.
+        Maps a checkpoint id to (task id, update) pairs. Checkpoints omit untracked channels, so such writes must be
+        saved separately. Each update is kept until the next checkpoint reveals which channels are untracked.
         """
 
     # -- replaying ---------------------------------------------------------------------------------------------
 
     def replay(self, entries: Sequence[Entry]) -> None:
-        """Apply the checkpoints and writes that earlier attempts have logged.
+        """Restore the checkpoints and task writes that earlier attempts at this turn have saved.
 
-        The caller must first filter out obsolete entries with ``in_force``.
+        ``entries`` come from the turn's progress log. The caller must first remove obsolete entries by calling
+        ``in_force()``.
         """
         for records in self._places.values():
             for record in records.values():
@@ -118,16 +134,22 @@ class LoggingSaver(TurnSaver):
         self._resumptions[place] = _Resumption(record.id, entry["last_step"], {} if is_new_run else untracked)
 
     def has_progress(self, place: Place) -> bool:
-        """Return whether the graph's latest checkpoint comes from an earlier attempt at this turn."""
+        """Return True if a graph's latest checkpoint was restored from an earlier attempt at this turn.
+
+        ``place`` identifies the graph by thread id and checkpoint namespace.
+        """
         latest = self.latest(place)
         return latest is not None and latest.id in self._replayed
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        """Return the requested or latest checkpoint. A retry also gets the logged ``UntrackedValue`` writes.
+        """Return the checkpoint that ``config`` names, or the latest checkpoint if ``config`` names none.
 
-        When LangGraph calls this to start a run, recording of that graph begins. In a retry, ``config`` is also
-        modified in place, so that the recursion limit counts the supersteps of earlier attempts, and a new subgraph
-        call doesn't ignore its input.
+        LangGraph also calls this method at the start of each graph run. Such a call tells the ``Recorder`` that the
+        graph has started. In a retry, such a call has three more effects:
+
+        - The result includes the ``UntrackedValue`` writes of earlier attempts.
+        - The recursion limit in ``config`` is changed to count the supersteps of earlier attempts.
+        - For a new subgraph call, the resume flag is removed from ``config``, or the subgraph would ignore its input.
         """
         found, given, place = super().get_tuple(config), config["configurable"], Place.of(config)
         # A lookup, as by ``get_state``, starts no run.
@@ -158,7 +180,11 @@ class LoggingSaver(TurnSaver):
         )
 
     def _untracked_writes(self, resumption: _Resumption, found: CheckpointTuple) -> Iterator[tuple[str, str, Any]]:
-        """Yield (task id, channel, value) writes to restore ``UntrackedValue`` channels, which checkpoints omit."""
+        """Yield the writes that restore a graph's ``UntrackedValue`` channels in a retry.
+
+        Each write is (task id, channel, value). The values come from ``resumption``, because the checkpoint (``found``)
+        omits those channels.
+        """
         # Every channel that was written has a version, so a logged key without one is not a channel.
         versions = found.checkpoint["channel_versions"]
         settled = [(internals.NO_TASK, name, blob) for name, blob in resumption.untracked.items() if name in versions]
@@ -179,7 +205,10 @@ class LoggingSaver(TurnSaver):
         metadata: CheckpointMetadata,
         new_versions: ChannelVersions,
     ) -> RunnableConfig:
-        """Store a checkpoint in memory, log it for a retry, and return the config that addresses it."""
+        """Store a checkpoint in memory, and add the checkpoint to the turn's progress log.
+
+        Returns a config that identifies the new checkpoint.
+        """
         place = Place.of(config)
         with self._lock:
             result = super().put(config, checkpoint, metadata, new_versions)
@@ -194,7 +223,10 @@ class LoggingSaver(TurnSaver):
     def put_writes(
         self, config: RunnableConfig, writes: Sequence[tuple[str, Any]], task_id: str, task_path: str = ""
     ) -> None:
-        """Store a task's writes, and log them if it has finished."""
+        """Store a graph task's channel writes in memory.
+
+        If the task has finished, the writes are also added to the turn's progress log for use in a retry.
+        """
         place, checkpoint_id = Place.of(config), config["configurable"]["checkpoint_id"]
         channels = {channel for channel, _ in writes}
         has_failed = internals.ERROR in channels and internals.HANDLED_ERROR not in channels
@@ -219,10 +251,12 @@ class LoggingSaver(TurnSaver):
     def _entry_of(
         self, config: RunnableConfig, record: CheckpointRecord, needs: Iterable[str | None]
     ) -> dict[str, Any] | None:
-        """Return the log entry for ``record``, a checkpoint or a graph task's writes; None if it can't be logged.
+        """Convert ``record`` into an entry for the turn's progress log.
 
-        A record can't be logged if it has an unserializable value, or depends on a checkpoint that was not logged. The
-        record depends on the checkpoints whose ids are in ``needs``, and on the checkpoints of the parent graphs.
+        ``record`` holds a checkpoint or a graph task's writes. ``needs`` lists the ids of the checkpoints that
+        ``record`` depends on. The parent graphs' checkpoints always count as dependencies too.
+
+        Returns None if a value can't be serialized. Also returns None if a dependency could not be added to the log.
         """
         place, enclosing = Place.of(config), _enclosing(config)
         named = [*record.values.items(), *((write.channel, write.value) for write in record.writes)]
@@ -241,11 +275,12 @@ class LoggingSaver(TurnSaver):
         return entry
 
     def _sources(self, place: Place, checkpoint_id: str, enclosing: Mapping[str, str]) -> list[Blob]:
-        """Return the serialized values that a log entry may refer to instead of repeating their bytes.
+        """Return the serialized values that an entry in the turn's progress log may refer to by key.
 
-        These are the attached files, and the values of this checkpoint and of the parent graphs' checkpoints
-        (``enclosing``, by namespace). A retry has restored all of them by the time it reads the entry.
+        The result has the attached files, the values of checkpoint ``checkpoint_id``, and the values of the parent
+        graphs' checkpoints. ``enclosing`` maps each parent graph's namespace to that graph's checkpoint id.
         """
+        # References to these values are safe, because a retry restores all of them before it reads the entry.
         blobs = list(self.files.values())
         for namespace, record_id in [(place.namespace, checkpoint_id), *enclosing.items()]:
             if (record := self._places.get(Place(place.thread_id, namespace), {}).get(record_id)) is not None:
@@ -253,7 +288,11 @@ class LoggingSaver(TurnSaver):
         return blobs
 
     def _memories_of(self, place: Place, task_id: str) -> list[str]:
-        """Return the ids of the latest checkpoints of the task's subgraphs that have ``checkpointer=True``."""
+        """Return the latest checkpoint id of each stateful subgraph of a graph task.
+
+        A subgraph is stateful (has "memory") if it was compiled with ``checkpointer=True``. ``place`` identifies the
+        graph that runs the task.
+        """
         if (task := self._recorder.task_with(task_id)) is None:
             return []
         # The namespace of such a subgraph has only node names, so it would not match one with task ids.
@@ -266,9 +305,11 @@ class LoggingSaver(TurnSaver):
     def _dropped_by(self, record: CheckpointRecord, task_id: str, task_path: str, written: set[str]) -> dict[str, Any]:
         """Return the items of a graph task's output that LangGraph has not passed to the checkpointer.
 
-        These items may belong to ``UntrackedValue`` channels, which a retry must restore. ``written`` names the
-        channels that the checkpointer did receive. The result covers only outputs that are dictionaries. Other outputs,
-        and the graph's input, are queued for ``_log_undecided`` to examine at the next checkpoint.
+        These items may belong to ``UntrackedValue`` channels, which a retry must restore. ``record`` is the checkpoint
+        that the task started from. ``written`` names the channels that the checkpointer did receive.
+
+        Only dictionary outputs are examined at once. Any other output is added to ``self._undecided``, to be examined
+        at the next checkpoint. The graph's input is deferred in the same way.
         """
         task = self._recorder.task_with(task_id)
         if written & _WHOLE_OUTPUTS:
@@ -286,9 +327,11 @@ class LoggingSaver(TurnSaver):
         return dropped
 
     def _log_undecided(self, config: RunnableConfig, record: CheckpointRecord, changed: Iterable[str]) -> None:
-        """Log the previous superstep's writes to ``UntrackedValue`` channels, so that a retry can restore them.
+        """Add the ``UntrackedValue`` writes in ``self._undecided`` to the turn's progress log.
 
-        ``record`` is the new checkpoint, and ``changed`` names the channels that the superstep has updated.
+        ``self._undecided`` holds state updates from the previous superstep. Only the new checkpoint, ``record``,
+        reveals which of those updates went to untracked channels. ``changed`` names the channels that the superstep
+        updated.
         """
         updates = self._undecided.pop(record.parent or "", [])
         if not updates or record.parent is None:
@@ -306,7 +349,10 @@ class LoggingSaver(TurnSaver):
     # -- pruning -----------------------------------------------------------------------------------------------
 
     def _prune(self, place: Place, record: CheckpointRecord) -> None:
-        """Free the values and writes of a new checkpoint's parent, except the history that a ``DeltaChannel`` needs."""
+        """Free the memory of the checkpoint that precedes the new checkpoint ``record``.
+
+        The older checkpoint keeps only the values and writes that are needed to rebuild ``DeltaChannel`` channels.
+        """
         records = self._places[place]
         if record.parent in records:
             deltas = self.loaded(record.metadata).get(internals.DELTA_CHANNELS, ())
@@ -319,10 +365,10 @@ class LoggingSaver(TurnSaver):
 
 
 def _with_handlers_merged(writes: list[tuple[str, str, Any]], record: CheckpointRecord) -> list[tuple[str, str, Any]]:
-    """Return ``writes`` with each finished error handler's writes reassigned to the graph task whose error it handled.
+    """Reassign each error handler's writes to the graph task that failed, and return the new list.
 
-    Each write is (task id, channel, value). LangGraph then regards the failed task as finished, and reruns neither the
-    task nor the handler.
+    Only handlers that have finished are affected. LangGraph then treats the failed task as finished, and reruns neither
+    the task nor its handler. Each write is (task id, channel, value). ``record`` is the checkpoint being resumed.
     """
     failed = {write.path: write.task for write in record.writes if write.channel == internals.HANDLED_ERROR}
     # A handler's path starts with its failed task's. It has finished if it has a regular write: errors and interrupts
@@ -341,12 +387,15 @@ def _with_handlers_merged(writes: list[tuple[str, str, Any]], record: Checkpoint
 
 
 def _enclosing(config: RunnableConfig) -> dict[str, str]:
-    """Return the checkpoint ids of the graphs around this graph, by namespace."""
+    """Return the checkpoint ids of a subgraph's ancestor graphs, by namespace. ``config`` is the subgraph's config."""
     return dict(config["configurable"].get(internals.CHECKPOINT_MAP, {}))
 
 
 def _assign_keys(record: CheckpointRecord) -> None:
-    """Give each value in a checkpoint an id, so that later log entries can refer to it instead of repeating it."""
+    """Set the ``key`` of each serialized value in a checkpoint.
+
+    Later entries in the turn's progress log can then use the key instead of repeating the value.
+    """
     for channel, blob in record.values.items():
         blob.key = f"{record.id} {channel}"
     for write in record.writes:
@@ -359,7 +408,10 @@ def _stored_values(values: Mapping[str, Any], serde: SerializerProtocol) -> dict
 
 
 def _updates_in(output: Any) -> Iterator[Any]:
-    """Yield the dictionaries and objects in a node's output that update the state of the node's own graph."""
+    """Yield each state update in a node's return value.
+
+    Lists, tuples and ``Command`` objects are unwrapped. A ``Command`` that targets another graph is skipped.
+    """
     if isinstance(output, Command):
         if output.graph is None and output.update is not None:
             yield output.update

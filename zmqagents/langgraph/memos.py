@@ -1,8 +1,10 @@
-"""Memos: records of what an unfinished graph task has already done, used when LangGraph reruns the task from its start.
+"""Keeps *memos*: notes of what an unfinished graph task has already done.
+
+LangGraph reruns an unfinished task from its start, both in a retry and after a person's answer.
 
 In a rerun, LangGraph matches ``interrupt``, subgraph and ``@task`` calls to their stored results by call order, which
-can vary in concurrent code. Memos identify each call by its content instead. They are logged for a retry, and stored in
-the conversation's state while the graph waits for an answer.
+can vary in concurrent code. Memos identify each call by its content instead. Memos are saved in the turn's progress log
+for a retry. While the graph waits for an answer, they are saved in the conversation's state.
 
 | kind | what one memo records |
 |---|---|
@@ -32,7 +34,10 @@ from zmqagents.langgraph.timestamps import have_aged, split_times
 Kind: TypeAlias = Literal["questions", "subgraphs", "tasks", "calls", "tools", "refusals"]
 Memo: TypeAlias = dict[str, Any]
 Occurrence: TypeAlias = Memo
-"""A record of one ``interrupt`` or subgraph call, by which the task's next run recognizes the same call."""
+"""A fingerprint of one ``interrupt`` call or subgraph call.
+
+When a graph task runs again, the fingerprint identifies the same call in the new run.
+"""
 
 REMEDY = "compute what varies in an earlier node or in a @task"
 
@@ -44,44 +49,58 @@ _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 
 
 class Memos:
-    """A thread-safe record of what each unfinished graph task has done so far, such as its questions and tool calls."""
+    """A thread-safe collection of memos, grouped by graph task.
+
+    A memo describes something that an unfinished task has already done, such as asking a question or calling a tool.
+    """
 
     def __init__(self) -> None:
         self.lock = threading.RLock()
         self._by_task: dict[str, dict[str, list[Memo]]] = {}
 
     def of(self, task: str, kind: Kind) -> list[Memo]:
-        """Return the named graph task's records of one kind, such as ``"questions"``. The caller may append to them."""
+        """Return one graph task's memos of the given kind, such as ``"questions"``.
+
+        ``task`` is the task's name. The list is not a copy, so appending to the list adds a memo.
+        """
         with self.lock:
             return self._by_task.setdefault(task, {}).setdefault(kind, [])
 
     def lists(self, kind: Kind) -> list[list[Memo]]:
-        """Return the records of one kind, such as ``"questions"``, as a separate list per unfinished graph task."""
+        """Return all memos of one kind, as one list per graph task.
+
+        A memo describes something that an unfinished task has already done, such as asking a question.
+        """
         with self.lock:
             return [memos[kind] for memos in self._by_task.values() if kind in memos]
 
     def forget(self, task: str) -> None:
-        """Delete the progress records of the named graph task, which has finished, and of the tasks nested in it."""
+        """Delete the memos of a finished graph task, including the memos of its nested tasks.
+
+        ``task`` is the task's name.
+        """
         with self.lock:
             for name in [name for name in self._by_task if name == task or name.startswith(f"{task}/")]:
                 del self._by_task[name]
 
     def restore(self, stored: Mapping[str, Any]) -> None:
-        """Load the progress records of unfinished graph tasks from the JSON data that ``stored()`` has returned."""
+        """Load memos from JSON data that ``Memos.stored()`` produced."""
         self._by_task.update(copy.deepcopy(stored))
 
     def stored(self) -> dict[str, Any]:
-        """Return the progress records of all unfinished graph tasks as JSON data, for the conversation's state."""
+        """Return a copy of all memos as JSON data, to be saved in the conversation's state."""
         with self.lock:
             return copy.deepcopy({name: memos for name, memos in self._by_task.items() if any(memos.values())})
 
 
 def occurrence_of(value: Any, *, scope: str, position: int, is_alone: bool, since_s: float) -> Occurrence:
-    """Return a record by which a rerun of a graph task can recognize the same ``interrupt`` or subgraph call.
+    """Build an ``Occurrence``: a fingerprint of one ``interrupt`` call or subgraph call.
+
+    When a graph task runs again, the fingerprint identifies the same call in the new run.
 
     Args:
-        value: The question, or the subgraph's input. Only hashes of the value and the timestamps in it are kept.
-        scope: The name of the graph task or ``ToolNode`` call in which this call is made.
+        value: The question, or the subgraph's input. The result holds the value's timestamps and hashes, not the value.
+        scope: The name of the graph task or ``ToolNode`` call that makes this call.
         position: The number of earlier calls of the same kind in that scope.
         is_alone: Whether the call is made sequentially, rather than in one of several concurrent branches.
         since_s: The Unix time at which the current attempt at the turn began.
@@ -93,13 +112,14 @@ def occurrence_of(value: Any, *, scope: str, position: int, is_alone: bool, sinc
 
 
 def counterpart_of(new: Occurrence, unused: Sequence[Occurrence]) -> Occurrence | None:
-    """Return the ``interrupt`` or subgraph call from a task's earlier run that has the same value as ``new``, or None.
+    """Find the earlier call that has the same value as the call ``new``.
 
-    ``unused`` has the earlier calls that are not yet matched. Two values also match if they differ only in timestamps
-    that have advanced with the clock. Otherwise, a question that includes the current time would be asked forever. The
-    caller must warn about such an inexact match.
+    ``new`` is an ``interrupt`` or subgraph call in a graph task that is running again. A call's value is the question
+    or the subgraph's input. ``unused`` lists the unmatched calls from the task's earlier run. Returns None if no call
+    matches.
 
-    No other difference is tolerated: the approval of one price, for example, must not apply to another price.
+    Two values also match if they differ only in timestamps that have advanced with the clock. The caller must warn
+    about such an inexact match.
     """
     candidates = [one for one in unused if one["scope"] in (new["scope"], None)]
     for earlier in candidates:
@@ -107,6 +127,8 @@ def counterpart_of(new: Occurrence, unused: Sequence[Occurrence]) -> Occurrence 
             return earlier
     predecessor = predecessor_of(new, unused)
     for earlier in candidates:
+        # Timestamps may differ, or a question that includes the current time would be asked forever. No other
+        # difference is tolerated: the approval of one price, for example, must not apply to another price.
         if earlier["timeless"] != new["timeless"]:
             continue
         # An earlier release has asked this question without recording when, so only its position can confirm the match.
@@ -120,11 +142,13 @@ def counterpart_of(new: Occurrence, unused: Sequence[Occurrence]) -> Occurrence 
 
 
 def predecessor_of(new: Occurrence, unused: Sequence[Occurrence], *, is_placed: bool = False) -> Occurrence | None:
-    """Return the ``interrupt`` or subgraph call that had the position of ``new`` in the task's earlier run, or None.
+    """Find the earlier call that has the same position as the call ``new``.
 
-    For example, a graph task's second question corresponds to its earlier second question, whatever their values.
-    ``unused`` has the earlier calls that are not yet matched. If either call was made in a concurrent branch, the
-    result is None, unless ``is_placed`` says that the order of the calls is reproducible anyway.
+    ``new`` is an ``interrupt`` or subgraph call in a graph task that is running again. ``unused`` lists the unmatched
+    calls from the task's earlier run. For example, the second question matches the earlier run's second question.
+
+    Returns None if no call has that position. Also returns None if either call was made in a concurrent branch, where
+    the order can vary. Pass ``is_placed=True`` to skip that check when the order is known to be reproducible.
     """
     for earlier in reversed(unused):
         if (earlier["scope"], earlier["position"]) == (new["scope"], new["position"]):
@@ -141,10 +165,10 @@ def without(memos: Iterable[Memo], used: Iterable[Memo]) -> list[Memo]:
 
 
 def text_of(value: Any, enclosing: tuple[int, ...] = ()) -> str:
-    """Return a canonical text of a value, for hashing.
+    """Convert a value to a canonical string for hashing.
 
-    The text is the same in every process, and after a serialization round trip of the value. ``enclosing`` has the ids
-    of the containers being visited, to detect cycles.
+    The string is the same in every process. Serializing and deserializing the value doesn't change the string. Only
+    recursive calls pass ``enclosing``: the ``id()`` of each outer container, used to detect cycles.
     """
     if id(value) in enclosing:
         return "..."

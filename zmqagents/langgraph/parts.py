@@ -1,4 +1,7 @@
-"""LangChain callbacks that stream a graph's model and tool calls as response parts, and count their tokens."""
+"""LangChain callback handlers that stream a graph's output and count token usage.
+
+The handlers convert model output and tool calls into parts of the turn's response.
+"""
 
 # ruff: noqa: ARG002, D102
 
@@ -26,7 +29,10 @@ from zmqagents.langgraph.tasks import Task, current_task
 
 
 class PutPart(Protocol):
-    """A function that streams a part of the response. For a token, ``model_call`` is the id of the model's run."""
+    """A function that streams one part of the response.
+
+    If the part is a model's token, the argument ``model_call`` is LangChain's run id for that model call.
+    """
 
     def __call__(self, part: TurnPart, model_call: UUID | None = None, /) -> None: ...
 
@@ -39,9 +45,10 @@ class _ModelCall:
 
 
 class PartCollector(BaseCallbackHandler):
-    """Converts model tokens, tool calls and custom events into response parts, and passes them to ``put``.
+    """A callback handler that converts model tokens, tool calls and custom events into response parts.
 
-    It calls ``put`` in the thread and context of the event.
+    Each part is passed to ``put``, the function given to the constructor. ``put`` runs in the thread that fired the
+    callback, with the same context variables.
     """
 
     run_inline = True
@@ -117,16 +124,22 @@ class PartCollector(BaseCallbackHandler):
 
 
 class WrittenMessages(BaseCallbackHandler):
-    """Streams the agent messages that nodes write to ``messages`` directly, and that no model has streamed."""
+    """A callback handler that streams the agent messages that nodes return under the ``messages`` key.
+
+    A message is skipped if its text has already been streamed, for example as model tokens.
+    """
 
     run_inline = True
 
     def __init__(self, put: PutPart) -> None:
         self._put = put
         self._inputs: dict[UUID, list[Any]] = {}
-        """The input messages of each LangChain run by id, to avoid streaming them if its output repeats them."""
+        """The input messages of each LangChain run, by run id.
+
+        If a node returns one of its input messages, that message is not streamed.
+        """
         self._silent: set[Task] = set()
-        """The tasks whose messages stay hidden, because they have called a model with the tag ``nostream``."""
+        """The graph tasks that have called a model tagged ``nostream``. Their messages are not streamed."""
 
     def on_chain_start(self, serialized: Any, inputs: Any, *, run_id: UUID, **kwargs: Any) -> None:
         self._inputs[run_id] = _messages_in(inputs)
@@ -136,7 +149,11 @@ class WrittenMessages(BaseCallbackHandler):
             self._silent.update(task.and_outer())
 
     def task_returned(self, task: Task, run_id: UUID, outputs: Any) -> None:
-        """Stream the agent messages that a graph task has returned, except those in its input or already streamed."""
+        """Stream the new agent messages in a graph task's return value, ``outputs``.
+
+        A message is skipped if it was in the task's input, or if its text has already been streamed. ``run_id`` is
+        LangChain's run id for the task.
+        """
         # ``TaskTracker`` calls this just before it marks the task as ended. An ``on_chain_end`` callback in this class
         # could run too late, since callback handlers have no fixed order in a subgraph.
         earlier = self._inputs.pop(run_id, [])
@@ -157,7 +174,10 @@ class WrittenMessages(BaseCallbackHandler):
 
 
 def _messages_in(values: Any) -> list[Any]:
-    """Return the ``messages`` of a node's input or update as a list; ``[None]`` if it has no such key."""
+    """Return the ``messages`` item of a node's input or output, as a list.
+
+    An item that is not a list is wrapped in one. A missing item counts as None, so the result is then ``[None]``.
+    """
     if isinstance(values, Command):
         values = values.update
     given = values.get("messages") if isinstance(values, dict) else getattr(values, "messages", None)
@@ -171,14 +191,15 @@ def _identity_of(message: Any) -> object:
 
 
 def _speech_of(given: Any) -> str:
-    """Return a message's text if an agent wrote it, or else an empty string.
+    """Return the text of the message ``given`` if an agent wrote the message. Otherwise return an empty string.
 
-    A ``HumanMessage`` with a name counts, since supervisors pass on their agents' messages in that form.
+    An ``AIMessage`` counts as written by an agent. So does a ``HumanMessage`` that has a ``name``.
     """
     try:
         [message] = convert_to_messages([given])
     except (NotImplementedError, ValueError, TypeError, KeyError):  # the key may hold anything
         return ""
+    # Supervisor graphs pass on their agents' messages as named ``HumanMessage`` objects.
     is_from_agent = message.type == "ai" or (message.type == "human" and message.name)
     return str(message.text) if is_from_agent else ""
 
@@ -190,9 +211,10 @@ def _source_of(metadata: Mapping[str, Any] | None) -> str:
 
 
 class UsageCounter(BaseCallbackHandler):
-    """A callback handler that passes each chat model call's token usage to the function ``add``.
+    """A callback handler that counts the tokens of chat model calls.
 
-    Responses from LangChain's cache are not counted. ``add`` may be called from any thread.
+    Each call's usage is passed to ``add``, the function given to the constructor. ``add`` may be called from any
+    thread. Responses from LangChain's cache are not counted.
     """
 
     run_inline = True
@@ -220,11 +242,10 @@ class UsageCounter(BaseCallbackHandler):
 
 
 class StreamUsageCheck(BaseCallbackHandler):
-    """A callback handler that warns if a chat model streams its response without reporting its token usage.
+    """A callback handler that warns if a streaming chat model reports no token usage."""
 
-    The adapter doesn't request usage itself, since some OpenAI-compatible servers reject ``stream_options``. LangChain
-    requests it wherever that is known to be safe.
-    """
+    # The adapter doesn't request usage itself, since some OpenAI-compatible servers reject ``stream_options``.
+    # LangChain requests it wherever that is known to be safe.
 
     run_inline = True
     ignore_chain = True

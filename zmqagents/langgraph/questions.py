@@ -1,12 +1,14 @@
-"""Matches answers to ``interrupt`` calls by the question's value, so that no answer goes to a different question.
+"""Matches each answer to the ``interrupt`` call that asked the question.
 
-LangGraph itself keeps a list of answers for each graph task, and hands them out in call order. This module still fills
-that list for hosts that run older zmqagents releases, and reads it only for questions that such a host has asked.
+Calls are matched by the value passed to ``interrupt``. With ``bind_answers=False``, questions that a graph task asks in
+a fixed order are matched by position instead.
 
-An answer is *missed* if the resumed task asks a different question instead of the answered one. If a model words the
-question, that could happen forever, so a turn fails after too many consecutive misses.
+LangGraph itself keeps a list of answers for each task, and hands them out in call order. That could give an answer to
+the wrong question. This module fills the list for hosts that run older zmqagents releases. The module reads the list
+only for questions that such a host has asked.
 
-With ``bind_answers=False``, questions that a task asks in a fixed order are matched by position instead of by value.
+An answer is *missed* if the resumed task asks a different question instead of the answered one. A model-generated
+question could differ every time, so a turn fails after too many consecutive misses.
 """
 
 from __future__ import annotations
@@ -46,17 +48,24 @@ class Questions:
         self._since_s = time.time()
         self.has_answers = False
         self._shown: dict[str, Any] = {}
-        """The values of the interrupts that were pending when this turn's answers arrived, by interrupt id."""
+        """The questions that were pending when this turn's answers arrived.
+
+        Maps each interrupt id to the value that the graph passed to ``interrupt``.
+        """
         self._newest: list[Memo] = []
-        """The questions that this turn answers."""
+        """The questions that the person has answered in this turn's input."""
         self._taken: list[Memo] = []
         self._changed_scope: str | None = None
-        """The name of a graph task that, when rerun, asked something other than the answered question; else None."""
+        """The name of a graph task whose question has changed since the person answered.
+
+        None if no such change has been detected.
+        """
 
     def take_answers(self, answers: Mapping[str, Any]) -> None:
-        """Store each answer with its recorded question, and delete the questions that remain unanswered.
+        """Attach this turn's answers to the graph's pending questions, in memory.
 
-        ``answers`` maps interrupt ids to the answers that this turn brings.
+        ``answers`` maps interrupt ids to answers. Questions that get no answer are forgotten, since the graph will ask
+        them again.
         """
         self.has_answers = True
         self._shown = {interrupt.id: interrupt.value for _, interrupt in self._saver.interrupts()} if answers else {}
@@ -69,10 +78,12 @@ class Questions:
             questions[:] = [question for question in questions if "answer" in question]
 
     def count_misses(self, turn: TurnContext) -> int:
-        """Return for how many turns in a row the graph has asked a new question instead of using the person's answer.
+        """Return the number of consecutive turns that have missed an answer.
 
-        Call this after the graph's run. Raises QuestionChangedError if the count has reached its limit and this turn
-        has used none of its answers.
+        A turn misses an answer if the graph asks a new question instead of using that answer. Call this method after
+        the graph has run.
+
+        Raises QuestionChangedError if the count has reached the limit and this turn has missed all of its answers.
         """
         # A task that has finished without asking has no memos left.
         unfinished = [one for questions in self._memos.lists("questions") for one in questions]
@@ -99,17 +110,18 @@ class Questions:
     def configurable_for(
         self, task: Task, value: Any, given: Mapping[str, Any], *, is_alone: bool, is_placed: bool
     ) -> dict[str, Any]:
-        """Return the ``configurable`` mapping that makes ``interrupt(value)`` return the answer to that question.
+        """Build the ``config["configurable"]`` mapping for one call of ``interrupt(value)``.
 
-        If the question has no answer yet, the mapping makes ``interrupt`` pause the graph instead.
+        If the person has answered the question, the mapping makes ``interrupt`` return the answer. Otherwise, the
+        mapping makes ``interrupt`` pause the graph.
 
         Args:
             task: The graph task that calls ``interrupt``.
             value: The question.
             given: LangGraph's original ``configurable`` mapping, which is copied.
             is_alone: Whether ``interrupt`` is called sequentially, rather than in a concurrent branch.
-            is_placed: Whether ``interrupt`` is called sequentially in a ``@task`` that is being rerun with the same
-                arguments. The order of such questions is reproducible even if other ``@task`` calls are running.
+            is_placed: Whether the question's position is reproducible even if other ``@task`` calls are running.
+                That holds for sequential code in a ``@task`` that is being rerun with the same arguments.
         """
         with self._memos.lock:
             questions, used = self._memos.of(task.owner.name, "questions"), task.owner.used_answers
@@ -145,10 +157,13 @@ class Questions:
         return {**given, internals.SCRATCHPAD: scratchpad, internals.NAMESPACE: namespace, internals.SEND: send}
 
     def _answered(self, task: Task, new: Memo, unused: list[Memo], *, is_placed: bool) -> Memo | None:
-        """Return the answered question in ``unused`` that matches ``new``; None if the person has to be asked ``new``.
+        """Find the already answered question that matches the question ``new``.
 
-        Warns if the question has changed since it was answered. ``is_placed`` is True if ``task`` is a ``@task`` that
-        asks its questions in a reproducible order, so that they can be compared by position.
+        ``unused`` lists the candidates. Returns None if no candidate matches, in which case the person must be asked.
+        Warns if the question has changed since the person answered.
+
+        ``is_placed`` is True if ``task`` is a ``@task`` that asks its questions in a reproducible order. Such questions
+        can be compared by position.
         """
         predecessor = predecessor_of(new, unused, is_placed=is_placed)
         # Without a digest, an earlier release has asked it, and has not kept its value.
@@ -172,12 +187,14 @@ class Questions:
         return found
 
     def _inherited(self, task: Task, given: Mapping[str, Any], *, is_sequential: bool) -> list[Memo]:
-        """Build records of the answered questions of a graph task that paused under an older zmqagents release.
+        """Rebuild the answered questions of a graph task that paused under an older zmqagents release.
 
-        Older releases kept no such records, so the answers are read from LangGraph's ``configurable`` mapping,
-        ``given``. LangGraph stores every answer, but only the last question. The earlier answers can therefore be
-        matched only by position, and are dropped unless the task asks in a fixed order (``is_sequential``).
+        Returns one memo for each usable answer. The answers are read from ``given``, LangGraph's ``configurable``
+        mapping. ``is_sequential`` is True if the task asks its questions in a fixed order. If the order isn't fixed,
+        only the last answer is usable.
         """
+        # Older releases keep no memos. LangGraph stores every answer, but only the last question, so the earlier
+        # answers can be matched only by position.
         answers, namespace = given[internals.SCRATCHPAD].resume, given[internals.NAMESPACE]
         inherited = []
         for position, answer in enumerate(answers):

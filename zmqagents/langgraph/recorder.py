@@ -1,8 +1,8 @@
-"""Records a running graph: opens a durable step for each graph task, streams the output, and logs the progress.
+"""Saves a running graph's progress for a retry, and streams the graph's output.
 
-A task's step stays open while the task runs, which keeps the job from being paused or handed over mid-task. Ending the
-step persists the turn's log. The step itself stores no result: in a retry, LangGraph skips a finished task because the
-task's writes are restored from the log.
+Each graph task gets a durable step, which stays open while the task runs. An open step prevents the job from being
+paused or handed over. The task's writes go into the turn's *progress log*, not into the step's result. Ending the step
+persists that log. A retry restores the writes from the log, and LangGraph then skips the finished task.
 
 LangChain callbacks and sync subgraphs may call the recorder from any thread. A single queue passes their work to the
 event loop in order.
@@ -41,12 +41,19 @@ MAX_THREAD_WAIT_S = 1.0  # for the event loop, which may itself be waiting for t
 class _OpenStep:
     has_begun: asyncio.Event
     is_logged: asyncio.Future[bool]
-    """Resolves when the graph task ends: to True if the task's result was added to the turn's log, else to False."""
+    """A future that resolves when this step's graph task ends.
+
+    The future's value is True if the task's result was added to the turn's progress log.
+    """
     holder: asyncio.Task[None]
 
 
 class Recorder:
-    """Records a graph's tasks as durable steps and log entries, and streams their output, for one attempt at a turn."""
+    """Saves a running graph's progress for a retry, and streams the graph's output.
+
+    Each graph task runs as a durable step, and the task's result goes into the turn's progress log. Each attempt at a
+    turn has its own recorder.
+    """
 
     def __init__(self, turn: TurnContext) -> None:
         self._turn = turn
@@ -54,12 +61,15 @@ class Recorder:
         self._queue: asyncio.Queue[Callable[[], Awaitable[None] | None]] = asyncio.Queue()
         self._runner: asyncio.Task[Any] | None = None
         self._has_ended: asyncio.Future[None] = self._loop.create_future()
-        """A future that resolves when the hosted graph's run ends. Graphs started in the background may outlive it."""
+        """A future that resolves when the run of the root graph ends.
+
+        A graph that a node has started in the background may still be running at that point.
+        """
         self._error: BaseException | None = None
         self._namespaces: set[str] = set()
-        """The checkpoint namespaces of the graphs whose tasks are recorded."""
+        """The checkpoint namespaces of the graphs and subgraphs whose tasks run as durable steps."""
         self._tasks: dict[str, Task] = {}
-        """The graph tasks being recorded that have yet to log a result or fail, by task id."""
+        """The graph tasks in progress, by task id. ``task_started`` adds a task, and ``commit`` removes the task."""
         self._steps: dict[Task, _OpenStep] = {}
         self._ending: set[asyncio.Task[None]] = set()
         self._earlier_parts: dict[tuple[str, str | None], list[TurnPart]] = {}
@@ -67,21 +77,26 @@ class Recorder:
         self._is_log_full = False
         self._is_loop_blocked = False
         self._earlier_tools: Counter[tuple[str, str]] = Counter()
-        """How many times each tool call had finished before this attempt, used to warn if the call is repeated.
+        """The number of times that each tool call had finished before this attempt.
 
-        Each key is a pair: (name of the unfinished graph task, hash of the tool's name and arguments).
+        A key is (graph task name, hash of the tool's name and arguments). Only unfinished graph tasks are included.
+        ``tool_started`` uses the counts to warn about repeated calls.
         """
         self.memos = Memos()
         self.context: ContextLog | None = None
         """The tracker of changes to ``runtime.context``; None if the run has no context."""
         self.finished_tools: dict[str, dict[str, tuple[ToolCall, ToolResult]]] = {}
-        """The finished tool calls of unfinished graph tasks, as ``{task name: {call id: (call, result)}}``."""
+        """The tool calls that have finished inside graph tasks that are still unfinished.
+
+        The shape is ``{task name: {call id: (call, result)}}``.
+        """
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Run the background worker that logs and streams the graph's progress, for the duration of the block.
+        """Process the recorder's queue in the background while the ``async with`` block runs.
 
-        On exit, this finishes the queued work and ends any durable steps that are still open.
+        The queued actions save the graph's progress and stream its output. Leaving the block waits for the remaining
+        actions, and ends any durable steps that are still open.
         """
         self._runner = asyncio.current_task()
         worker = create_task(self._work())
@@ -125,7 +140,7 @@ class Recorder:
                 self._abort(error)
 
     def _abort(self, error: BaseException) -> None:
-        """Cancel the graph's run, and raise ``error`` from the ``running()`` block around the run."""
+        """Cancel the graph run. The ``running()`` context manager then raises ``error``."""
         # Raising the error inside a node would be unreliable: the node could catch it, or have a retry policy.
         if self._error is None and self._runner is not None and not self._turn.token.is_cancelled():
             self._error = error
@@ -138,9 +153,10 @@ class Recorder:
         await reached.wait()
 
     async def wait_until_ready(self, task: Task) -> None:
-        """Wait until the results of finished graph tasks are persisted, and the durable step for ``task`` has begun.
+        """Wait until the graph task ``task`` may start.
 
-        Returns early if the graph's run ends.
+        The task may start once its durable step has begun and the results of all finished tasks are persisted. The wait
+        also ends if the graph run ends.
         """
         ready = create_task(self._until_ready(task))
         try:
@@ -157,9 +173,10 @@ class Recorder:
             await self._steps[task].has_begun.wait()
 
     def _block_until_ready(self, task: Task) -> None:
-        """Block this worker thread until earlier results are persisted and the durable step for ``task`` has begun.
+        """Block the calling worker thread until the graph task ``task`` may start.
 
-        Gives up if the event loop doesn't respond, since the loop may be waiting for this very thread.
+        The task may start once its durable step has begun and the results of finished tasks are persisted. The method
+        returns early if the event loop doesn't respond, because the loop may be waiting for this thread.
         """
         for other in list(self._tasks.values()):
             is_finished_sibling = other.outer is task.outer and other.run_id is None
@@ -175,9 +192,10 @@ class Recorder:
             concurrent.futures.wait([ready], MAX_THREAD_WAIT_S)
 
     def note_blocked_loop(self) -> None:
-        """Mark the event loop as blocked by a sync call, until the loop runs again.
+        """Set a flag to say that a synchronous call is blocking the event loop.
 
-        Meanwhile, graph tasks in worker threads start without waiting for the loop, since waiting would deadlock.
+        While the flag is set, graph tasks in worker threads don't wait for the loop, since waiting would deadlock. The
+        flag is cleared when the loop runs again.
         """
         self._is_loop_blocked = True
         self._submit(partial(setattr, self, "_is_loop_blocked", False))
@@ -189,14 +207,21 @@ class Recorder:
     # -- steps -------------------------------------------------------------------------------------------------
 
     def graph_started(self, namespace: str) -> None:
-        """Start recording the tasks of the graph in this namespace, and replay its output from earlier attempts."""
+        """Begin to save the progress of a graph or subgraph that is starting.
+
+        ``namespace`` is the graph's checkpoint namespace. In a retry, this method also streams the saved output of the
+        nodes that have already finished.
+        """
         self._namespaces.add(namespace)
         self._replay_parts(namespace)
 
     def task_started(self, task: Task) -> None:
-        """Open a durable step for a task that is about to run, or report that the task can't be recorded.
+        """Open a durable step for a graph task that is about to run.
 
-        In a worker thread, this blocks until the task may run. Raises CancelledError if the turn is cancelled.
+        If the task's result can't be saved, as in a subgraph with ``checkpointer=False``, the method warns instead.
+
+        When called in a worker thread, the method blocks until the step has begun. Raises CancelledError if the turn is
+        cancelled.
         """
         # A graph that a node has started in the background may outlive the turn, and is no longer recorded.
         if self._has_ended.done() and not self._turn.token.is_cancelled():
@@ -224,12 +249,18 @@ class Recorder:
         return task.namespace in self._namespaces and not task.is_foreign
 
     def task_with(self, task_id: str) -> Task | None:
-        """Return the graph task with this id if it is being recorded and its result is not yet logged; else None."""
+        """Look up a graph task in progress by its id.
+
+        Returns None if this recorder doesn't track the task, or if ``commit`` has already been called for the task.
+        """
         # LangGraph's internal tasks, such as the one that copies the graph's input, fire no callbacks and are absent.
         return self._tasks.get(task_id)
 
     def uncommitted_tasks(self) -> list[Task]:
-        """Return the graph tasks being recorded that have yet to log a result or fail, including those of subgraphs."""
+        """Return the graph tasks that have started, but have not yet been passed to ``commit``.
+
+        The list includes the tasks of each subgraph whose progress this recorder saves.
+        """
         return list(self._tasks.values())
 
     @property
@@ -238,11 +269,12 @@ class Recorder:
         return self._has_ended.done()
 
     def commit(self, task_id: str, entry: dict[str, Any] | None, memo: Memo | None = None) -> None:
-        """Append a graph task's result to the turn's log, and end the task's durable step.
+        """Add a graph task's result to the turn's progress log, and end the task's durable step.
 
-        ``entry`` is the log entry with the result, or None if there is nothing to log and a retry must rerun the task.
-        For a ``ToolNode`` call, ``memo`` is the record of the call's output. If the call has modified
-        ``runtime.context``, ``memo["changed"]`` is set to the modified fields.
+        ``entry`` holds the result. If ``entry`` is None, no result is saved, and a retry runs the task again.
+
+        ``memo`` is given only for a ``ToolNode`` call, and holds the call's output. If the call has changed fields of
+        ``runtime.context``, this method writes their names to ``memo["changed"]``.
         """
         task = self._tasks.pop(task_id, None)
         changes = {}
@@ -265,33 +297,34 @@ class Recorder:
             task.is_committed.set()
 
     def _warn_of_unread_refusal(self, task: Task) -> None:
-        """Warn if a person declined a graph task's request, but the resumed task finished without reading the answer.
+        """Warn if a graph task has finished without reading a person's "no" to one of its questions.
 
-        Such a task may have done what the person declined. If a question was asked more than once, only the latest
-        answer is checked.
+        Such a task may have done what the person declined.
         """
         with self.memos.lock:
             own = [one for one in self.memos.of(task.owner.name, "questions") if one["scope"] == task.name]
+            # If a question was asked more than once, only the latest answer counts.
             latest = {one["position"]: one for one in own}
             unread = without(latest.values(), (one for _, one in task.owner.used_answers))
         if any(one.get("answer") is False for one in unread):
             self._submit(partial(warn_of_unread_refusal, task.name))
 
     def commit_call(self, call: Task, memo: Memo | None) -> None:
-        """Log a ``ToolNode`` call's result, and end its durable step.
+        """Add a ``ToolNode`` call's output to the turn's progress log, and end the call's durable step.
 
-        ``memo`` is the record of the call's output, or None if the call must run again.
+        ``memo`` holds the output. If ``memo`` is None, no output is saved, and a retry runs the call again.
         """
         if memo is not None:
             self.memos.of(call.owner.name, "calls").append(memo)
         self.commit(call.id, None if memo is None else {"memo": [call.owner.name, "calls", memo]}, memo)
 
     def skip_call(self, call: Task, memo: Memo) -> None:
-        """Warn if skipping an already finished tool call loses the changes that the call made to ``runtime.context``.
+        """Warn if skipping a tool call loses the call's changes to ``runtime.context``.
 
-        ``memo`` is the record of the finished call. Context changes are restored in a retry, but not when the graph
-        resumes after a person's answer.
+        The caller skips ``call`` because the call has finished before. ``memo`` holds the data saved from that
+        execution.
         """
+        # Context changes are restored in a retry, but not when the graph resumes after a person's answer.
         is_change_lost = "changed" in memo and not (self.context is not None and call.name in self.context.replayed)
         if is_change_lost:
             self.warn(
@@ -300,17 +333,21 @@ class Recorder:
             )
 
     def run_ended(self, run_id: UUID) -> None:
-        """End the durable steps that are still open for the nodes of the finished graph run ``run_id``.
+        """End any durable steps that a finished graph run has left open.
 
-        A step normally ends when LangGraph saves the node's writes. LangGraph saves none for a node that is cancelled,
-        or that jumps to the parent graph with a ``Command``.
+        ``run_id`` is LangChain's id for that run.
         """
+        # A step normally ends when LangGraph saves the node's writes. LangGraph saves none for a node that is
+        # cancelled, or that jumps to the parent graph with a ``Command``.
         for task in list(self._tasks.values()):
             if task.caller_run_id == run_id and task.namespace is not None:
                 self.commit(task.id, None)
 
     def _begin_step(self, task: Task) -> None:
-        """Start a durable step in the background, which stays open until the task ends."""
+        """Open the durable step for a graph task.
+
+        A background asyncio task keeps the step open until the graph task ends.
+        """
         has_begun, is_logged = asyncio.Event(), self._loop.create_future()
 
         async def wait_for_task() -> None:
@@ -347,7 +384,10 @@ class Recorder:
     # -- the log -----------------------------------------------------------------------------------------------
 
     def log(self, entry: dict[str, Any]) -> None:
-        """Append an entry to the turn's log. It is persisted when the next durable step ends."""
+        """Append an entry to the turn's progress log, which a retry reads to resume the graph.
+
+        The entry is written to the store when the next durable step ends.
+        """
         self._submit(partial(self._log, entry))
 
     def _log(self, entry: dict[str, Any]) -> None:
@@ -360,7 +400,11 @@ class Recorder:
             self.report("the nodes after one with large writes", str(error))
 
     def restore(self, entries: Iterable[Mapping[str, Any]]) -> None:
-        """Load what earlier attempts have logged: graph tasks' progress, finished tool calls and streamed output."""
+        """Rebuild the recorder's state from the progress log entries of earlier attempts.
+
+        The state includes what unfinished graph tasks have already done, and the output that finished tasks have
+        streamed.
+        """
         for entry in entries:
             if "memo" in entry:
                 owner, kind, memo = entry["memo"]
@@ -385,16 +429,27 @@ class Recorder:
         )
 
     def add_memo(self, owner: str, kind: Kind, memo: Memo) -> None:
-        """Record that the graph task named ``owner`` did something, such as call a subgraph, for use in a rerun."""
+        """Add a memo to ``self.memos`` and to the turn's progress log.
+
+        The memo describes something that the graph task named ``owner`` has done, such as calling a subgraph. The memo
+        is read if that task runs again.
+        """
         self.memos.of(owner, kind).append(memo)
         self.log({"memo": [owner, kind, memo]})
 
     def warn(self, text: str) -> None:
-        """Add a warning to the job that runs the turn; outside a job, log the warning. Safe to call from any thread."""
+        """Add a warning to the job that runs this turn.
+
+        If the turn doesn't run as a job, the warning goes to the Python logger. Safe to call from any thread.
+        """
         self._submit(partial(warn_of_tool_change, text))
 
     def tool_started(self, task: Task, tool: str, digest: str) -> None:
-        """Warn if a starting tool call had already finished in an earlier run of its task."""
+        """Handle the start of a tool call, by warning if the call is a repeat.
+
+        A call is a repeat if it had already finished in an earlier run of ``task``. ``digest`` is a hash of the tool's
+        name and arguments.
+        """
         if self._earlier_tools[task.name, digest] > 0:
             self._earlier_tools[task.name, digest] -= 1
             self.warn(
@@ -403,7 +458,11 @@ class Recorder:
             )
 
     def tool_finished(self, task: Task, tool: str, digest: str) -> None:
-        """Record that a tool call has finished, so that a later run of its task can warn if it repeats the call."""
+        """Add a note about a finished tool call to the turn's progress log.
+
+        If ``task`` runs again and repeats the call, the note triggers a warning. ``digest`` is a hash of the tool's
+        name and arguments.
+        """
         task.last_tool = f"{tool} {digest[:8]}"
         self.add_memo(task.owner.name, "tools", {"scope": task.name, "digest": digest})
         is_about_to_commit = task.is_one_call and task.id in self._tasks
@@ -411,10 +470,12 @@ class Recorder:
             self._submit(partial(self._persist, task, task.last_tool))
 
     def _persist_unlogged_tools(self, task: Task, *, is_logged: bool) -> Awaitable[None] | None:
-        """Return an awaitable that persists the fact that a graph task's tool has run, so a retry can warn of a repeat.
+        """Persist the notes about a graph task's finished tool calls, if the task's result wasn't saved.
 
-        Returns None if no write is needed: the task's whole result is in the log (``is_logged``), no tool has finished,
-        or the turn can't be retried.
+        A retry reruns such a task, and uses the notes to warn about repeated calls. ``is_logged`` is True if the task's
+        result was added to the turn's progress log.
+
+        Returns an awaitable that does the write, or None if no write is needed.
         """
         is_persisted = is_logged and not self._is_log_full
         if is_persisted or task.last_tool is None or not self._turn.may_be_continued:
@@ -422,20 +483,31 @@ class Recorder:
         return self._persist(task, task.last_tool)
 
     async def _persist(self, task: Task, name: str) -> None:
-        """Persist the turn's log now, by running an empty durable step."""
+        """Write the turn's progress log to the store now.
+
+        The log is written whenever a durable step ends, so this method runs an empty step. The step is called ``name``,
+        and is nested under the step of ``task``.
+        """
         await _within(f"{task.name}/", self._step, name, partial(asyncio.sleep, 0))
 
     def report(self, what: str, why: str) -> None:
-        """Report once that the work named by ``what`` can't be recorded, so that a retry would repeat it."""
+        """Warn that a retry would repeat some work, because the work's result can't be saved.
+
+        ``what`` names the work, and ``why`` gives the reason. The warning goes to the Python logger and the job's
+        timeline, once for each ``what``. Does nothing if the turn can't be retried.
+        """
         if self._turn.may_be_continued and what not in self._reported:
             self._reported.add(what)
             self._submit(partial(_within, current_prefix() or "graph/", self._turn.unrecorded, what, why))
 
     def calls_overlap(self, task: Task) -> None:
-        """Report that a graph task makes several model or tool calls, so a retry may repeat those that had finished.
+        """Warn that a retry may repeat the finished model or tool calls of ``task``.
 
-        This also logs the task's finished tool calls, so that the message history can include them if the user stops
-        the turn before the task ends.
+        This method is called when one of the graph task's calls has finished while another is running or starting. The
+        warning goes to the Python logger and the job's timeline.
+
+        The method also persists the task's finished tool calls. If the user stops the turn, the message history can
+        then include those calls.
         """
         if task.id not in self._tasks:
             return
@@ -453,25 +525,31 @@ class Recorder:
     # -- parts -------------------------------------------------------------------------------------------------
 
     def put(self, part: TurnPart, model_call: UUID | None = None) -> None:
-        """Stream a part of the response, and record it in the current and enclosing tasks for a retry to stream.
+        """Stream one part of the response.
 
-        If the part is a model's token, ``model_call`` is LangChain's run id for that model call.
+        The part is also saved with the current graph task and its parent tasks, because a retry streams their output
+        again. If the part is a model's token, ``model_call`` is LangChain's run id for that model call.
         """
         for task in running_tasks():
             task.parts.add(part, model_call)
         self._submit(partial(self._turn.emit, part))
 
     def _replay_parts(self, namespace: str | None) -> None:
-        """Stream the logged output of graph tasks that finished in earlier attempts, and so won't run again.
+        """Stream the saved output of graph tasks that finished in earlier attempts.
 
-        This covers the nodes of the graph with the checkpoint namespace ``namespace``. If ``namespace`` is None, it
-        covers the ``@task`` calls and tool calls of the current task.
+        ``namespace`` selects the tasks. A checkpoint namespace selects the nodes of that graph. None selects the
+        ``@task`` calls and tool calls that the current graph task made.
         """
+        # These tasks won't run again, so they can't stream their output themselves.
         for part in self._earlier_parts.pop((_name_of(current_task()), namespace), ()):
             self.put(part)
 
     def _description_of(self, task: Task) -> dict[str, Any]:
-        """Return a finished graph task's name, location and streamed output for its log entry; clear ``task.parts``."""
+        """Return the fields that describe a finished graph task in the turn's progress log.
+
+        The fields include the task's name, node, parent task and streamed output. The output is moved out of
+        ``task.parts``, which is left empty.
+        """
         parts = [_stored_part(part) for part in task.parts.joined()]
         task.parts = TaskParts()
         where = {"task": task.name, "node": task.node, "outer": _name_of(task.outer), "graph": task.namespace}
@@ -479,9 +557,10 @@ class Recorder:
 
 
 class TaskGate(AsyncCallbackHandler):
-    """A callback handler that delays each async task until the finished tasks are persisted and its step has begun.
+    """A callback handler that delays the start of each async graph task.
 
-    It must come after the ``TaskTracker`` in the list of handlers.
+    A task may start once its durable step has begun and the results of finished tasks are persisted. This handler must
+    come after the ``TaskTracker`` in the list of handlers.
     """
 
     run_inline = True
@@ -491,14 +570,20 @@ class TaskGate(AsyncCallbackHandler):
 
     @property
     def ignore_chain(self) -> bool:
-        """Whether LangChain should skip this handler's chain callbacks: True outside the turn's event loop."""
+        """Whether LangChain should skip this handler's ``on_chain_*`` callbacks.
+
+        True if the calling code runs outside the turn's event loop.
+        """
         # In a worker thread, LangChain would start a new event loop for each call of an async handler.
         return not self._recorder.is_on_loop()
 
     ignore_agent = ignore_chat_model = ignore_custom_event = ignore_llm = ignore_retriever = ignore_retry = True
 
     async def on_chain_start(self, *args: Any, run_id: UUID, **kwargs: Any) -> None:  # noqa: ARG002
-        """Delay a starting graph task until earlier results are persisted and the task's durable step has begun."""
+        """Delay the start of a graph task until the task's durable step has begun.
+
+        The method also waits until the results of finished tasks are persisted.
+        """
         task = current_task()
         if task is None or task.run_id != run_id:
             return
@@ -511,7 +596,10 @@ class TaskGate(AsyncCallbackHandler):
 
 
 async def _within(prefix: str, function: Callable[..., Awaitable[None]], *arguments: Any) -> None:
-    """Await ``function(*arguments)``, nesting its durable steps under the running step named by ``prefix``."""
+    """Await ``function(*arguments)`` with ``prefix`` as the name prefix of its durable steps.
+
+    ``prefix`` is the name of a parent step, followed by a slash. An empty prefix gives top-level steps.
+    """
     # A top-level step could deadlock. A worker that is shutting down starts no top-level step until the running steps
     # have ended, and a running step may be waiting for this call.
     with setting(step_prefix, lambda: prefix):
