@@ -32,10 +32,10 @@ class Refusals:
         self._recorder = recorder
 
     def take_answers(self, interrupts: Iterable[Interrupt], answers: Mapping[str, Any]) -> None:
-        """Block the tool calls that the reviewer's ``answers`` to these ``interrupts`` reject or edit.
+        """Block the tool calls that a reviewer has rejected or edited.
 
-        Call this before restoring the log of earlier attempts. The log may say that a call was later unblocked, and the
-        record that is added last wins.
+        ``answers`` maps interrupt ids to the reviewer's answers. Call this method before restoring the progress of
+        earlier attempts. Otherwise it would block calls that those attempts have already unblocked.
         """
         for interrupt in interrupts:
             calls, decisions = _calls_in(interrupt.value), _decisions_in(answers.get(interrupt.id))
@@ -44,17 +44,20 @@ class Refusals:
                     self._memos.of(_GRAPH, "refusals").append({"digest": _digest_of(call), "reason": reason})
 
     def answered(self, value: Any) -> None:
-        """Unblock the tool calls listed in ``value``, the review request of a ``HumanInTheLoopMiddleware``.
+        """Stop blocking the tool calls listed in the interrupt value ``value``.
 
-        Called when the middleware's ``interrupt(value)`` is about to return the reviewer's decisions. From then on, the
-        middleware enforces any rejection itself.
+        Call this when ``HumanInTheLoopMiddleware`` is about to receive the reviewer's decisions on those calls. From
+        then on, the middleware enforces any rejection itself.
         """
         for call in _calls_in(value):
             if self._refusal_of(call) is not None:
                 self._recorder.add_memo(_GRAPH, "refusals", {"digest": _digest_of(call)})
 
     def result_of(self, call: Mapping[str, Any]) -> ToolMessage | None:
-        """Return the error message that the model gets for a rejected tool call; None if the call may run."""
+        """Return an error message to use as a blocked tool call's result, or None if the call may run.
+
+        A call is blocked if a reviewer has rejected or edited it. This method then also issues a warning.
+        """
         if (refusal := self._refusal_of(call)) is None:
             return None
         self._recorder.warn(f"a rejected or edited call of {call['name']!r} is no longer reviewed, and has not run")
@@ -87,9 +90,10 @@ def _decisions_in(answer: Any) -> list[Any]:
 
 
 def _why_refused(call: Mapping[str, Any], decision: Any) -> str | None:
-    """Return the explanation for the model if ``decision`` rejects or edits the tool call; None if the call may run.
+    """Return a text that tells the model why the reviewer rejected or edited a tool call.
 
-    The explanation is an empty string if the reviewer rejected the call without giving a reason.
+    The text is empty if the reviewer gave no reason for a rejection. Returns None if ``decision`` lets the call run
+    unchanged.
     """
     kind = decision.get("type") if isinstance(decision, Mapping) else None
     if kind in ("reject", "respond"):

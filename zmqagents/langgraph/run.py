@@ -61,7 +61,10 @@ class GraphRun:
         self.root = Place(turn.identity.conversation, "")
         self.config: RunnableConfig = {"configurable": {"thread_id": self.root.thread_id}}
         self.is_legacy = log is None
-        """Whether the turn is recorded in the 0.3.0 format, because a host of that release began or may continue it."""
+        """Whether the turn's progress is stored in the format of zmqagents 0.3.0.
+
+        That format is used if a host running 0.3.0 began the turn or may continue the turn.
+        """
         self._log = log or ()
         self._recorder = Recorder(turn)
         self.saver = TurnSaver(serde=serde) if self.is_legacy else LoggingSaver(self._recorder, serde=serde)
@@ -77,11 +80,16 @@ class GraphRun:
     async def restored(
         cls, turn: TurnContext, serde: SerializerProtocol | None, *, bind_answers: bool = True
     ) -> GraphRun:
-        """Create a run from the conversation's state. Earlier attempts' progress is read, but not yet applied."""
+        """Create a ``GraphRun`` from the conversation's stored state.
+
+        Call ``catch_up`` afterwards to restore the progress of the turn's earlier attempts. If ``bind_answers`` is
+        True, a person's answer applies only to the question that the person saw. If False, answers are matched to
+        questions by position.
+        """
         return cls(turn, serde, await turn.read_log(), bind_answers=bind_answers)
 
     def catch_up(self) -> None:
-        """Apply the turn's log, so that the graph resumes where earlier attempts ended."""
+        """Restore the graph's progress from the turn's earlier attempts."""
         if isinstance(self.saver, LoggingSaver):
             entries = in_force(self._log, self.turn.state or {})
             self.saver.replay(entries)
@@ -125,7 +133,11 @@ class GraphRun:
 
     @asynccontextmanager
     async def recording(self, graph: Graph, context: Any) -> AsyncIterator[RunnableConfig]:
-        """Record and stream the graph that runs within the block, and yield the config to run it with."""
+        """Enable recording and streaming for a run of ``graph`` inside the ``async with`` block.
+
+        Yields the config that the caller must pass to the graph. Recording saves the graph's progress for a retry of
+        the turn. ``context`` is LangGraph's runtime context for the run.
+        """
         leave_tasks()
         written = WrittenMessages(self._recorder.put) if shows_dialogue() else None
         returned = None if written is None else written.task_returned
@@ -193,9 +205,10 @@ class GraphRun:
         )
 
     async def _void_invalid_answers(self, error: Exception) -> None:
-        """Discard the logged results of the graph tasks whose model output caused ``error``.
+        """Invalidate the stored model output that caused ``error``, if any.
 
-        A retry then calls the model again, instead of failing on the same stored output.
+        This marks the graph tasks that produced the output as void in the turn's log. A retry then calls the model
+        again, instead of failing on the same output.
         """
         entries = in_force(await self.turn.read_log() or (), self.turn.state or {})
         if tasks := invalid_answers(entries, self.turn.log_id, error):
@@ -212,20 +225,25 @@ class GraphRun:
         return START not in latest.values or any(write.position >= 0 for write in latest.writes)
 
     def has_pending_write(self, channel: str) -> bool:
-        """Return whether the channel has a write that is not yet applied, as when a parallel task has interrupted."""
+        """Return whether the root graph's ``channel`` has a write that LangGraph has not applied yet.
+
+        For example, a finished node's writes stay pending while a parallel node is paused at an interrupt.
+        """
         latest = self.saver.latest(self.root)
         return latest is not None and any(write.channel == channel for write in latest.writes)
 
     def finished_tools(self) -> list[tuple[ToolCall, ToolResult]]:
-        """Return the tool calls that have finished within unfinished tasks, each with its result."""
+        """Return a (call, result) pair for each finished tool call whose graph task has not finished."""
         others = [one for by_id in self._recorder.finished_tools.values() for one in by_id.values()]
         return [*others, *finished_calls(self.saver)]
 
     def state(self, *, is_waiting: bool) -> dict[str, Any]:
         """Return the conversation's state after this run.
 
-        If the graph awaits an answer (``is_waiting``), the state includes its interrupted subgraphs. Raises
-        QuestionChangedError if too many turns in a row have asked a changed question instead of using their answer.
+        ``is_waiting`` says that the graph awaits a person's answer. The state then includes the interrupted subgraphs.
+
+        A resumed graph may ask a different question and leave the person's answer unused. Raises QuestionChangedError
+        if that has happened in too many consecutive turns.
         """
         places = self.saver.places(self.root.thread_id)
         state = self.saver.state_of(place for place in places if is_waiting or place.has_memory)
@@ -237,7 +255,10 @@ class GraphRun:
 
 
 def _graph_at(root: Graph, namespace: str) -> Graph | None:
-    """Return the graph with this checkpoint namespace; None unless it is the root or a subgraph added as a node."""
+    """Return the graph or subgraph that has the checkpoint namespace ``namespace``, or None if not found.
+
+    The search covers only ``root`` and the subgraphs that were added directly as nodes.
+    """
     graph: Any = root
     for part in filter(None, namespace.split("|")):
         graph = getattr(graph.nodes.get(part.partition(":")[0]), "bound", None)

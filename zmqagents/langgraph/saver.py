@@ -1,4 +1,7 @@
-"""The in-memory checkpointer of one turn, which is loaded from the conversation's state and exported back to it."""
+"""Defines the in-memory LangGraph checkpointer for one turn.
+
+Checkpoints are loaded from the conversation's state before the turn, and exported to that state afterwards.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,10 @@ from zmqagents.langgraph.lists import Blocks
 from zmqagents.langgraph.memos import Memos
 
 LongLists: TypeAlias = Mapping[tuple[str, str], Blocks]
-"""A cache of the long lists in a graph's state, such as the messages: ``{(checkpoint namespace, channel): slices}``."""
+"""A cache of the long lists in a graph's state, such as the message history.
+
+Each key is a (checkpoint namespace, channel name) pair. Each value is that channel's list, split into blocks.
+"""
 
 
 class Place(NamedTuple):
@@ -78,7 +84,10 @@ class CheckpointRecord:
 
     @classmethod
     def restored(cls, stored: Mapping[str, Any], known: Mapping[str, Blob]) -> CheckpointRecord:
-        """Rebuild a record from its JSON form. ``known`` has the blobs that its values may refer to, by key."""
+        """Rebuild a ``CheckpointRecord`` from the JSON data ``stored``.
+
+        The data may refer to serialized values by key, such as attached files. ``known`` maps those keys to the values.
+        """
         record = cls(stored["id"], stored.get("parent"))
         if "checkpoint" in stored:
             record.checkpoint = Blob.restored(stored["checkpoint"], known)
@@ -132,7 +141,10 @@ class TurnSaver(BaseCheckpointSaver[int]):
     # -- the conversation's state ------------------------------------------------------------------------------
 
     def detached(self) -> TurnSaver:
-        """Return a checkpointer that shares this one's checkpoints and files, but logs nothing."""
+        """Return a view of this checkpointer that writes nothing to the turn's durable log.
+
+        The view shares this checkpointer's checkpoints and attached files.
+        """
         saver = TurnSaver(serde=self.serde)
         saver.files = self.files
         saver._places = self._places
@@ -157,11 +169,17 @@ class TurnSaver(BaseCheckpointSaver[int]):
             self._places[Place(thread_id, namespace)] = {record.id: record for record in records}
 
     def long_lists(self, thread_id: str) -> LongLists:
-        """Return the long lists in the latest checkpoints, such as the messages, to cache for the next turn."""
+        """Return the long lists in the graph's latest state, such as the message history.
+
+        The next turn can pass the result to ``reuse``, to avoid deserializing the lists again.
+        """
         return {key: blob.blocks for key, blob in self._lasting_values(thread_id) if blob.blocks}
 
     def reuse(self, thread_id: str, long_lists: LongLists) -> None:
-        """Attach the previous turn's cached lists to the restored checkpoints, to avoid deserializing them again."""
+        """Attach the previous turn's cached lists to the restored checkpoints.
+
+        The cache avoids deserializing long lists, such as the message history, in every turn.
+        """
         for key, blob in self._lasting_values(thread_id):
             blob.spare_blocks = long_lists.get(key, ())
 
@@ -171,7 +189,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
                 yield from (((place.namespace, channel), blob) for channel, blob in latest.values.items())
 
     def places(self, thread_id: str) -> builtins.list[Place]:
-        """Return the checkpoint locations of the root graph and its subgraphs in this thread."""
+        """Return a ``Place`` for each graph or subgraph that has checkpoints under ``thread_id``."""
         return [place for place in list(self._places) if place.thread_id == thread_id]
 
     def state_of(self, places: Iterable[Place]) -> dict[str, Any]:
@@ -203,9 +221,10 @@ class TurnSaver(BaseCheckpointSaver[int]):
             return next((one for one in reversed(self._places.get(place, {}).values()) if one.checkpoint), None)
 
     def needed(self, place: Place) -> builtins.list[CheckpointRecord]:
-        """Return the records needed to resume a graph, oldest first.
+        """Return the checkpoints needed to resume the graph at ``place``, oldest first.
 
-        These are the latest checkpoint, and the ancestors whose writes make up the value of any ``DeltaChannel``.
+        The list ends with the latest checkpoint. Earlier checkpoints are included only if LangGraph needs them to
+        rebuild the value of a ``DeltaChannel``.
         """
         if (latest := self.latest(place)) is None:
             return []
@@ -225,11 +244,12 @@ class TurnSaver(BaseCheckpointSaver[int]):
         return None if blob is None else blob.load(self.serde)
 
     def replace_values(self, record: CheckpointRecord, removed: Iterable[str], added: Mapping[str, Any]) -> None:
-        """Remove and set channel values in a checkpoint, in place.
+        """Change the channel values of the checkpoint ``record`` in place.
 
-        New channels get a version, because LangGraph saves only the channels that have one.
+        ``removed`` names the channels to delete. ``added`` maps channel names to their new values.
         """
         checkpoint, gone = self.loaded(record.checkpoint), set(removed) - added.keys()
+        # New channels get a version, because LangGraph saves only the channels that have one.
         versions = dict.fromkeys(added, 1) | checkpoint["channel_versions"]
         checkpoint["channel_versions"] = {name: version for name, version in versions.items() if name not in gone}
         record.checkpoint = Blob.of(checkpoint, self.serde)
@@ -239,7 +259,10 @@ class TurnSaver(BaseCheckpointSaver[int]):
     # -- LangGraph's interface ---------------------------------------------------------------------------------
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        """Return the checkpoint with the given id, or else the latest."""
+        """Return the checkpoint that ``config`` names, or None if it doesn't exist.
+
+        A config without a checkpoint id selects the latest checkpoint.
+        """
         place, checkpoint_id = Place.of(config), config["configurable"].get("checkpoint_id")
         record = self._places.get(place, {}).get(checkpoint_id) if checkpoint_id else self.latest(place)
         return None if record is None or record.checkpoint is None else self._tuple(place, record)
@@ -315,9 +338,10 @@ class TurnSaver(BaseCheckpointSaver[int]):
             self._put_record(Place.of(config), CheckpointRecord(config["configurable"]["checkpoint_id"], writes=added))
 
     def _put_record(self, place: Place, added: CheckpointRecord) -> None:
-        """Store a checkpoint or pending writes, merging them with what is stored under the same checkpoint id.
+        """Add a checkpoint or its pending writes to this checkpointer.
 
-        A repeated write is ignored, except on LangGraph's special channels, such as errors and interrupts.
+        Earlier writes with the same checkpoint id are kept. If a graph task repeats a write, the first value wins. On
+        LangGraph's special channels, such as errors and interrupts, the last value wins instead.
         """
         records = self._places.setdefault(place, {})
         known = records.get(added.id, CheckpointRecord(added.id))
@@ -333,7 +357,10 @@ class TurnSaver(BaseCheckpointSaver[int]):
             del self._places[place]
 
     async def aget_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
-        """Return the checkpoint with the id in ``config``, or else the latest."""
+        """Return the checkpoint that ``config`` names, or None if it doesn't exist.
+
+        A config without a checkpoint id selects the latest checkpoint.
+        """
         return self.get_tuple(config)
 
     async def alist(self, config: RunnableConfig | None, **options: Any) -> AsyncIterator[CheckpointTuple]:

@@ -29,7 +29,7 @@ POLL_S = 0.02  # for other tasks, which are committed in any thread
 
 
 class _PausedWithItsCallerError(GraphInterrupt):
-    """Raised to pause a subgraph that is still running after the graph task that called it has raised.
+    """An interrupt that pauses a subgraph whose calling task has failed or paused.
 
     The subgraph resumes when the calling task runs again. Users see this class's name in LangChain's log messages.
     """
@@ -53,7 +53,10 @@ class Settler(AsyncCallbackHandler):
         self._recorder = recorder
         self._raising: set[Task] = set()
         self._left: set[str] = set()
-        """The namespaces of the graph tasks that have raised. Work that starts inside such a task is not recorded."""
+        """The checkpoint namespaces of the graph tasks that have raised an exception.
+
+        Work that starts later inside such a task is not recorded, so a rerun may repeat that work.
+        """
         self._tools: dict[UUID, tuple[Task, asyncio.Task[Any]]] = {}
         """The running tools by run id, each with its graph task and its asyncio task.
 
@@ -119,12 +122,18 @@ class Settler(AsyncCallbackHandler):
     on_tool_error = on_tool_end
 
     def _is_left_behind(self, metadata: Mapping[str, Any]) -> bool:
-        """Return whether the node or tool with this callback metadata runs inside a graph task that has raised."""
+        """Return whether a node or tool is running inside a graph task that has already raised an exception.
+
+        ``metadata`` comes from LangChain's start callback for the node or tool.
+        """
         namespace = f"{metadata.get(internals.TASK_NAMESPACE)}|"
         return any(namespace.startswith(f"{one}|") for one in self._left)
 
     def _open_tasks(self) -> list[Task]:
-        """Return the graph tasks that have started and have yet to save a result, except those that are failing."""
+        """Return the graph tasks that have started but not yet saved a result.
+
+        A task is left out while this ``Settler`` is delaying the task's exception.
+        """
         # A failing task waits for the tasks in this list, so two failing tasks would otherwise wait for each other.
         return [one for one in self._recorder.uncommitted_tasks() if one not in self._raising]
 
@@ -136,7 +145,10 @@ class Settler(AsyncCallbackHandler):
         return [runner for owner, runner in self._tools.values() if task in owner.and_outer() and not runner.done()]
 
     def _has_tools_beside(self, task: Task) -> bool:
-        """Return whether another graph task in the superstep of ``task`` uses a tool and has yet to save its result."""
+        """Return whether a sibling of ``task`` uses a tool and has not yet saved its result.
+
+        A sibling is another task of the same graph in the same LangGraph superstep.
+        """
         place = task.namespace, task.superstep
         with_tools = (one for one in self._open_tasks() if one.has_call_as_input or "tool" in one.running_calls)
         return any((outer.namespace, outer.superstep) == place for one in with_tools for outer in one.and_outer())

@@ -1,4 +1,7 @@
-"""Finalizes the state of a graph that a user has stopped, so that the next turn continues from its finished work."""
+"""Finalizes a graph's state after a user stops the turn.
+
+The work that the graph has finished is kept for the next turn.
+"""
 
 from __future__ import annotations
 
@@ -34,9 +37,9 @@ async def end_run(
     Args:
         graph: The stopped graph, with ``saver`` as its checkpointer.
         saver: The checkpointer with the checkpoints of the stopped run.
-        config: Addresses the root graph.
-        finished_tools: The finished tool calls of unfinished tasks, except those in the state of a subgraph.
-        unread_input: The turn's input, if it has not reached the state.
+        config: The config with the root graph's thread id.
+        finished_tools: The finished tool calls of unfinished tasks. Calls in a subgraph's state need not be listed.
+        unread_input: The turn's input, to add to the graph's state; None if the state already has the input.
     """
     root = Place.of(config)
 
@@ -60,10 +63,11 @@ async def end_run(
 
 
 def _closing(messages: list[BaseMessage], finished_tools: list[FinishedTool]) -> list[BaseMessage]:
-    """Return the messages to append to a stopped turn's history, so that every tool call has a result.
+    """Return the messages that complete a stopped turn's history.
 
-    First comes a ``ToolMessage`` for each unanswered call in the last model message. Then comes a call message and a
-    result message for each item of ``finished_tools`` that is still missing from the history.
+    The list starts with a result for each unanswered tool call in the model's last message. Any other calls in
+    ``finished_tools`` follow, unless the history already has them. Each of those calls takes two messages: the call and
+    its result.
     """
     answered = {message.tool_call_id for message in messages if isinstance(message, ToolMessage)}
     unknown = {call.id: (call, result) for call, result in finished_tools if call.id not in answered}
@@ -100,7 +104,10 @@ def _message_of(result: ToolResult) -> ToolMessage:
 
 
 def _tools_in(saver: TurnSaver, place: Place) -> Iterator[FinishedTool]:
-    """Yield the finished tool calls in a subgraph's messages, unless the subgraph keeps its state across turns."""
+    """Yield a (call, result) pair for each finished tool call in a subgraph's messages.
+
+    ``place`` identifies the subgraph. Yields nothing if the subgraph keeps its own messages across turns.
+    """
     if place.has_memory:
         return
     calls: dict[str, ToolCall] = {}
@@ -114,9 +121,9 @@ def _tools_in(saver: TurnSaver, place: Place) -> Iterator[FinishedTool]:
 
 
 def _messages_in(value: Any) -> Iterator[BaseMessage]:
-    """Yield the messages in a value, searching nested lists and tuples, such as the snapshot of a ``DeltaChannel``."""
+    """Yield the LangChain messages in ``value``, including those in nested lists and tuples."""
     if isinstance(value, BaseMessage):
         yield value
-    elif isinstance(value, list | tuple):
+    elif isinstance(value, list | tuple):  # such as the snapshot of a ``DeltaChannel``
         for item in value:
             yield from _messages_in(item)

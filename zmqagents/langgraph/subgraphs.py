@@ -1,4 +1,7 @@
-"""Numbers a task's subgraph and ``@task`` calls, so that each finds its own checkpoint when the task runs again."""
+"""Assigns stable numbers to the subgraph calls and ``@task`` calls of a graph task.
+
+When the task runs again, each call uses its number to find its own checkpoint or stored result.
+"""
 
 from __future__ import annotations
 
@@ -15,15 +18,18 @@ from zmqagents.langgraph.tasks import Task
 
 
 class Start(NamedTuple):
-    """The checkpoints that a starting subgraph uses, and whether it may resume from them."""
+    """How a subgraph call starts: which checkpoint namespace it uses, and whether it may resume from a checkpoint."""
 
     number: int
-    """The subgraph's index within the calling task, which selects its checkpoint namespace."""
+    """This call's index among the calling task's subgraph calls. The index selects the checkpoint namespace."""
     may_resume: bool = True
 
 
 class Subgraphs:
-    """Matches a task's subgraph and ``@task`` calls to those of its earlier runs, during one attempt at a turn."""
+    """Lets a graph task's subgraph calls and ``@task`` calls resume when the task runs again.
+
+    Each call is matched to a call from an earlier run of the task. An instance serves one attempt at a turn.
+    """
 
     def __init__(self, saver: TurnSaver, recorder: Recorder, *, is_answer: bool, bind_answers: bool) -> None:
         self._saver = saver
@@ -34,7 +40,7 @@ class Subgraphs:
         self._since_s = time.time()
 
     def start(self, task: Task, nodes: Iterable[str], given: Any, place: Place, *, is_alone: bool) -> Start:
-        """Choose the checkpoint namespace for a subgraph that ``task`` calls, and whether the subgraph may resume.
+        """Decide which checkpoint namespace a subgraph call uses, and whether the subgraph may resume.
 
         If an earlier run of the task called a subgraph with the same nodes and input, this call resumes that subgraph.
 
@@ -83,10 +89,10 @@ class Subgraphs:
             return start
 
     def _is_inherited(self, first: Place, number: int) -> bool:
-        """Return whether a seemingly new subgraph call already has checkpoints, left by an older zmqagents release.
+        """Return whether an older zmqagents release has left checkpoints for a subgraph call.
 
-        A graph task's subgraph calls are numbered from 0, and ``number`` is this call's number. ``first`` is the thread
-        id and checkpoint namespace of call 0.
+        Use this only for a call that matches no recorded call. ``number`` is the call's index among its graph task's
+        subgraph calls, from 0. ``first`` is the thread id and checkpoint namespace of call 0.
         """
         place = Place(first.thread_id, f"{first.namespace}|{number}") if number else first
         return not first.has_memory and self._saver.latest(place) is not None
@@ -95,11 +101,11 @@ class Subgraphs:
         self._recorder.warn(f"a graph that {task.name!r} calls {text}")
 
     def start_task(self, caller: Task, function: str, arguments: Any, push: Callable[[int], Any]) -> Any:
-        """Choose the index under which LangGraph stores a ``@task`` call's result, and return ``push(index)``.
+        """Schedule a ``@task`` call by calling ``push(index)``, and return what ``push`` returns.
 
-        ``push`` schedules the call. If ``caller`` is being rerun, the call takes over the index, and thus any stored
-        result, of a call of ``function`` from the earlier run, preferably one with equal arguments. Each earlier index
-        is reused only once. If none is left, the call gets a new index.
+        LangGraph stores the call's result under the index. When ``caller`` runs again, each call is matched to an
+        earlier call of ``function``, preferably one with equal arguments. A matched call gets the earlier index, and so
+        any stored result. No earlier call is matched twice. An unmatched call gets a new index.
         """
         new = {"scope": caller.name, "function": function, "digest": digest_of(text_of(arguments))}
         with self._memos.lock:

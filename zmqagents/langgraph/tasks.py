@@ -43,9 +43,10 @@ class _Text(NamedTuple):
 
 
 class TaskParts:
-    """The response parts that a graph task has streamed, collected for its log entry. Any thread may add parts.
+    """The response parts that a graph task has streamed.
 
-    A model call's tokens are joined into one text part, even if they arrive interleaved with another call's tokens.
+    The parts are collected to be stored with the task's result. Any thread may add parts. A model call's tokens are
+    joined into one text part, even if they arrive interleaved with another call's tokens.
     """
 
     def __init__(self) -> None:
@@ -53,7 +54,11 @@ class TaskParts:
         self._open: dict[UUID, _Text] = {}
 
     def add(self, part: TurnPart, model_call: UUID | None) -> None:
-        """Append a part, or join a token to the earlier text of the same ``model_call``."""
+        """Add a streamed part to the collection.
+
+        ``model_call`` is the run id of the model call that produced the part, if any. Text tokens from the same model
+        call are joined into one part.
+        """
         if model_call is None or not isinstance(part, TextDelta):  # later tokens must not join text before this part
             self._open.clear()
             self._parts.append(part)
@@ -86,13 +91,19 @@ class Task:
     source: str = ""
     """The label on the response parts that the task streams, such as ``ask_clerk/model``."""
     inner_source: str = ""
-    """The prefix of the ``source`` labels of the tasks nested in this task: ``ask_clerk`` in ``ask_clerk/model``."""
+    """The prefix for the ``source`` labels of nested tasks.
+
+    For example, with the prefix ``ask_clerk``, a nested node named ``model`` streams as ``ask_clerk/model``.
+    """
     is_foreign: bool = False
-    """Whether the task belongs to a graph that was called with its own ``thread_id``, and so is not a subgraph."""
+    """Whether the task runs in an independent graph rather than a subgraph.
+
+    A nested graph is independent if its caller gave it a separate ``thread_id``.
+    """
     is_call: bool = False
     """Whether this is one tool call of a ``ToolNode``, which LangGraph regards as part of the enclosing task."""
     has_call_as_input: bool = False
-    """Whether the task's input is a single tool call, as ``create_agent`` sends it."""
+    """Whether the task's input is a single tool call. LangChain's ``create_agent`` starts one such task per call."""
     input: Any = None
     input_items: dict[Any, Any] | None = None
     """A shallow copy of the input, to detect changes in place; None unless the input is a dictionary."""
@@ -102,36 +113,48 @@ class Task:
     parts: TaskParts = field(default_factory=TaskParts)
     """The response parts that this task and its nested tasks have streamed."""
     busy_sources: set[str] = field(default_factory=set)
-    """The labels under which the task's model calls are streaming, so that concurrent calls get different ones."""
-    running_calls: Counter[str] = field(default_factory=Counter)
-    """The number of the task's own running model and tool calls, under the keys ``"model"`` and ``"tool"``.
+    """The ``source`` labels that this task's model calls are using for their streamed text.
 
-    A key stays at 0 afterwards, so the keys show which kinds of call the task has made.
+    A new model call picks a label outside this set, which keeps the texts of concurrent calls apart.
+    """
+    running_calls: Counter[str] = field(default_factory=Counter)
+    """The numbers of model calls (key ``"model"``) and tool calls (key ``"tool"``) now running directly in this task.
+
+    A key remains when its count drops to 0. So the keys show which kinds of call the task has made.
     """
     has_ended_call: bool = False
     is_committed: threading.Event = field(default_factory=threading.Event)
     is_spawned: bool = False
-    """Whether this is a tool call whose ``ToolNode`` runs in an asyncio task or thread that the application started."""
+    """Whether this tool call's ``ToolNode`` runs in a thread or asyncio task started by application code.
+
+    Always False if this ``Task`` is not a tool call.
+    """
     last_tool: str | None = None
-    """The name and short digest of the last tool call that has finished in this task, if any."""
+    """The last tool call that finished in this task, as ``"<tool name> <short hash of the call>"``, or None."""
     call_count: int = 0
     """The number of ``ToolNode`` calls that the task has made in its current try."""
     task_count: int = 0
-    """The sequence number for the next ``@task`` call that doesn't repeat a call from an earlier run of this task."""
+    """The index to assign to this task's next new ``@task`` call. Repeated calls keep their earlier indexes."""
     unused_tasks: dict[int, Memo] | None = None
-    """The ``@task`` calls from this task's earlier runs that it has not repeated yet, by sequence number.
+    """The ``@task`` calls from this task's earlier runs, keyed by call index.
 
-    None until this run first calls a ``@task``.
+    A call is removed when the current run repeats it. The attribute is None until the current run calls a ``@task``.
     """
     repeated_tasks: set[str] = field(default_factory=set)
-    """The ids of this task's ``@task`` calls that have the same arguments as before the task was rerun."""
+    """The ids of the ``@task`` calls that this task has repeated from an earlier run with equal arguments."""
     used_answers: list[tuple[str, Memo]] = field(default_factory=list)
-    """The questions whose answers this task has read since it last started, as (asking task's name, question) pairs."""
+    """The questions whose answers this task has read in its current try.
+
+    Each item is a (task name, question) pair. The name identifies this task, or its tool call that asked.
+    """
     used_subgraphs: list[Memo] = field(default_factory=list)
 
     @property
     def owner(self) -> Task:
-        """The task that LangGraph reruns as a unit: for a ``ToolNode`` call the enclosing task, otherwise ``self``."""
+        """The task that LangGraph must rerun in order to rerun this task.
+
+        For a tool call of a ``ToolNode``, the owner is the enclosing node or ``@task``. Any other task owns itself.
+        """
         return next(task for task in self.and_outer() if not task.is_call)
 
     @property
@@ -140,7 +163,10 @@ class Task:
         return self.is_call or self.has_call_as_input
 
     def has_input(self, given: Any) -> bool:
-        """Return whether ``given`` is the very dictionary that this task got as input, with no item replaced since."""
+        """Return whether ``given`` is this task's input dictionary, unchanged.
+
+        The dictionary and its values are compared by identity.
+        """
         items = self.input_items
         if given is not self.input or items is None or given.keys() != items.keys():
             return False
@@ -168,7 +194,10 @@ def current_task() -> Task | None:
 
 
 def current_prefix() -> str:
-    """Return the prefix for the names of steps and questions in the running task; empty outside any task."""
+    """Return the current graph task's name followed by ``/``, or an empty string outside any task.
+
+    The names of the task's durable steps and questions start with this prefix.
+    """
     task = current_task()
     return "" if task is None else f"{task.name}/"
 
@@ -195,7 +224,10 @@ def running(call: Task) -> AbstractContextManager[None]:
 
 
 def leave_tasks() -> None:
-    """Clear the current task at the start of a turn, which may have inherited it from another turn's context."""
+    """Make ``current_task()`` return None in the current context.
+
+    Call this when a turn starts, since the turn may have inherited another turn's context variables.
+    """
     _task.set(None)
 
 
@@ -209,13 +241,17 @@ class TaskListener(Protocol):
         """Handle the end of a graph, a task or any other runnable."""
 
     def calls_overlap(self, task: Task) -> None:
-        """Handle a task that has finished one model or tool call while another is running or starting."""
+        """Handle a graph task that makes several model or tool calls.
+
+        Called when one call has finished and another is running or starting. A retry of the task could then repeat the
+        finished call.
+        """
 
     def tool_started(self, task: Task, tool: str, digest: str) -> None:
         """Handle the start of a tool call. ``digest`` is a hash of the tool's name and arguments."""
 
     def tool_finished(self, task: Task, tool: str, digest: str) -> None:
-        """Handle a tool call that has returned without raising."""
+        """Handle a tool call's successful end. ``digest`` is a hash of the tool's name and arguments."""
 
 
 class TaskTracker(BaseCallbackHandler):
@@ -246,10 +282,10 @@ class TaskTracker(BaseCallbackHandler):
         return not root.is_spawned and self._runs.is_on_main_path(run_id, root.run_id)
 
     def is_placed(self, task: Task, run_id: UUID | None) -> bool:
-        """Return whether ``task`` is a ``@task`` that is being rerun and asks its questions in a reproducible order.
+        """Return whether an ``interrupt`` call in a ``@task`` can be matched to an earlier call by position.
 
-        Two conditions must hold: the ``@task`` has the same arguments as in its earlier run, and the calling code (in
-        the LangChain run ``run_id``) is not in a concurrent branch of the ``@task``.
+        True if ``task`` is a ``@task`` being rerun with the same arguments, and the call is not in a concurrent branch
+        of ``task``. ``run_id`` identifies the LangChain run that calls ``interrupt``.
         """
         is_repeated = task.outer is not None and task.id in task.outer.repeated_tasks
         return is_repeated and self._runs.is_on_main_path(run_id, task.run_id)
@@ -359,7 +395,7 @@ class TaskTracker(BaseCallbackHandler):
 def digest_of_tool(name: str, arguments: Any) -> str:
     """Return a hash of a tool call's name and arguments.
 
-    Unlike the call's id, it is stable if a model is asked again.
+    If a model requests the same call again, the call's id changes but this hash does not.
     """
     return digest_of([name, text_of(arguments)])
 
@@ -371,11 +407,11 @@ def running_tasks() -> Iterator[Task]:
 
 
 def _new_task(metadata: Mapping[str, Any], given: Any, caller_run_id: UUID | None) -> Task:
-    """Create a task from the metadata and the input of its start callback.
+    """Create a ``Task`` from the arguments of LangChain's ``on_chain_start`` callback.
 
-    The namespace in the metadata is like ``outer:<id>|1|node:<id>``, where 1 stands for the outer task's second
-    subgraph.
+    ``given`` is the task's input. ``caller_run_id`` is the id of the parent LangChain run.
     """
+    # In a namespace like "outer:<id>|1|node:<id>", 1 stands for the outer task's second subgraph.
     namespace, _, own = metadata[internals.TASK_NAMESPACE].rpartition("|")
     node, path, outer = metadata[internals.TASK_NODE], metadata[internals.TASK_PATH], current_task()
     is_function = path[-1] is True

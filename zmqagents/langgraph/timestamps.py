@@ -21,11 +21,14 @@ _TIMESTAMP = re.compile(r"(?:(\d{4})-(\d\d)-(\d\d)[T ])?(\d\d?):(\d\d):(\d\d(?:\
 _LONG_NUMBER = re.compile(r"\b(?:\d{10,19}(?:\.\d+)?|\d{1,9}\.\d{4,})\b")
 
 _Reading: TypeAlias = tuple[float, bool]
-"""A parsed timestamp: its value in seconds, and whether it is absolute rather than a time of day."""
+"""A parsed timestamp, as ``(seconds, is_absolute)``. ``is_absolute`` is False for a time of day without a date."""
 
 
 class Times(TypedDict):
-    """The timestamps found in a text, and the Unix times between which the text was produced."""
+    """The timestamps found in a text (``readings``).
+
+    The text itself was produced between the Unix times ``since_s`` and ``until_s``.
+    """
 
     readings: list[_Reading]
     since_s: float
@@ -33,9 +36,10 @@ class Times(TypedDict):
 
 
 def split_times(text: str, since_s: float) -> tuple[str, Times]:
-    """Return the text with placeholders for its timestamps, and the parsed timestamps.
+    """Extract the timestamps from ``text``, and return a (remaining text, timestamps) pair.
 
-    ``since_s`` is the earliest Unix time at which the text may have been produced.
+    In the remaining text, a placeholder replaces each timestamp. ``since_s`` is the earliest Unix time at which
+    ``text`` may have been produced.
     """
     times = Times(readings=[], since_s=since_s, until_s=time.time())
 
@@ -50,10 +54,10 @@ def split_times(text: str, since_s: float) -> tuple[str, Times]:
 
 
 def have_aged(earlier: Times, later: Times, slack_s: float) -> bool:
-    """Return whether each timestamp in ``later`` equals its counterpart in ``earlier``, or has advanced with the clock.
+    """Return whether elapsed time explains every difference between the timestamps of two texts.
 
-    For example, if the later text was produced a minute after the earlier text, a timestamp may be a minute later, give
-    or take ``slack_s`` seconds.
+    Timestamps are compared by position. For example, if the texts were produced a minute apart, each timestamp must be
+    unchanged or a minute later. ``slack_s`` is the tolerance in seconds.
     """
     least_s = later["since_s"] - earlier["until_s"] - slack_s
     most_s = later["until_s"] - earlier["since_s"] + slack_s
@@ -77,7 +81,11 @@ def _of_timestamp(found: re.Match[str]) -> _Reading | None:
 
 
 def _of_number(number: float) -> _Reading | None:
-    """Interpret a number as a Unix or monotonic time; return None if it is not near the present on either clock."""
+    """Parse a number as a timestamp, and return ``(seconds, True)``.
+
+    True means that the timestamp is absolute, not a time of day. Returns None if the number is far from both the
+    current Unix time and the current monotonic time.
+    """
     for per_s in (1, 1e3, 1e6, 1e9):
         if abs(number / per_s - time.time()) < UNIX_SPAN_S:
             return number / per_s, True

@@ -48,13 +48,14 @@ class ToolCalls:
         self._saver = saver
         self._recorder = recorder
         self._inherited = set() if has_memos else {task_id for task_id, _ in saver.interrupts()}
-        """The ids of the graph tasks that paused under an older zmqagents release, which didn't record tool calls."""
+        """The ids of the graph tasks that an older zmqagents release paused without recording their tool calls."""
         self._announced: dict[tuple[Task, int], PendingCall] = {}
 
     def announce(self, task: Task, requests: Sequence[Mapping[str, Any]]) -> None:
-        """Create a ``Task`` for each tool call in ``requests``, which a ``ToolNode`` is about to run within ``task``.
+        """Register the tool calls (``requests``) that a ``ToolNode`` is about to run within ``task``.
 
-        The calls are numbered in advance, because the threads that run them may start in any order.
+        Each call gets a ``PendingCall``, which ``take`` returns later. The calls are numbered now, because their
+        threads may start in any order.
         """
         if task.has_call_as_input or not self._recorder.task_with(task.id):
             return
@@ -69,14 +70,17 @@ class ToolCalls:
                 )
 
     def take(self, task: Task, request: Mapping[str, Any]) -> PendingCall | None:
-        """Remove and return the pending entry for the tool call ``request``, which is about to run in ``task``.
+        """Remove and return the ``PendingCall`` that ``announce`` created for the tool call ``request``.
 
-        Returns None if the call is not recorded separately from its task.
+        Returns None if ``announce`` created none, for example because ``task`` consists of this call alone.
         """
         return self._announced.pop((task, id(request)), None)
 
     def run(self, call: PendingCall, execute: Callable[[], Any], serde: SerializerProtocol) -> Any:
-        """Run and record a synchronous tool call and return its output, or return the output of an earlier run."""
+        """Run a tool call by calling ``execute()``, then record and return the output.
+
+        If the call already has a recorded output, return that output without running the tool.
+        """
         if (memo := self._memo_of(call)) is not None:
             return _output_of(memo, serde)
         # A sync ToolNode waits for all its threads, and blocks the event loop if it was called there.
@@ -89,7 +93,10 @@ class ToolCalls:
     async def run_async(
         self, call: PendingCall, execute: Callable[[], Awaitable[Any]], serde: SerializerProtocol
     ) -> Any:
-        """Run and record an asynchronous tool call and return its output, or return the output of an earlier run."""
+        """Run a tool call by awaiting ``execute()``, then record and return the output.
+
+        If the call already has a recorded output, return that output without running the tool.
+        """
         if (memo := self._memo_of(call)) is not None:
             return _output_of(memo, serde)
         with self._recording(call, serde):
@@ -99,7 +106,10 @@ class ToolCalls:
         return call.outputs[0]
 
     def _memo_of(self, call: PendingCall) -> Memo | None:
-        """Return the record of this call from an earlier run of its task, or None if the call has to run."""
+        """Return the memo (a dictionary) with this tool call's recorded output, or None if there is none.
+
+        If a memo exists, also tell the ``Recorder`` that the call is skipped.
+        """
         memos = self._saver.memos.of(call.task.owner.name, "calls")
         memo = next((one for one in memos if (one["scope"], one["digest"]) == (call.task.name, call.digest)), None)
         if memo is not None:
@@ -125,7 +135,7 @@ class ToolCalls:
 
 
 def finished_calls(saver: TurnSaver) -> Iterator[tuple[ToolCall, ToolResult]]:
-    """Yield the ``ToolNode`` calls that have finished within unfinished tasks, each with its result."""
+    """Yield a (call, result) pair for each recorded tool call of an unfinished ``ToolNode``."""
     for memos in saver.memos.lists("calls"):
         for memo in memos:
             call, output = ToolCall(*memo["request"]), _output_of(memo, saver.serde)
@@ -141,6 +151,10 @@ def _output_of(memo: Memo, serde: SerializerProtocol) -> Any:
 
 
 def _as_returned(output: Any) -> Any:
-    """Restore the ``Command.PARENT`` constant in a deserialized output, since ``ToolNode`` compares it by identity."""
+    """Repair a deserialized tool output if it is a ``Command`` for the parent graph.
+
+    ``ToolNode`` tests ``graph is Command.PARENT``, which fails for a deserialized string. So the result is a copy that
+    uses the constant itself. Any other output is returned unchanged.
+    """
     is_for_parent = isinstance(output, Command) and output.graph == Command.PARENT
     return replace(output, graph=Command.PARENT) if is_for_parent else output

@@ -1,6 +1,7 @@
-"""The record of one persisted instance: its row version, its running handlers, and what awaits its next commit.
+"""Defines ``Activation``, the in-memory bookkeeping for one instance of a persisted agent.
 
-Nothing here accesses the store. ``state_manager.py`` creates activations, commits their states and ends them.
+An activation tracks the version of the agent's row, the running handlers, and the data for the next commit. This module
+never accesses the store. ``state_manager.py`` creates activations, commits their states and ends them.
 """
 
 from __future__ import annotations
@@ -24,7 +25,10 @@ T = TypeVar("T")
 
 @dataclass(slots=True)
 class SnapshotRequest:
-    """A pending commit of an agent's state: the futures that await it, and the outcomes and records it includes."""
+    """A pending commit of an agent's state.
+
+    It collects the call outcomes and record writes to store with the state, and the futures that await the commit.
+    """
 
     waiters: list[asyncio.Future[None]] = field(default_factory=list)
     """The futures that resolve once the snapshot is committed, so that handlers can respond."""
@@ -34,10 +38,10 @@ class SnapshotRequest:
     """The record writes to commit in the same transaction as the agent's state, by record key."""
 
     def add(self, write: Write) -> None:
-        """Add a record write to the commit.
+        """Include a write of a store record in this commit.
 
-        Two writes of the same record are merged. The merged write expects the version that the first write expected,
-        and stores the second write's record. If that record has no body, the first write's body is used.
+        ``write`` replaces any earlier write with the same key, but takes over the earlier write's expected version. If
+        the new record has no body, the earlier body is kept too.
         """
         earlier = self.writes.get(write.key, write)
         record = write.record
@@ -46,7 +50,10 @@ class SnapshotRequest:
         self.writes[write.key] = Write(write.key, earlier.expected, record)
 
     def committed(self) -> asyncio.Future[None]:
-        """Return a new future that resolves when the snapshot is committed, or raises StateError if that fails."""
+        """Return a new future that resolves when the snapshot is committed.
+
+        If the commit fails, awaiting the future raises StateError.
+        """
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.waiters.append(waiter)
         return waiter
@@ -60,7 +67,7 @@ class Activation:
     agent: Agent
     version: int
     digest: int | None
-    """The hash of the state in the store; None if there is none."""
+    """The hash of the agent's stored state; None if no state is stored."""
     every_s: float
     """The delay between a change and its commit; 0 if each change is committed before the response is sent."""
     checked_s: float
@@ -68,21 +75,24 @@ class Activation:
     is_pinned: bool = False
     """Whether the application has registered this instance itself, and so may change it outside any handler."""
     timer: asyncio.TimerHandle | None = None
-    """The timer that requests a snapshot ``every_s`` after a change; None if no change is waiting."""
+    """The timer that requests a snapshot ``every_s`` seconds after the state changes; None if no timer is running."""
     deferred: SnapshotRequest | None = None
-    """The call outcomes and event receipts awaiting the next commit, if the agent's commits are delayed by a timer."""
+    """The call outcomes and event receipts to include in the next commit, or None.
+
+    Used only for an agent that commits on a timer (``every_s`` > 0).
+    """
     request: SnapshotRequest | None = None
     """The request for the next snapshot of the agent's state; None if no snapshot is due."""
     saving: SnapshotRequest | None = None
     """The request whose snapshot is being taken or committed; None if no snapshot is in progress."""
     is_locked: bool = False
-    """Whether a handler holds the agent's exclusive lock (``per_agent=1``). Snapshots wait until it ends."""
+    """Whether a handler holds the agent's exclusive lock (``per_agent=1``). Snapshots wait for that handler to end."""
     is_lock_due: bool = False
     """Whether a handler is waiting for a pending commit to finish before it takes the agent's lock."""
     other_changes: OtherChanges | None = None
-    """The state changes of concurrent handlers, to preserve if the handler with the agent's lock is rolled back.
+    """The tracked state changes of handlers that run without the agent's lock; None while tracking is off.
 
-    None if they aren't being tracked.
+    These changes are kept if the handler that holds the lock is rolled back.
     """
     other_handlers: list[OtherHandler] = field(default_factory=list)
     """The running handlers that don't hold the agent's lock: interleaved and re-entrant ones."""
@@ -118,17 +128,19 @@ class Activation:
 
     @property
     def solitude(self) -> int | None:
-        """The number of handlers that this instance has started so far, or None unless exactly one is running.
+        """A token for checking that a handler runs alone; None unless exactly one handler is running.
 
-        A handler can read this at two points. If both readings are the same number, no other handler ran in between.
+        The token is the number of handlers started so far. If a handler reads the same number twice, no other handler
+        ran in between.
         """
         return self.handlers_begun if self.handlers_running == 1 else None
 
     @property
     def solitude_of_next(self) -> int | None:
-        """The value that ``handlers_begun`` will have once the next handler starts; None if a handler is running now.
+        """A token for checking later that the agent's next handler has run alone.
 
-        The next handler can compare this number with ``solitude``: they are equal as long as it has run alone.
+        The token equals ``handlers_begun`` from that handler's start until another handler starts. None if a handler is
+        already running.
         """
         return None if self.handlers_running else self.handlers_begun + 1
 
@@ -141,9 +153,10 @@ class Activation:
         return any(key in one.writes for one in self._uncommitted())
 
     def begin_snapshot(self) -> SnapshotRequest:
-        """Mark a snapshot of the agent's state as in progress, and return the request that the snapshot will fulfil.
+        """Mark the pending ``SnapshotRequest`` as in progress and return it, creating one if necessary.
 
-        The request has all waiters, call outcomes and record writes collected so far. Later ones go into a new request.
+        The result holds all call outcomes and record writes collected for this commit, and the futures that await the
+        commit. Anything collected afterwards belongs to the next commit.
         """
         request = self.saving = self.request or SnapshotRequest()
         if self.deferred is not None:
@@ -154,12 +167,18 @@ class Activation:
 
     @property
     def is_stored(self) -> bool:
-        """Whether the store is known to have the agent's current state, without taking a snapshot to compare."""
+        """Whether the agent's current state is known to be in the store.
+
+        The check takes no snapshot, so False means only that there may be uncommitted changes.
+        """
         has_unsaved_changes = self.timer is not None or self.other_handlers or any(self._uncommitted())
         return self.was_saved and not self.is_pinned and not has_unsaved_changes
 
     def commit_error(self) -> StateError:
-        """Return the error for a handler that ran, but whose activation ended before its commit was confirmed."""
+        """Build the error that says a handler ran but its commit failed or was not confirmed.
+
+        The error's text includes the reason why this activation ended.
+        """
         result = "whether its state was committed is unknown" if self.in_doubt else "its state was not committed"
         error = StateError(
             f"the handler of {self.key} ran, but {result}: {self.ended}. The agent continues from the state"
@@ -172,9 +191,10 @@ class Activation:
         return mark_unavailable(error, THE_STORE) if self.store_failed else error
 
     async def run_without_lock(self, handler: OtherHandler, work: Coroutine[Any, Any, T]) -> T:
-        """Await ``work``, the coroutine of a handler that doesn't hold the agent's lock, and return its result.
+        """Run a handler that doesn't hold the agent's lock, and return the handler's result.
 
-        Its state changes are tracked, so that they survive if the handler that holds the lock is rolled back.
+        ``work`` is the handler's coroutine. The handler's changes to the agent's state are tracked. They can then be
+        kept if another handler, which holds the lock, is rolled back.
         """
         self.other_handlers.append(handler)
         try:
