@@ -1,11 +1,11 @@
-"""The agent types and instances of this process: construction, activation, deactivation, and operations on them.
+"""Registers this process's agent types, and manages their instances.
 
-An agent's first message activates it. Messages that arrive meanwhile wait for the same instance, and then continue in
-order. If the activation fails, each of them gets the exception, and the next message tries again.
+An agent is activated by its first message. Messages that arrive meanwhile wait for the same instance, and then continue
+in order. If activating fails, each waiting message gets the exception, and the next message tries again.
 
-An activation that must await an asynchronous factory or the agent's state runs in its own asyncio task, so that the
-first message's deadline can't cancel it. Otherwise a factory that takes longer than its callers' timeouts would be
-restarted by each caller, and never finish.
+Activating may involve waiting for an asynchronous factory, or for the state to load. That work runs in its own asyncio
+task, so that the first message's deadline can't cancel it. Otherwise a slow factory could be cancelled and restarted by
+each caller, and never finish.
 """
 
 from __future__ import annotations
@@ -54,9 +54,9 @@ _VARIADIC = frozenset({inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_K
 
 
 class Factories:
-    """The registry of agent factories, which constructs agents and binds them to ``runtime``.
+    """Holds the registered agent factories, and uses them to construct agents for ``runtime``.
 
-    It calls factories, and rejects invalid registrations, as AutoGen's own runtime does.
+    The rules for registering and calling a factory match those of AutoGen's own runtime.
     """
 
     def __init__(self, runtime: AgentRuntime, log: EventLog) -> None:
@@ -64,16 +64,20 @@ class Factories:
         self._log = log
         self._factories: dict[str, Factory] = {}
         self.classes: dict[str, type[Agent] | None] = {}
-        """The types that have a factory, with the class of their agents if it is known."""
+        """The agent class of each type that has a factory; None if the class is unknown."""
         self.keyless: set[str] = set()
-        """The agent types whose placement lets one agent run on several hosts at once. They are never persisted."""
+        """The agent types whose placement policy lets the same agent run on several hosts at once.
+
+        Agents of these types are never persisted.
+        """
         self._pinned_classes: dict[str, type[Agent]] = {}
         warn_of_unhandled_calls(runtime)
 
     def add(self, agent_type: str, factory: Factory, expected_class: type[Agent] | None, *, keyed: bool) -> None:
         """Register the factory of an agent type. Raises ValueError if the type is already registered.
 
-        ``keyed`` is whether each agent of the type lives in only one process.
+        ``expected_class`` is the class that the factory's agents must have; None accepts any class. ``keyed`` is True
+        if each agent lives on one host, and False if the same agent may run on several hosts at once.
         """
         if self.hosts(agent_type):
             raise ValueError(f"Agent with type {AgentType(agent_type)} already exists.")
@@ -83,14 +87,18 @@ class Factories:
             self.keyless.add(agent_type)
 
     def remove(self, agent_type: str) -> None:
-        """Stop hosting a type that has no instances."""
+        """Unregister the factory of an agent type.
+
+        Call this only if the type has no instances.
+        """
         self._factories.pop(agent_type, None)
         self.classes.pop(agent_type, None)
 
     async def bind(self, agent: Agent, identity: AgentId) -> None:
-        """Bind an instance that the application has created to its id and the runtime.
+        """Give an existing agent instance its id and its runtime.
 
-        Raises ValueError if its agent type has a factory, or instances of another class.
+        Raises ValueError if the agent type is already registered with a factory, or with an instance of a different
+        class.
         """
         if identity.type in self._factories:
             raise ValueError("Agent factories and agent instances cannot be registered to the same type.")
@@ -103,9 +111,11 @@ class Factories:
         return agent_type in self._factories or agent_type in self._pinned_classes
 
     def call(self, identity: AgentId) -> Agent | Awaitable[Agent]:
-        """Call the agent's factory, and return the instance, or an awaitable if the factory is asynchronous.
+        """Call the agent's factory, and return the factory's result.
 
-        Pass the awaitable to ``create``. Raises LookupError if the type is not hosted here, or what the factory raises.
+        An asynchronous factory returns an awaitable. Pass that awaitable to ``create`` to get the instance.
+
+        Raises LookupError if this process doesn't host the agent type. Exceptions from the factory propagate.
         """
         factory = self._factory_of(identity)
         with self._constructing(identity):
@@ -140,7 +150,10 @@ class Factories:
 
     @contextmanager
     def _constructing(self, identity: AgentId) -> Iterator[None]:
-        """Set AutoGen's instantiation context for the block, and log any exception of the factory."""
+        """Set AutoGen's instantiation context while the ``with`` block constructs an agent.
+
+        An exception from the block is logged and re-raised.
+        """
         with AgentInstantiationContext.populate_context((self._runtime, identity)):
             try:
                 yield
@@ -180,13 +193,14 @@ class Evictable:
     """A base class for persisted agents that may be removed from memory while idle; see ``eviction.py``."""
 
     idle_s: ClassVar[float | None] = None
-    """The idle time after which the agent is evicted; None to use the runtime's ``idle_s`` setting.
+    """The idle time, in seconds, after which the agent is evicted.
 
-    Infinity also exempts the agent from the limit on the number of idle agents.
+    None selects the runtime's ``idle_s`` setting. With ``math.inf`` the agent is never evicted, even if too many agents
+    are idle.
     """
 
     def is_restorable(self) -> bool:
-        """Return whether a new instance with the saved state would behave as this instance does."""
+        """Return whether this instance can be fully recreated from its saved state."""
         raise NotImplementedError
 
     def before_eviction(self) -> None:
@@ -202,34 +216,43 @@ class Evictable:
 
 
 class Catalog:
-    """The agent instances of this process, by ``type/key``. Without a ``store``, their states exist only in memory."""
+    """Holds this process's agent instances, and activates them on demand.
+
+    Agents are looked up by their ``type/key`` string. If ``store`` is None, their states exist only in memory.
+    """
 
     def __init__(self, factories: Factories, store: GroupCommit | None = None, max_state_bytes: int = 1 << 27) -> None:
         self.factories = factories
         self.states = StateManager(store, max_state_bytes, self._activation_ended)
         self.usage = LastUses(store)
         self.pinned: dict[AgentKey, AgentId] = {}
-        """The ids of the instances that the application has registered, which never leave this process."""
+        """The ids of the agents that the application registered as existing instances.
+
+        These agents never migrate.
+        """
         self.instances: dict[AgentKey, Agent] = {}
         self.by_type: Counter[str] = Counter()
-        """The number of instances of each type, maintained because counting 100,000 is slow."""
+        """The number of instances of each agent type.
+
+        The counts are kept up to date, because counting 100,000 instances on demand is slow.
+        """
         self.arrived: dict[AgentKey, bytes] = {}
-        """The encoded states of agents that have migrated here, until they are activated."""
+        """The encoded states of agents that have migrated to this process and are not yet activated."""
         self.evictable: dict[AgentKey, Evictable] = {}
         """The persisted instances that derive from ``Evictable``."""
         self.vacated: set[AgentKey] = set()
-        """The agents whose instances were dropped from memory, but which may still be listed as active on this host."""
+        """The agents that have lost their instance, but that the protocol layer may still list as active."""
         self.dormant: dict[AgentKey, Callable[[], asyncio.Event]] = {}
-        """The agents that have a suspended job's handler in memory, each mapped to a function that ends the handler.
+        """For each agent with a dormant handler, a function that ends the handler.
 
-        The function returns an event that is set once other messages may use the agent. See
+        The function returns an ``asyncio.Event``, which is set once other messages may use the agent. See
         ``durable/attempt/dormancy.py``.
         """
         self._in_memory: dict[AgentKey, Agent] = {}
         """The instances that are not persisted."""
         self._pending: dict[AgentKey, _PendingActivation] = {}
         self._unloaded: set[AgentKey] = set()
-        """Instances whose state has to be loaded from the store before their next message."""
+        """The agents in memory that must load their stored state before they handle another message."""
         self._closing: set[asyncio.Task[None]] = set()
 
     # -- registration ------------------------------------------------------------------------------------------
@@ -239,7 +262,8 @@ class Catalog:
     ) -> None:
         """Register the factory of an agent type. Raises ValueError if the type is already registered.
 
-        ``keyed`` is whether each agent of the type lives in only one process.
+        ``expected_class`` is the class that the factory's agents must have; None accepts any class. ``keyed`` is True
+        if each agent lives on one host, and False if the same agent may run on several hosts at once.
         """
         self.factories.add(agent_type, factory, expected_class, keyed=keyed)
         self._track_usage(agent_type, expected_class)
@@ -249,9 +273,10 @@ class Catalog:
             self.usage.add_type(agent_type, expire_s_of(cls))
 
     async def add_instance(self, agent: Agent, identity: AgentId) -> None:
-        """Register an existing agent instance, which never migrates.
+        """Register an existing agent instance. The agent will never migrate.
 
-        Raises ValueError if its id is taken, or if its agent type has a factory or instances of another class.
+        Raises ValueError if ``identity`` is taken. Also raises ValueError if the agent type is already registered with
+        a factory, or with an instance of a different class.
         """
         key = agent_key(identity)
         if key in self.instances:
@@ -276,9 +301,9 @@ class Catalog:
         return None if is_stale else self.instances.get(key)
 
     def ready_in_memory(self, key: AgentKey) -> Agent | None:
-        """Return the agent's instance if it is not persisted and can handle a message at once, or else None.
+        """Return the instance of a non-persisted agent that can handle a message at once.
 
-        This is the fast path of ``ready``.
+        Returns None for any other agent. This is a faster variant of ``ready``, which also covers persisted agents.
         """
         return None if key in self._pending or key in self.dormant else self._in_memory.get(key)
 
@@ -287,20 +312,27 @@ class Catalog:
         return self.states.has_store and is_keyed and snapshot_interval_s(type(agent)) is not None
 
     def may_persist(self, key: AgentKey) -> bool:
-        """Return whether the agent is persisted, or might be once it is constructed.
+        """Return True unless the agent is known not to be persisted.
 
-        Its factory may return a persisted subclass of the registered class.
+        The answer is exact if the agent has an instance. Without an instance, the answer is True whenever this process
+        has a store, because the factory could return an instance of a persisted subclass.
         """
         agent = self.instances.get(key)
         return self.states.has_store if agent is None else self._is_persisted(agent, key)
 
     def class_of(self, key: AgentKey) -> type[Agent] | None:
-        """Return the agent's class, or None if it has neither an instance nor a registered class."""
+        """Return the class of the agent's instance.
+
+        If there is no instance, return the class registered for the agent type, or None if no class is registered.
+        """
         agent = self.instances.get(key)
         return self.factories.classes.get(agent_type_of(key)) if agent is None else type(agent)
 
     def is_activating(self, key: AgentKey) -> bool:
-        """Return whether the agent is being constructed, or its state is being loaded or checked."""
+        """Return whether the agent is being activated.
+
+        That covers constructing the agent, loading its state, and checking that an existing instance is up to date.
+        """
         return key in self._pending
 
     def activation_task(self, key: AgentKey) -> asyncio.Task[Any] | None:
@@ -309,7 +341,10 @@ class Catalog:
 
     @property
     def awaited(self) -> Counter[str]:
-        """The number of messages that wait for an activation which another message has started, by agent type."""
+        """The number of messages that are waiting for their agent to be activated, by agent type.
+
+        Each agent's first message is left out, because it counts as running.
+        """
         counts: Counter[str] = Counter()
         for key, pending in self._pending.items():
             counts[agent_type_of(key)] += max(pending.waiting - 1, 0)  # the first one counts as running
@@ -324,7 +359,8 @@ class Catalog:
     async def get(self, key: AgentKey) -> Agent:
         """Return the agent's instance, activating it if necessary.
 
-        Raises LookupError if its type is not hosted here, StateError, or what the factory or ``load_state`` raises.
+        Raises LookupError if this process doesn't host the agent type, and StateError if the state can't be loaded.
+        Exceptions from the factory and from ``load_state`` propagate.
         """
         pending = self._pending.get(key)
         if pending is None:
@@ -354,7 +390,11 @@ class Catalog:
         return await self.get(key)
 
     async def evict_dormant(self, key: AgentKey) -> None:
-        """End the handler that a waiting job of this agent has kept in memory, if any. This may drop the instance."""
+        """End the agent's dormant handler, if there is one.
+
+        This waits until other messages may use the agent. Ending the handler may also drop the agent's instance from
+        memory.
+        """
         if key in self.dormant:
             await self.dormant[key]().wait()
 
@@ -362,9 +402,10 @@ class Catalog:
         return key in self.arrived or self._is_persisted(agent, key)
 
     def _is_current(self, key: AgentKey, agent: Agent, arrived_s: float) -> bool:
-        """Return whether a just activated instance is up to date for a message that arrived at ``arrived_s``.
+        """Return whether the newly activated instance ``agent`` is up to date enough to handle a message.
 
-        It may not be if this process froze while loading the state, and another process took the agent over.
+        ``arrived_s`` is the event loop time when the message arrived. Even a new instance can be outdated: this process
+        may have frozen while loading the state, and another process may have taken the agent over.
         """
         if self.instances.get(key) is not agent or key in self._unloaded:
             return False
@@ -372,9 +413,10 @@ class Catalog:
         return activation is None or self.states.is_fresh(activation, arrived_s)
 
     async def _activate(self, key: AgentKey, identity: AgentId, started: Agent | Awaitable[Agent] | None) -> Agent:
-        """Return the agent's existing instance if its row version is still current, or else load the agent anew.
+        """Activate the agent, and return an instance with an up-to-date state.
 
-        If the caller has already called the agent's factory, ``started`` is the factory's result.
+        An existing activation is reused if the store confirms its row version. If the caller has already called the
+        agent's factory, ``started`` is the factory's result.
         """
         await self.evict_dormant(key)
         if key in self.usage.deleting:  # it has expired: loading it now would race with the deletion of its row
@@ -402,10 +444,10 @@ class Catalog:
         return agent
 
     async def _load_migrated(self, agent: Agent, key: AgentKey) -> bool:
-        """Load the state that the agent's previous host has handed over, and return whether that succeeded.
+        """Load the state sent by the agent's previous host into ``agent``.
 
-        A state that fails to load is discarded, except on StateVersionError: that is raised, and the state is kept for
-        a host that can read its version.
+        Returns True on success. A StateVersionError propagates, and the state is kept for a host that can read it.
+        After any other error, the state is discarded and the result is False.
         """
         loaded = True
         try:
@@ -438,7 +480,10 @@ class Catalog:
     # -- deactivation ------------------------------------------------------------------------------------------
 
     def remove(self, key: AgentKey) -> Agent | None:
-        """Drop the agent from memory, and return its instance if it had one."""
+        """Remove the agent from memory, without saving or closing it.
+
+        Returns the removed instance, or None if there was no instance.
+        """
         if key in self.dormant:
             self.dormant[key]()
         self._abandon(key)
@@ -447,7 +492,10 @@ class Catalog:
         return self._pop(key)
 
     def _abandon(self, key: AgentKey) -> None:
-        """Cancel the agent's construction and loading, if they are in progress and no message is waiting for them."""
+        """Cancel the task that is activating the agent, if there is one.
+
+        The task keeps running if a message is waiting for the agent.
+        """
         pending = self._pending.get(key)
         if pending is not None and not pending.waiting:
             del self._pending[key]
@@ -466,9 +514,10 @@ class Catalog:
         return agent
 
     def _activation_ended(self, activation: Activation) -> None:
-        """Drop and close the instance of an ended activation, so that the next message loads the agent again.
+        """Drop and close the instance of an activation that has ended.
 
-        An instance that the application created and registered itself is kept instead, and its state is reloaded.
+        The agent's next message creates a new instance. However, an instance that the application registered directly
+        can't be recreated. Such an instance stays in memory, and reloads its state before its next message.
         """
         key = activation.key
         if self.instances.get(key) is not activation.agent:
@@ -490,7 +539,10 @@ class Catalog:
         self._unloaded = {key for key, agent in self.instances.items() if self._is_persisted(agent, key)}
 
     def abandon_activations(self) -> None:
-        """Cancel the pending activations that no message waits for. Called when the runtime stops."""
+        """Stop activating each agent that has no message waiting for it.
+
+        Called when the runtime stops.
+        """
         for key in list(self._pending):
             self._abandon(key)
 
@@ -502,9 +554,11 @@ class Catalog:
     # -- operations --------------------------------------------------------------------------------------------
 
     async def operate(self, operation: Operation, key: AgentKey, state: Any = None) -> Any:
-        """Perform a runtime operation, such as saving, loading or forgetting the agent's state, and return its result.
+        """Perform an operation on the agent, such as saving, loading or deleting its state.
 
-        The agent is activated if necessary. See SPEC.md section 8.4.
+        ``state`` is the input for ``LOAD_STATE``. ``SAVE_STATE`` returns the agent's state, ``METADATA`` returns its
+        metadata, and other operations return None. Every operation except ``FORGET`` first activates the agent if
+        necessary. See SPEC.md section 8.4.
         """
         if operation is Operation.FORGET:
             await self._delete(key)
@@ -540,7 +594,7 @@ class Catalog:
             await close_agent(key, agent)
 
     async def save_state(self) -> dict[str, Any]:
-        """Return the states of all agents in this process, by ``type/key``."""
+        """Return the states of all agents in this process, keyed by each agent's ``type/key`` string."""
         inactive = {key: await self._arrived_state(key, state) for key, state in list(self.arrived.items())}
         return inactive | {key: dict(await agent.save_state()) for key, agent in list(self.instances.items())}
 
@@ -549,17 +603,22 @@ class Catalog:
         return decode_state(state) if cls is None else dict(await present_state(key, cls, state))
 
     async def load_state(self, state: Mapping[str, Any]) -> None:
-        """Load saved states, given by ``type/key``, into their agents. Skip the types that aren't hosted here."""
+        """Load saved states into their agents.
+
+        ``state`` maps each agent's ``type/key`` string to its saved state. An agent is skipped if this process doesn't
+        host its type.
+        """
         for key, agent_state in state.items():
             if self.factories.hosts(parse_agent_id(key).type):
                 await self._restore(key, await self.get(key), agent_state)
 
 
 class _PendingActivation:
-    """The construction and loading of one agent, which any number of messages can await.
+    """An activation in progress, shared by all messages that are waiting for the agent.
 
-    The coroutine ``work`` runs in its own asyncio task and returns the agent. The waiting messages get the agent, or
-    the exception, in their order of arrival. ``ended`` is called once the last of them has resumed.
+    The coroutine ``work`` constructs the agent, loads its state and returns it. ``work`` runs in its own asyncio task.
+    The waiting messages get its result or exception in their order of arrival. ``ended`` is called after all those
+    messages have resumed.
     """
 
     def __init__(self, work: Coroutine[Any, Any, Agent], ended: Callable[[_PendingActivation], None]) -> None:
@@ -593,7 +652,11 @@ class _PendingActivation:
             self._release(cancelled_itself(error))
 
     def _release(self, outcome: Agent | Exit | BaseException) -> None:
-        """Wake the messages that wait for this activation, passing each the agent or the error in ``outcome``."""
+        """Wake the messages that are waiting for this activation.
+
+        ``outcome`` is the activated agent, or the error to raise in each ``wait`` call. An ``Exit`` wraps an exception
+        such as SystemExit. Only the first message gets that exception, and the others get a RuntimeError.
+        """
         waiting = [waiter for waiter in self._waiting if not waiter.done()]
         for waiter in waiting:
             if isinstance(outcome, Exit):  # only the first message gets the request to exit
@@ -612,7 +675,7 @@ class _PendingActivation:
 
 
 async def close_agent(key: AgentKey, agent: Agent) -> None:
-    """Call the agent's ``close``, and log what it raises."""
+    """Call the agent's ``close`` method. If it fails, log the exception instead of raising it."""
     try:
         await agent.close()
     except BaseException as error:

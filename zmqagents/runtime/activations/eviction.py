@@ -44,7 +44,10 @@ class Evictor:
         self._eviction: asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Start scanning for idle agents, until the driver closes. Does nothing without a store."""
+        """Start the periodic scan for idle agents.
+
+        Scanning stops when the runtime's driver closes. A runtime without a store never scans.
+        """
         if self._states.has_store:
             self._scan()
 
@@ -61,9 +64,9 @@ class Evictor:
         asyncio.get_running_loop().call_later(interval_s, self._scan)
 
     def _retire_vacated(self) -> None:
-        """Mark agents as inactive in the protocol layer if their instances were dropped and have not been recreated.
+        """Tell the protocol layer that agents without an instance are no longer active.
 
-        For example, an instance is dropped to roll back a failed job.
+        An agent can lose its instance while it is listed as active, for example when a failed job is rolled back.
         """
         catalog = self._catalog
         for key in list(catalog.vacated):
@@ -73,7 +76,11 @@ class Evictor:
                 catalog.vacated.remove(key)
 
     def _surplus(self) -> list[Activation]:
-        """Return the agents to evict: those idle for too long, and the least recently used if too many are idle."""
+        """Return the activations of the ``Evictable`` agents that should be evicted now.
+
+        An agent is included if it has been idle for its own ``idle_s``. If too many agents are idle, the least recently
+        used ones are included too.
+        """
         now_s = asyncio.get_running_loop().time()
         is_crowded = len(self._catalog.evictable) > MAX_EVICTABLE
         expired = []
@@ -99,7 +106,10 @@ class Evictor:
                 self._states.used(activation)
 
     def _is_surplus(self, activation: Activation) -> bool:
-        """Return whether an agent should still be evicted. It may have been used while an earlier batch was evicted."""
+        """Return whether an agent that was selected for eviction should still be evicted.
+
+        The agent may have handled a message since it was selected.
+        """
         agent = cast("Evictable", activation.agent)
         unused_s = asyncio.get_running_loop().time() - activation.checked_s
         is_expired = agent.idle_s is not None and unused_s >= agent.idle_s
@@ -113,7 +123,10 @@ class Evictor:
         return entry is not None and entry.running > 0
 
     async def _evict(self, batch: Sequence[Activation]) -> None:
-        """Commit the states of a batch of agents, and drop those that are still idle afterwards."""
+        """Evict a batch of idle agents from memory, after committing their states.
+
+        An agent that becomes busy during the commit stays in memory.
+        """
         unused = [one for one in batch if not one.ended and not self._is_running(one.key)]
         flushed = await asyncio.gather(*(self._states.flush(activation.key) for activation in unused))
         for activation, is_flushed in zip(unused, flushed, strict=True):

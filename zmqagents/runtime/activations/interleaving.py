@@ -1,13 +1,15 @@
-"""Separates the changes of the handler that holds an agent's lock, the *holder*, from those of concurrent handlers.
+"""Tracks which handler made each state change, so that one handler can be rolled back alone.
 
-An interleaved or re-entrant handler can respond before the holder commits. If the holder is then rolled back for a
-retry or a replay, the other handler's changes must be kept. To find those changes, the agent's state is compared before
-and after each *step* of the other handler: the code from one suspension to the next, during which nothing else runs. A
-rollback applies the differences to the state that the agent had before the holder began.
+The handler that holds an agent's lock is the *holder*. An interleaved or re-entrant handler runs without the lock, and
+can respond before the holder commits. If the holder is then rolled back, the other handler's changes must be kept.
 
-The changes can't be separated if both handlers have changed the same value, or if a background task that either may
-have started has changed the state. A holder that is a job then waits in memory instead of being suspended, and so needs
-no rollback. ``rollback.py`` describes what happens to calls and reminders.
+In this module, a *step* is not a job's step. It is the code that a handler runs between two pauses at an ``await``.
+Nothing else runs during a step, so comparing the agent's state before and after the step reveals the handler's changes.
+A rollback applies the other handler's changes to the state from before the holder began.
+
+The changes can't be separated if both handlers have changed the same value. Nor can they if a background task of
+unknown origin has changed the state. In these cases, a job avoids the rollback by waiting in memory instead of being
+suspended. ``rollback.py`` describes what happens to calls and reminders.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from zmqagents.runtime.serialization.state import decode_state, encode_state
 
 T = TypeVar("T")
 EndStep: TypeAlias = Callable[[], object] | None
-"""The callback to run when a coroutine next suspends or ends; None if nothing needs to observe that."""
+"""An optional callback that ``Stepwise`` runs when its coroutine next pauses at an ``await`` or finishes."""
 
 MAX_STEPS = 32  # of one handler beside one holder, since each costs two snapshots; further ones count as a suspension
 _MISSING: Any = object()
@@ -39,19 +41,21 @@ class _ConflictError(Exception):
 
 @dataclass(slots=True, eq=False)
 class OtherHandler:
-    """An interleaved or re-entrant handler, which runs without its agent's lock.
+    """A handler that runs without its agent's lock, because it is interleaved or re-entrant.
 
-    It may begin before the handler that holds the lock, and end after it.
+    Such a handler may already be running when another handler takes the lock. It may also still be running when the
+    lock is released.
     """
 
     lineage: Collection[int] = ()
-    """The ids of this handler's message and of the messages whose handlers await it, directly or indirectly."""
+    """The message ids of this handler and of its direct and indirect callers."""
     has_begun: bool = False
     is_cut_off: bool = False
     has_left_no_changes: bool = False
-    """Whether this handler has ended without changing the agent's state, so that a rollback can't affect its result.
+    """True if this handler is known to have ended without changing the agent's state.
 
-    This is only determined while a call or a reminder holds the agent's lock. Otherwise the value stays False.
+    A rollback can't affect the result of such a handler. The flag is set only if a call or a reminder holds the agent's
+    lock when this handler ends.
     """
 
 
@@ -64,18 +68,21 @@ class _Change(NamedTuple):
 
 @dataclass(slots=True)
 class _Observed:
-    """What is known of one concurrent handler's state changes since another handler took the agent's lock."""
+    """What has been observed about one concurrent handler's state changes.
+
+    A concurrent handler runs without the agent's lock. Observation starts when another handler takes that lock.
+    """
 
     steps: int = 0
     has_changes: bool = False
     is_in_doubt: bool = False
-    """Whether there was a state change that either this handler or the lock's holder may have made."""
+    """True if a state change has an unknown author: either this handler or the lock-holding handler."""
 
 
 class OtherChanges:
-    """Tracks concurrent handlers' state changes, so that they survive a rollback of the handler with the agent's lock.
+    """Tracks the state changes of handlers that run without the agent's lock.
 
-    That handler is called the *holder*.
+    The handler that holds the lock is the *holder*. If the holder is rolled back, the tracked changes are kept.
 
     Args:
         running: The agent's running handlers, except the holder. The caller keeps this collection up to date.
@@ -102,19 +109,24 @@ class OtherChanges:
         self.start_from(None)
 
     def start_from(self, base: bytes | None) -> None:
-        """Forget all tracked changes, and track new ones relative to the encoded state ``base`` (None if unknown).
+        """Forget all tracked changes, and restart tracking from ``base``.
 
-        Called when a handler takes the agent's lock, and when it commits while holding the lock.
+        ``base`` is the agent's encoded state, or None if that state is not known yet. Call this when a handler takes
+        the agent's lock, and whenever that handler commits while holding the lock.
         """
         self.base = base
-        """The encoded state that the agent had before its lock was last taken; None until it is known."""
-        self.state: bytes | None = None
-        """The state to roll back to: without the lock holder's changes, but with those of finished handlers.
+        """The agent's encoded state from before the lock-holding handler made its uncommitted changes.
 
-        None if no concurrent handler has finished with changes.
+        None while that state is unknown.
+        """
+        self.state: bytes | None = None
+        """The encoded state to restore if the lock-holding handler is rolled back.
+
+        It consists of ``base`` plus the changes of finished concurrent handlers. The value is None while there are no
+        such changes.
         """
         self.is_mixed = False
-        """Whether the changes of the concurrent handlers can't be separated from those of the lock's holder."""
+        """True if the lock-holding handler's state changes can't be separated from other handlers' changes."""
         self._stays_mixed = False  # whether is_mixed is final; otherwise the end of a handler may clear it
         self._observed: dict[OtherHandler, _Observed] = {}
         self._holder_steps = 0  # since it last was the only handler
@@ -124,19 +136,20 @@ class OtherChanges:
         self._last_position = self._position()
 
     async def load_base(self) -> None:
-        """Load ``base``, the state that the agent had before its lock was last taken, if not yet loaded.
+        """Load ``self.base`` from the store, unless it is already set.
 
-        ``base`` stays None if the store fails or doesn't have that state.
+        ``self.base`` is the agent's state from before the lock-holding handler began. It stays None if the store fails
+        or doesn't have that state.
         """
         if self.base is None:
             with suppress(StoreError):
                 self.base = await self._read_base()
 
     def with_running(self) -> bytes | None:
-        """Return the agent's encoded state as it would be without the changes of the handler that holds its lock.
+        """Return the encoded state that a rollback would restore, plus the changes of running handlers.
 
-        It includes the changes of all other handlers, finished or still running. Returns None if they have made none,
-        or if the changes can't be separated.
+        The result omits the changes of the lock-holding handler, and includes those of all other handlers. Returns None
+        if the other handlers have changed nothing, or if their changes can't be separated out.
         """
         with suppress(_ConflictError):
             return self._applied(self._settled, self._changes)
@@ -145,11 +158,12 @@ class OtherChanges:
     # -- observing ---------------------------------------------------------------------------------------------
 
     def begin_holder_step(self) -> EndStep:
-        """Snapshot the agent's state as the handler that holds its lock resumes.
+        """Snapshot the agent's state before the lock-holding handler resumes.
 
-        Returns a callback that takes a second snapshot, to be called when that handler next suspends. Changes between
-        the two snapshots are then known to be that handler's. Returns None if this takes no snapshot, for example
-        because no other handler is running.
+        Returns a callback that takes a second snapshot. Call it when the handler next pauses at an ``await``. Any
+        difference between the two snapshots is that handler's change.
+
+        Returns None if no snapshot is taken, for example because no other handler is running.
         """
         self._holder_steps = self._holder_steps + 1 if self.running else 0
         skips_snapshots = not self.running or self._stays_mixed or self._holder_steps > MAX_STEPS
@@ -159,10 +173,13 @@ class OtherChanges:
         return self._compare
 
     def begin_step(self, handler: OtherHandler) -> EndStep:
-        """Snapshot the agent's state as a concurrent handler starts or resumes, to detect what the handler changes.
+        """Snapshot the agent's state before a concurrent handler starts or resumes.
 
-        Returns a callback to run when the handler next suspends. Returns None, without taking a snapshot, if the
-        handler has resumed too often (``MAX_STEPS``) or its changes can no longer be told apart from others.
+        Returns a callback that finds the handler's changes since the snapshot. Call it when the handler next pauses at
+        an ``await`` or finishes.
+
+        Returns None and takes no snapshot if the handler has resumed too often (``MAX_STEPS``). The same applies if the
+        handler's changes can no longer be separated from the lock-holding handler's changes.
         """
         observed = self._observed.setdefault(handler, _Observed())
         observed.steps += 1
@@ -173,7 +190,10 @@ class OtherChanges:
         return partial(self._end_step, handler)
 
     def _end_step(self, handler: OtherHandler) -> None:
-        """Record the state changes that a handler has made between resuming and suspending again."""
+        """Find the state changes that ``handler`` has made since it last resumed.
+
+        The changes are kept in memory, so that they can survive a rollback of the lock-holding handler.
+        """
         before, after = self._compare()
         observed = self._observed[handler]
         if before is None or after is None:
@@ -183,10 +203,11 @@ class OtherChanges:
             self._changes.append(_Change(handler, before, after))
 
     def _end_suspension(self) -> None:
-        """Record any state change since the last snapshot, such as one by a background task while handlers waited.
+        """Work out who changed the agent's state while the concurrent handlers were paused.
 
-        If the handler with the agent's lock hasn't run since that snapshot, the change is attributed to the other
-        handlers, and survives a rollback. Otherwise the change is marked as having an unknown author.
+        For example, a background task may have changed the state since the last snapshot. If the lock-holding handler
+        hasn't run since then, the change counts as the paused handlers' change, and survives a rollback. Otherwise the
+        author is unknown, and the paused handlers are flagged with ``is_in_doubt``.
         """
         position = self._last_position
         before, after = self._compare()
@@ -205,7 +226,10 @@ class OtherChanges:
                 observed.is_in_doubt = True
 
     def _compare(self) -> tuple[bytes | None, bytes | None]:
-        """Take a snapshot of the agent, and return the previous snapshot and the new one; None for one that failed."""
+        """Snapshot the agent's state, and return ``(previous, new)`` snapshots for the caller to compare.
+
+        A snapshot is None if it was not taken or if it failed.
+        """
         before = self._last
         self._last = snapshot_of(self._agent)
         self._last_position = self._position()
@@ -214,10 +238,10 @@ class OtherChanges:
     # -- separating --------------------------------------------------------------------------------------------
 
     async def prepare_end(self, handler: OtherHandler) -> None:
-        """Do the asynchronous preparation for ``end``, after a concurrent handler has finished.
+        """Gather the data that the synchronous ``end`` method needs about a finished concurrent handler.
 
-        This records the handler's last state changes. If the handler has changed anything, it also loads the state that
-        a rollback would start from. Call ``end`` afterwards, even if this raises.
+        This looks for state changes that have not been tracked yet. If the handler has changed anything, this also
+        loads ``self.base``, the starting state for a rollback. Call ``end`` afterwards, even if this method raises.
         """
         observed = self._observed.setdefault(handler, _Observed())
         has_unobserved_steps = observed.is_in_doubt or observed.steps > MAX_STEPS
@@ -246,9 +270,10 @@ class OtherChanges:
         self._separate()
 
     def _separate(self) -> None:
-        """Recompute the state that a rollback would restore, by applying the finished handlers' changes in order.
+        """Recompute ``self.state``, the state that a rollback would restore.
 
-        If the changes can't be merged, this sets ``is_mixed`` instead.
+        That state includes the changes of finished concurrent handlers, but not those of the lock-holding handler. If
+        the two sets of changes can't be separated, ``self.is_mixed`` becomes True instead.
         """
         try:
             while self._changes and self._changes[0].author not in self.running:
@@ -265,10 +290,10 @@ class OtherChanges:
             self.is_mixed = True
 
     def _applied(self, state: bytes | None, changes: Iterable[_Change]) -> bytes | None:
-        """Return the encoded ``state`` with the changes applied. Raises _ConflictError if they can't be merged.
+        """Apply ``changes`` to the encoded ``state``, and return the new encoded state.
 
-        If ``state`` is None, the changes are applied to ``self.base``. Without any changes, ``state`` is returned as it
-        is, even if it is None.
+        If ``changes`` is empty, ``state`` is returned unchanged. Otherwise a ``state`` of None stands for
+        ``self.base``. Raises _ConflictError if the changes can't be merged.
         """
         for _, before, after in changes:
             earlier = state or self.base
@@ -283,7 +308,11 @@ class OtherChanges:
 
 
 class Stepwise(Generic[T]):
-    """An awaitable that wraps a coroutine, and calls ``begin_step`` each time the coroutine starts or resumes."""
+    """An awaitable wrapper that runs callbacks whenever a coroutine resumes or pauses.
+
+    ``begin_step`` is called just before the coroutine starts or resumes. It may return a second callback, which is
+    called when the coroutine next pauses or finishes.
+    """
 
     __slots__ = ("_begin_step", "_coroutine")
 
@@ -298,7 +327,10 @@ class Stepwise(Generic[T]):
 
     @property
     def cr_await(self) -> Coroutine[Any, Any, T]:
-        """The wrapped coroutine, for tools that follow a chain of awaits."""
+        """The wrapped coroutine.
+
+        Debugging tools read this attribute to find out where a task is waiting.
+        """
         return self._coroutine
 
     def __next__(self) -> Any:
@@ -326,12 +358,19 @@ class Stepwise(Generic[T]):
 
 
 def snapshot_of(agent: Agent) -> bytes | None:
-    """Return the encoded state of an agent; None if ``save_state`` raises or suspends, as it may mid-handler."""
+    """Return the agent's encoded state, without yielding to the event loop.
+
+    Returns None if ``save_state`` raises or has to wait. Either can happen while one of the agent's handlers is
+    unfinished.
+    """
     return at_once(state_of(agent))
 
 
 def at_once(saving: Coroutine[Any, Any, T]) -> T | None:
-    """Run a coroutine synchronously and return its result; None if it raises or suspends."""
+    """Run the coroutine ``saving`` synchronously, and return its result.
+
+    Returns None if the coroutine raises. If the coroutine has to wait, it is closed, and the result is also None.
+    """
     try:
         saving.send(None)
     except StopIteration as finished:
@@ -345,7 +384,7 @@ def at_once(saving: Coroutine[Any, Any, T]) -> T | None:
 def _merged(base: Any, before: Any, after: Any) -> Any:
     """Return ``base`` with the change from ``before`` to ``after`` applied (a three-way merge).
 
-    Raises _ConflictError.
+    Raises _ConflictError if ``base`` and ``after`` change the same value in ways that can't be combined.
     """
     if before == after:
         return base

@@ -1,9 +1,11 @@
-"""Hands the states of migrating agents over between processes.
+"""Transfers the states of migrating agents between processes.
 
-Only agents that override ``save_state`` have a state to hand over. Other agents are simply created again on their new
-host. Thousands of agents may migrate at once, so the loops here yield to the event loop every ``TURN_S`` seconds.
-Constructing an agent is the most expensive part of a migration. So the new host at first keeps only the encoded state,
-and constructs the agent on its first message or in a background task.
+Only agents that override ``save_state`` have a state to transfer. Other agents are simply created again on their new
+host.
+
+Thousands of agents may migrate at once, so this module's loops regularly yield to the event loop. Constructing an agent
+is the most expensive part of a migration. So the new host at first keeps only the encoded state. A background task
+constructs the agent later, unless a message needs the agent sooner.
 """
 
 from __future__ import annotations
@@ -33,7 +35,7 @@ PAUSE_S = 0.01  # between the rounds of background tasks
 
 
 class Handoff:
-    """Saves the states of agents that leave, and restores those of agents that arrive."""
+    """Saves and restores the states of agents that migrate from or to this process."""
 
     def __init__(
         self, catalog: Catalog, driver: Driver, tasks: Tasks, releases: ReleaseMonitor, max_bytes: int
@@ -45,7 +47,10 @@ class Handoff:
         self._max_bytes = max_bytes
         self._releases = releases
         self.packers = Tasks(driver.changed)
-        """The tasks that save the states of departing agents. During shutdown they run on after handlers have ended."""
+        """The asyncio tasks that save the states of agents migrating to other hosts.
+
+        During shutdown, these tasks keep running after all handlers have ended.
+        """
         self._to_pack: deque[AgentKey] = deque()
         self._is_packer_starting = False
         self._to_activate: deque[AgentKey] = deque()
@@ -53,12 +58,18 @@ class Handoff:
     # -- departures --------------------------------------------------------------------------------------------
 
     def pack(self, key: AgentKey) -> None:
-        """Queue a departing agent, so that a background task saves its state and passes it to the node to send."""
+        """Queue a migrating agent to have its state saved.
+
+        A background task saves the state. The protocol node then sends the state to the agent's new host.
+        """
         self._to_pack.append(key)
         self._start_packer()
 
     def _start_packer(self) -> None:
-        """Start an asyncio task that saves departing agents' states, unless one is starting or too many are running."""
+        """Start an asyncio task that saves the states of the agents queued for migration.
+
+        Does nothing if the queue is empty, if such a task is about to start, or if ``PACKERS`` such tasks are running.
+        """
         needs_packer = self._to_pack and not self._is_packer_starting
         if needs_packer and len(self.packers) < PACKERS:
             self._is_packer_starting = True
@@ -82,7 +93,11 @@ class Handoff:
         self.packers.end(self.packers.current())  # at once, so that the next agent starts another
 
     async def _pack(self, key: AgentKey) -> None:
-        """Save a departing agent's state and pass it to the node. On failure, abort the migration or log the loss."""
+        """Save a migrating agent's state, and give the state to the protocol node for sending.
+
+        If the state can't be saved or is too large, an error is logged. The migration is then aborted if possible.
+        Otherwise the agent migrates without its state.
+        """
         agents = self._node.agents
         try:
             state = await self._saved(key)
@@ -103,9 +118,10 @@ class Handoff:
         agents.packed(key, state)
 
     async def _saved(self, key: AgentKey) -> bytes | None:
-        """Return the encoded state to hand over; None if the agent has no state, or the store has it.
+        """Save a migrating agent's state, and return the bytes to send to the new host.
 
-        Raises whatever ``save_state`` raises.
+        Returns None if the agent has no state, or if the new host should load the state from the store. Exceptions from
+        ``save_state`` propagate.
         """
         await self._catalog.evict_dormant(key)
         arrived = self._catalog.arrived
@@ -122,7 +138,7 @@ class Handoff:
         return await state_of(agent)
 
     def drop(self, key: AgentKey) -> None:
-        """Close and forget the agent's instance, if there is one."""
+        """Remove the agent's instance from memory, if there is one, and close it in the background."""
         agent = self._catalog.remove(key)
         if agent is not None and getattr(type(agent), "close", None) is not BaseAgent.close:
             self._tasks.spawn(close_agent(key, agent))
@@ -130,7 +146,7 @@ class Handoff:
     # -- shutdown ----------------------------------------------------------------------------------------------
 
     def log_lost_states(self) -> None:
-        """Log how many agents' states are lost as this process stops, and why."""
+        """Log the number of agents that lose their state in this shutdown, and the reason."""
         moving = frozenset(self._node.agents.migrating)
         # An agent with an activation is safe in the store. Of the others, one that is migrating loses any state that
         # it has; one that isn't counts only if a store would have persisted it.
@@ -160,9 +176,10 @@ class Handoff:
     # -- arrivals ----------------------------------------------------------------------------------------------
 
     def adopt(self, key: AgentKey, state: bytes) -> None:
-        """Accept an agent that has migrated here, and schedule the loading of its state.
+        """Accept an agent that has migrated to this process.
 
-        ``state`` is empty if the agent has none, or if the store has it.
+        A background task activates the agent with the encoded ``state``. An empty ``state`` means that the agent is
+        stateless, or that its state is in the store. Such an agent is activated only by its next message.
         """
         self.drop(key)  # an instance from an earlier activation
         if not state:
@@ -173,7 +190,10 @@ class Handoff:
             self._tasks.spawn(self._activate_all())
 
     async def _activate_all(self) -> None:
-        """Activate the migrated agents without waiting for a message, so that their own background work continues."""
+        """Activate the agents that have migrated to this process.
+
+        An agent may run background tasks, which would otherwise not restart until its next message.
+        """
         until_s = self._driver.now_s + TURN_S
         while self._to_activate:
             if self._node.record.phase is Phase.LEAVING:  # their encoded states migrate again without being loaded

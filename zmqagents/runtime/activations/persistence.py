@@ -1,4 +1,7 @@
-"""``@persistent``: which agents are persisted, the versions of their states, and when they were last used."""
+"""Defines ``@persistent``, the decorator that configures how agents are persisted.
+
+This module also upgrades old states to the current version, and tracks when agents were last used.
+"""
 
 from __future__ import annotations
 
@@ -114,12 +117,18 @@ def rolls_back(cls: type[Any]) -> bool:
 
 
 def has_state(cls: type[Any]) -> bool:
-    """Return whether the class implements ``save_state``, so that its agents have a state to take when they migrate."""
+    """Return whether the class implements ``save_state``.
+
+    The default method of ``BaseAgent`` doesn't count. Without an implementation, a migration has no state to transfer.
+    """
     return getattr(cls, "save_state", None) not in (None, BaseAgent.save_state)
 
 
 def saves_state(cls: type[Any]) -> bool:
-    """Return whether the class has ``save_state`` and ``load_state`` methods that are defined outside AutoGen."""
+    """Return whether the class implements both ``save_state`` and ``load_state``.
+
+    Methods that are defined in AutoGen's packages don't count.
+    """
     return all(_is_own(cls, name) for name in ("save_state", "load_state"))
 
 
@@ -132,7 +141,7 @@ def _is_own(cls: type[Any], name: str) -> bool:
 def snapshot_interval_s(cls: type[Any]) -> float | None:
     """Return the delay between a state change and its commit, for the agents of a class.
 
-    0 means that the commit precedes the response, and None that the class is not persisted.
+    Returns 0 if the state is committed before each response is sent. Returns None if the class is not persisted.
     """
     every_s: float | None = getattr(cls, _EVERY_S, 0.0)
     return every_s if every_s is not None and saves_state(cls) else None
@@ -148,12 +157,20 @@ def state_version_of(cls: type[Any] | None) -> int:
 
 
 async def state_of(agent: Agent) -> bytes:
-    """Return the agent's encoded state, with its version. Raises what ``save_state`` raises, or SerializationError."""
+    """Call the agent's ``save_state``, and return the result as bytes.
+
+    The bytes include the class's state version. Raises SerializationError if the state can't be encoded. Exceptions
+    from ``save_state`` propagate.
+    """
     return encode_state(await agent.save_state(), state_version_of(type(agent)))
 
 
 async def present_state(key: AgentKey, cls: type[Any], payload: bytes) -> Mapping[str, Any]:
-    """Decode a state, and migrate it to the version of the class. Raises StateVersionError or SerializationError."""
+    """Decode the saved state in ``payload``, and upgrade it to the current state version of ``cls``.
+
+    ``key`` names the agent in error messages. Raises StateVersionError if the state is too new or the upgrade fails.
+    Raises SerializationError if the payload can't be decoded.
+    """
     stored = version_of(payload)
     version, migrate = getattr(cls, _VERSION, (1, None))
     if stored > version:
@@ -193,12 +210,19 @@ def _version_error(text: str, key: AgentKey, stored: int, version: int) -> State
 
 
 def usage_record(key: AgentKey, used_ms: int) -> StoredRecord:
-    """Build the store record which says that the agent was last used no later than ``used_ms``."""
+    """Build the store record that holds an agent's last-use time.
+
+    ``used_ms`` is an upper bound: the actual last use may be earlier.
+    """
     return StoredRecord(USAGE.of(key), used_ms, LAST_USES.name + agent_type_of(key), used_ms, b"")
 
 
 class LastUses:
-    """Records when this process's agents were last used, so that those with ``expire_s`` can expire."""
+    """Tracks when this process's agents were last used, so that unused agents can be deleted.
+
+    Only agent types with ``expire_s`` are tracked. The times are kept in memory, and also in ``store`` if it supports
+    records.
+    """
 
     def __init__(self, store: GroupCommit | None) -> None:
         self.store = store if store is not None and store.has_records else None
@@ -206,18 +230,30 @@ class LastUses:
         self.expire_ms: dict[str, int] = {}
         """The idle time after which an agent is deleted, for each agent type that has such a limit."""
         self.used_ms: dict[str, OrderedDict[AgentKey, int]] = {}
-        """The recorded last use of each instance, by agent type, the oldest first."""
+        """The last-use time of each agent in memory, grouped by agent type.
+
+        Within a type, the least recently used agent comes first.
+        """
         self.deleting: dict[AgentKey, asyncio.Event] = {}
-        """The expired agents that are being deleted, each with an event to await before loading it again."""
+        """For each expired agent that is being deleted, an event that is set when the deletion ends.
+
+        Wait for the event before loading the agent again.
+        """
 
     def add_type(self, agent_type: str, expire_s: float | None) -> None:
-        """Start recording the uses of an agent type's instances, unless ``expire_s`` is None."""
+        """Start tracking when the agents of a type were last used.
+
+        ``expire_s`` is the idle time after which such an agent is deleted. If it is None, the type is not tracked.
+        """
         if expire_s is not None and agent_type not in self.expire_ms:
             self.expire_ms[agent_type] = round(expire_s * 1_000)
             self.used_ms[agent_type] = OrderedDict()
 
     def mark(self, key: AgentKey) -> None:
-        """Record that the agent is in use now, which postpones its expiry."""
+        """Postpone the agent's expiry, because the agent is being used now.
+
+        When necessary, this updates the agent's last-use time, both in memory and in the store.
+        """
         agent_type = agent_type_of(key)
         now_ms = self._now_us() // 1_000
         used = self.used_ms.get(agent_type)
@@ -228,16 +264,20 @@ class LastUses:
         self._write(key, usage_record(key, used[key]))
 
     def remove(self, key: AgentKey) -> None:
-        """Forget the agent's last use in memory, and leave its usage record in the store."""
+        """Remove the agent's last-use time from memory only. The copy in the store remains."""
         self.used_ms.get(agent_type_of(key), OrderedDict()).pop(key, None)
 
     def erase(self, key: AgentKey) -> None:
-        """Delete the agent's usage record from the store, in the background."""
+        """Delete the agent's last-use time from the store, in the background."""
         if agent_type_of(key) in self.expire_ms:
             self._write(key, None)
 
     def _write(self, key: AgentKey, record: StoredRecord | None) -> None:
-        """Write or delete the agent's usage record in the background. If that fails, the next use writes again."""
+        """Write ``record``, the agent's last-use time, to the store in the background.
+
+        If ``record`` is None, the stored record is deleted. After a failed write, the agent's next use writes a new
+        record.
+        """
         if self.store is not None:
             with suppress(StoreError):  # the runtime is not started
                 written = self.store.submit([Transaction([Write(USAGE.of(key), None, record)])])

@@ -1,11 +1,13 @@
-"""The decorators that configure which process hosts an agent, and what a host announces about its agent types.
+"""Defines ``@placement`` and ``@idempotent``, and builds a host's announcements of its agent types.
 
-The runtime's settings for an agent type take precedence over the class's decorator, which takes precedence over the
-defaults. A placement policy is validated when its type is registered, so that the faulty program gets the error. It is
-also compared with the policies of the type's other hosts, since different policies would give one agent two homes.
+A placement policy decides which process hosts an agent. The runtime's settings for an agent type override the class's
+decorator, and the decorator overrides the defaults. A policy is validated when the type is registered, so the error is
+raised in the program that made the mistake. The policy is also compared with those of the type's other hosts, since
+different policies would give one agent two homes.
 
-A host also announces each type's *release*: the message types that its code handles, and its state version.
-``protocol/agents/migration.py`` uses releases to move agents to hosts that can run them (SPEC.md section 8.10).
+A host also announces each type's *release*, which here means a version of the agent's code. A release consists of the
+handled message types and the state version. ``protocol/agents/migration.py`` uses releases to move an agent to a host
+that can run it (SPEC.md section 8.10).
 """
 
 from __future__ import annotations
@@ -43,10 +45,12 @@ _DISPATCH = ("on_message", "on_message_impl", "on_unhandled_message")
 
 
 def release_of(cls: type[Agent], name_of: Callable[[type[Any]], str]) -> Release | None:
-    """Return the message types and state version that a host announces for an agent class.
+    """Describe the version of an agent class's code, for a host to announce.
 
-    ``name_of`` returns the type name of a message class. Returns None if the agent class neither derives from
-    ``RoutedAgent`` nor implements ``save_state``, as with the proxy of a gRPC worker.
+    The result lists the handled message types and the state version. ``name_of`` maps a message class to its type name.
+
+    The result is None if ``cls`` neither derives from ``RoutedAgent`` nor implements ``save_state``. The proxy class
+    for a gRPC worker's agents is an example.
     """
     if not issubclass(cls, RoutedAgent) and not has_state(cls):
         return None
@@ -57,7 +61,10 @@ def release_of(cls: type[Agent], name_of: Callable[[type[Any]], str]) -> Release
 
 @lru_cache(maxsize=1_024)
 def _handled_classes(cls: type[Any]) -> tuple[type[Any], ...] | None:
-    """Return the exact message classes that an agent class has handlers for; None if it may handle any class."""
+    """Return the exact message classes that the handlers of an agent class declare.
+
+    Returns None if the agent class does its own dispatch, and so might handle any message.
+    """
     if not issubclass(cls, RoutedAgent):
         return None
     if any(getattr(cls, one) is not getattr(RoutedAgent, one) for one in _DISPATCH):
@@ -69,21 +76,27 @@ def _handled_classes(cls: type[Any]) -> tuple[type[Any], ...] | None:
 
 
 class ReleaseMonitor:
-    """Detects that this host's code is too old for an agent's state or message, and migrates the agent or warns."""
+    """Handles the cases in which this host's code is too old for an agent.
+
+    If the agent's state is too new, the monitor migrates the agent to a host that can load the state. If only other
+    hosts can handle a message, the monitor logs a warning.
+    """
 
     def __init__(self, driver: Driver) -> None:
         self._driver = driver
         self._node = driver.node
         self.mixed = driver.node.directory.mixed
-        """The agent types whose hosts run different releases."""
+        """The agent types whose hosts run different versions of the agent's code."""
         self._warned: set[tuple[str, str]] = set()
 
     def redirects(self, key: AgentKey, error: BaseException | None) -> bool:
-        """Start migrating the agent if ``error`` says that its stored state is too new for this host.
+        """Try to redirect an agent to another host if its state is too new for this host.
 
-        ``error`` is the exception from activating the agent. Returns True if the state is too new and another host can
-        load it. The caller must then hand the message being delivered back to the protocol node, which redirects the
-        message to that host.
+        ``error`` is the exception from activating the agent. If the state is too new and another host can load it, this
+        starts a migration and returns True. Otherwise it returns False.
+
+        After a True result, the caller must give any message that it was delivering back to the protocol node. The node
+        redirects that message to the new host.
         """
         if not isinstance(error, StateVersionError) or error.agent != key or error.stored_version <= error.host_version:
             return False
@@ -93,7 +106,11 @@ class ReleaseMonitor:
         return True
 
     def warn_if_unhandled(self, key: AgentKey, type_name: str) -> None:
-        """Warn if only other hosts have a handler for this message; once per agent type and message type."""
+        """Log a warning if this host lacks a handler for a message type that another host handles.
+
+        ``key`` is the recipient, and ``type_name`` is the message type. The warning is logged once for each pair of
+        agent type and message type.
+        """
         agent_type = agent_type_of(key)
         directory = self._node.directory
         if directory.handles(agent_type, type_name, self._node.node_id) or not directory.handles(agent_type, type_name):
@@ -144,9 +161,10 @@ def placement(policy: str | None = None, *, weight: int | None = None) -> Callab
 
 
 def idempotent(handler: HandlerT) -> HandlerT:
-    """Mark a handler as safe to run twice, so that a call is retried if the handler's process is lost.
+    """Mark a handler as safe to run twice.
 
-    Use it above or below ``@message_handler``, ``@rpc`` or ``@event``.
+    A call to such a handler is retried if the handler's process is lost. Put this decorator above or below
+    ``@message_handler``, ``@rpc`` or ``@event``.
 
     Raises:
         TypeError: The decorator is applied to something other than a method.
@@ -161,16 +179,20 @@ def idempotent(handler: HandlerT) -> HandlerT:
 
 
 def placement_of(cls: type[Any]) -> Placement:
-    """Return the ``@placement`` options of the class or its nearest decorated base, or else the defaults."""
+    """Return the class's ``@placement`` options, including inherited ones.
+
+    Returns a default ``Placement`` if neither the class nor a base class has the decorator.
+    """
     placed = getattr(cls, _PLACEMENT, None)
     return placed if isinstance(placed, Placement) else Placement()
 
 
 @lru_cache(maxsize=1_024)
 def idempotent_messages(cls: type[Any]) -> frozenset[type[Any]]:
-    """Return the message classes whose handlers in this agent class are marked ``@idempotent``.
+    """Return the message classes that have an ``@idempotent`` handler in the agent class ``cls``.
 
-    Raises ConfigError if a marked method handles nothing, or if only some of a message's handlers are marked.
+    Raises ConfigError if an ``@idempotent`` method is not a message handler. Also raises ConfigError if a message class
+    has both idempotent and non-idempotent handlers.
     """
     marked: dict[type[Any], str] = {}
     unmarked: dict[type[Any], str] = {}
@@ -200,12 +222,13 @@ def hosted_type(
     name_of: Callable[[type[Any]], str],
     store: str = IN_MEMORY,
 ) -> HostedType:
-    """Build the description of a hosted agent type that this process announces to its peers.
+    """Build the description of an agent type for this process to announce to its peers.
 
-    ``cls`` is the class of its agents, if known. ``name_of`` returns the type name of a message class. ``store`` is the
-    identity of the state store.
+    ``cls`` is the agent class, if known. ``name_of`` returns the type name of a message class. ``store`` is the string
+    that identifies the state store.
 
-    Raises ConfigError if the policy needs methods that the class lacks, or if ``@idempotent`` is misused.
+    Raises ConfigError if the type's placement policy needs methods that ``cls`` lacks, or if ``@idempotent`` is
+    misused.
     """
     placed = config.placement(agent_type)
     if cls is not None:
@@ -269,7 +292,10 @@ def _place_of(store: str) -> str:
 
 
 class ConflictLog:
-    """Logs each pair of hosts that disagree about the policy of a type, once."""
+    """Logs an error when two hosts disagree about an agent type's placement policy or store.
+
+    Each disagreement is logged once.
+    """
 
     def __init__(self, node: Node) -> None:
         self._node = node

@@ -45,11 +45,13 @@ class Rollbacks:
         self._warned: set[tuple[type[Agent], type[Any]]] = set()
 
     async def undo(self, activation: Activation, others: OtherChanges, message_class: type[Any], what: str) -> None:
-        """Discard the state changes of a failed or interrupted handler, keeping the concurrent changes in ``others``.
+        """Undo the state changes of a failed or interrupted handler.
 
-        If ``activation`` has not ended when this returns, nothing was discarded, and the caller must commit the state.
-        ``message_class`` and ``what`` (such as "was cut off") describe the handler and its failure in the log. The
-        rollback completes even if the caller is cancelled.
+        ``others`` tracks the changes of concurrent handlers, which are kept. ``message_class`` identifies the handler
+        in log messages, and ``what`` says what happened to it, such as "was cut off".
+
+        A rollback ends the activation. So if ``activation`` has not ended afterwards, nothing was undone, and the
+        caller must commit the state. The rollback completes even if the caller is cancelled.
         """
         with self._states.lock_extended(activation):
             undoing = create_task(self._undo(activation, others, message_class, what))
@@ -135,7 +137,10 @@ async def _state_of(agent: Agent) -> bytes | None:
 
 
 def changed_keys(before: bytes | None, after: bytes | None) -> list[str] | None:
-    """Return the ``repr`` of each top-level key that differs between two states; None if either is unreadable."""
+    """Return the top-level keys whose values differ between two encoded states.
+
+    Each key is given as its ``repr``. Returns None if either state is None or can't be decoded.
+    """
     if before is None or after is None:
         return None
     try:
@@ -146,8 +151,9 @@ def changed_keys(before: bytes | None, after: bytes | None) -> list[str] | None:
 
 
 def members_of_state(state: bytes) -> dict[Any, bytes]:
-    """Split an encoded state into its top-level keys and their encoded values, for comparison.
+    """Split an encoded state into a dict from each top-level key to its encoded value.
 
-    Decoded values would compare wrongly: 1 equals True, and NaN doesn't equal itself.
+    The values stay encoded so that they can be compared exactly. Among decoded values, 1 equals True, and NaN doesn't
+    equal itself.
     """
     return {key: encode_state({"value": value}) for key, value in decode_state(state).items()}

@@ -1,13 +1,15 @@
-"""Persists the states of agents, so that a call that got a response is never forgotten.
+"""Persists the states of agents, so that a call's changes survive once the caller has a response.
 
-A response is sent, and an event acknowledged, once the store has a *snapshot* of the agent that was started after the
-handler ended. All handlers that end while a commit is in flight share the next one (group commit), and an unchanged
-state is not written.
+After a handler ends, the runtime takes a *snapshot*: an encoded copy of the agent's state. Only when the store has the
+snapshot is the response sent, or the event acknowledged. All handlers that end during one commit share the next commit
+(group commit). An unchanged state is not written.
 
 Each activation claims the agent's row, which gives the row a new version. The store refuses writes of older versions
-(fencing). So when two processes believe that an agent is theirs, after a freeze or during a partition, the later one
-continues and the other one's activation ends. An activation that the store has not confirmed for FRESH_S is checked
-before it handles a message: a process that was frozen must not respond from stale memory.
+(fencing). After a freeze or during a partition, two processes may have activated the same agent. The later activation
+then continues, and the earlier one ends.
+
+A process that was frozen must not respond from stale memory. So an activation's version is checked before each message,
+unless the store has confirmed that version in the last ``FRESH_S`` seconds.
 
 *Rejected:* writing each change by itself, which costs a disk flush for each call; leases, which make the agents of a
 killed process wait until they expire.
@@ -60,7 +62,7 @@ class StateManager:
     """
 
     def __init__(self, store: GroupCommit | None, max_bytes: int, ended: Callable[[Activation], None]) -> None:
-        """Create a closed manager; ``open`` connects it to the store."""
+        """Create the manager without connecting to the store. Call ``open`` to connect."""
         self._optional_store = store
         self.has_store = store is not None
         self.has_records = store is not None and store.has_records
@@ -70,10 +72,16 @@ class StateManager:
         self._ended = ended
         self._activations: dict[AgentKey, Activation] = {}
         self.get = self._activations.get
-        """A function that returns an agent's activation, or None if the agent has none in this process."""
+        """A function that looks up an activation by agent key.
+
+        The function returns None if this process has no activation of that agent.
+        """
         self._attached: dict[AgentKey, dict[str, Callable[[], Write]]] = {}
         self._restoring: dict[AgentKey, asyncio.Event] = {}
-        """The agents whose rollback is being committed, each with an event to await before loading it again."""
+        """For each agent that is being rolled back, an event that is set when the rollback's commit ends.
+
+        Wait for the event before loading the agent again.
+        """
         self._changed: deque[Activation] = deque()
         self._snapshots: list[_Snapshot] = []
         self._is_closing = False
@@ -85,7 +93,7 @@ class StateManager:
         self._wait_until_free: Callable[[AgentKey], Awaitable[None]]
         self.is_open = False
         self.store_identity = IN_MEMORY
-        """The store's identity, as this process announces it in its member record."""
+        """The string that identifies this process's store to its peers; ``IN_MEMORY`` while no store is open."""
 
     @property
     def store(self) -> GroupCommit:
@@ -102,11 +110,13 @@ class StateManager:
         hosts_read_chunks: Callable[[AgentKey], bool],
         wait_until_free: Callable[[AgentKey], Awaitable[None]],
     ) -> None:
-        """Connect to the store, if there is one. Raises StoreError if it fails or is read-only.
+        """Connect to the store, if one is configured.
 
         ``hosts_read_chunks`` returns whether all of an agent's hosts can read a state that is stored in chunks.
-        ``wait_until_free`` is awaited before loading an agent, and waits while a process on the other side of a network
+        ``wait_until_free`` is awaited before an agent is loaded. It must wait as long as a process across a network
         partition is still running that agent.
+
+        Raises StoreError if the store fails or is read-only.
         """
         if self.has_store:
             self.store_identity = await self.store.start(cluster)
@@ -148,11 +158,14 @@ class StateManager:
         *,
         is_pinned: bool = False,
     ) -> None:
-        """Claim the agent's row in the store, load its state into ``agent``, and persist it from now on.
+        """Claim the agent's row in the store, and load the stored state into ``agent``.
 
-        ``every_s`` is the delay between a change and its commit. ``migrated`` is a state that the previous host could
-        not commit, which replaces the stored one. ``is_pinned`` is whether the application has registered the instance
-        itself. Raises StateError, StateVersionError, or whatever ``load_state`` raises.
+        From then on, this manager persists the agent. ``every_s`` is the delay between a change and its commit.
+        ``migrated`` is a state that the previous host could not commit. If given, it replaces the stored state.
+        ``is_pinned`` is True if the application registered ``agent`` as an existing instance.
+
+        Raises StateError if the store fails, and StateVersionError if the state's version can't be loaded. Exceptions
+        from ``load_state`` propagate.
         """
         if key in self._restoring:
             await self._restoring[key].wait()
@@ -190,20 +203,28 @@ class StateManager:
         return outcome
 
     def _may_chunk(self, key: AgentKey) -> bool:
-        """Return whether the agent's state may be stored in chunks, which older releases can't read.
+        """Return whether the agent's state may be stored in chunks.
 
-        The result is False during shutdown, because this process may be replaced by one of an older release.
+        Older zmqagents versions can't read chunks. So the result is False if any of the agent's hosts is too old. It is
+        also False during shutdown, because this process's replacement may run an older version.
         """
         return not self._is_closing and self._hosts_read_chunks(key)
 
     def _release(self, key: AgentKey) -> None:
-        """Let the store's client free its cached data for an agent that is no longer active in this process."""
+        """Tell the store client to free the data that it has cached for the agent.
+
+        Call this once the agent is no longer active in this process.
+        """
         # A rollback's commit is still in flight after its activation has ended, and builds on the row's chunks.
         if self.store.engine is not None and key not in self._restoring:
             self.store.engine.release(key)
 
     def discard(self, activation: Activation, reason: str) -> None:
-        """Drop the instance without saving it. The next message loads the last committed state."""
+        """End the activation, and discard its uncommitted state changes.
+
+        The agent's next message loads the last committed state. Pending commits fail with an error that quotes
+        ``reason``.
+        """
         activation.discarded = True
         self._end(activation, reason)
 
@@ -214,7 +235,7 @@ class StateManager:
             self._end(activation, "the agent has left this process")
 
     async def delete(self, key: AgentKey) -> None:
-        """Delete the agent's row. Raises StateError if the store fails."""
+        """Delete the agent's state from the store. Raises StateError if the store fails."""
         if not self.has_store:
             return
         try:
@@ -223,16 +244,18 @@ class StateManager:
             raise StateError(f"deleting the state of {key} failed: {error}", committed=error.committed) from error
 
     def is_fresh(self, activation: Activation, at_s: float | None = None) -> bool:
-        """Return whether the store has confirmed the activation's version recently enough to skip another check.
+        """Return whether the store confirmed the activation's row version less than ``FRESH_S`` seconds ago.
 
-        The confirmation's age is measured at the event loop time ``at_s``, by default now.
+        A fresh activation may handle a message without another check. If ``at_s`` is given, it is used in place of the
+        event loop's current time.
         """
         return (asyncio.get_running_loop().time() if at_s is None else at_s) - activation.checked_s < FRESH_S
 
     async def check(self, activation: Activation, *, even_if_fresh: bool = False) -> None:
-        """Ask the store whether the activation's version is still current, and end the activation if it isn't.
+        """End the activation if the store reports that its row version is outdated.
 
-        A recently confirmed activation is skipped, unless ``even_if_fresh``. Raises StateError if the store fails.
+        The check is skipped if the store confirmed the version recently. Pass ``even_if_fresh=True`` to check anyway.
+        Raises StateError if the store fails.
         """
         if self.is_fresh(activation) and not even_if_fresh:
             return
@@ -250,14 +273,15 @@ class StateManager:
             self._replaced(activation, None)
 
     def used(self, activation: Activation) -> None:
-        """Mark the activation as the most recently used, and so the last to be evicted."""
+        """Mark the activation as just used, by moving it to the end of the eviction order."""
         if self._activations.get(activation.key) is activation:
             self._activations[activation.key] = self._activations.pop(activation.key)
 
     def idle(self, idle_s: float) -> Iterator[list[Activation]]:
-        """Yield the activations that have been unused for ``idle_s``, in batches, least recently used first.
+        """Yield batches of the activations that have been unused for ``idle_s`` seconds.
 
-        The caller must end each activation, or pass it to ``used``, before it requests the next batch.
+        The least recently used come first. Before taking the next batch, either end each activation or call
+        ``used(activation)``. Otherwise the next batch repeats that activation.
         """
         until_s = asyncio.get_running_loop().time() - idle_s
         for _ in range(0, len(self._activations), SAVES):
@@ -279,13 +303,15 @@ class StateManager:
         at_once: bool = False,
         writes: Sequence[Write] = (),
     ) -> None:
-        """Commit the agent's current state, and wait for the store to confirm it. Raises StateError.
+        """Commit the agent's current state.
 
-        A call's ``outcome`` is stored in the same transaction, under ``message_id`` and also under ``alias`` if given.
-        So are the record ``writes``. If a write's version check fails, nothing is committed and the activation ends.
+        Normally this waits for the store, and raises StateError if the commit fails. While a handler holds the agent's
+        lock, this only schedules the commit. It also only schedules the commit if the agent has a commit delay
+        (``every_s``). Pass ``at_once=True`` to skip that delay.
 
-        In two cases this schedules the commit and returns without waiting: while a handler holds the agent's lock, and
-        if the agent delays its commits (``every_s``) and ``at_once`` is False.
+        ``outcome`` is a call's encoded outcome. It is stored under ``message_id``, and also under the second id
+        ``alias`` if given. The state, the outcome and ``writes`` share one transaction. If a write's version check
+        fails, nothing is committed and the activation ends.
         """
         if activation.ended:
             raise activation.commit_error()
@@ -311,11 +337,13 @@ class StateManager:
         await request.committed()
 
     async def flush(self, key: AgentKey) -> bool:
-        """Commit the agent's state now, and return whether the agent should continue from the state in the store.
+        """Commit the agent's state now, for example before the agent migrates or is evicted.
 
-        False means that a migration must send the in-memory state instead: the agent is not persisted, or the commit
-        failed. A failed commit still returns True if the in-memory state must not be used, because it is outdated or
-        contains the changes of a message that will be retried.
+        Returns True if the agent's next instance should load the stored state. Returns False if the in-memory state is
+        still needed, because the agent is not persisted or the commit failed.
+
+        There is one exception: a failed commit returns True if the in-memory state is unusable. A state is unusable if
+        it is outdated, or contains changes from a message that will be retried.
         """
         activation = self._activations.get(key)
         if activation is None:
@@ -332,9 +360,10 @@ class StateManager:
         return True
 
     def include(self, key: AgentKey, writes: Sequence[Write]) -> None:
-        """Add record writes to the commit of the handler that holds the agent's lock.
+        """Add ``writes`` to the agent's next commit.
 
-        They are dropped if the activation is discarded.
+        Call this while a handler holds the agent's lock. The writes are then committed together with that handler's
+        changes. They are dropped if the activation is discarded first.
         """
         activation = self._activations.get(key)
         if activation is not None and not activation.ended:  # else nothing of the holder is committed
@@ -342,28 +371,32 @@ class StateManager:
                 self._request(activation).add(write)
 
     def attach(self, key: AgentKey, record_key: str, write: Callable[[], Write]) -> None:
-        """Add a record write to each of the agent's commits, until one succeeds or ``detach`` is called.
+        """Arrange for the record ``record_key`` to be written with the agent's next commit.
 
-        ``write`` builds the write anew for each commit.
+        If that commit fails, later commits include the record until one succeeds or ``detach`` is called. Each of these
+        commits calls ``write`` to get an up-to-date ``Write`` for the record.
         """
         self._attached.setdefault(key, {})[record_key] = write
 
     def detach(self, key: AgentKey, record_key: str) -> None:
-        """Stop including a record in the agent's commits. Does nothing if the record is not attached."""
+        """Undo ``attach``: stop writing the record ``record_key`` with the agent's commits.
+
+        Does nothing if the record is not attached.
+        """
         attached = self._attached.get(key)
         was_attached = attached is not None and attached.pop(record_key, None) is not None
         if was_attached and not attached:
             del self._attached[key]
 
     def is_committing(self, key: AgentKey, record_key: str) -> bool:
-        """Return whether the agent has a commit in progress that writes the record."""
+        """Return whether a commit of the agent is currently writing the record ``record_key``."""
         activation = self._activations.get(key)
         return activation is not None and activation.saving is not None and record_key in activation.saving.writes
 
     async def commit_attached(self, key: AgentKey) -> None:
-        """Write the records that ``attach`` has queued for the agent, without waiting for its next state commit.
+        """Immediately write the records that ``attach`` has queued for the agent's next commit.
 
-        The agent's state is not written. Raises StoreError.
+        The agent's state is not written. Raises StoreError if the store fails.
         """
         if attached := dict(self._attached.get(key, ())):
             await self.store.transact([Transaction([write()]) for write in attached.values()])
@@ -373,11 +406,14 @@ class StateManager:
     async def watch_others(
         self, activation: Activation, position: Callable[[], int | None], contender_id: int | None = None
     ) -> OtherChanges:
-        """Create and return a tracker of concurrent state changes, for a handler that is taking the agent's lock.
+        """Start tracking the state changes of handlers that run without the agent's lock.
 
-        The tracker lets that handler be rolled back without losing the changes of other handlers. ``position`` returns
-        a number that changes whenever the locking handler's code runs, or None if there is no way to tell.
-        ``contender_id`` is the id of the locking handler's message, for a call or a reminder.
+        Call this when a handler, the *holder*, takes the lock. The returned tracker lets a rollback of the holder keep
+        the other handlers' changes.
+
+        ``position`` reports the holder's progress: its result changes whenever the holder's code runs, and is None if
+        the progress is unknown. ``contender_id`` is the id of the holder's message. Pass it only for a call or a
+        reminder.
         """
         is_stored = activation.is_stored
         read_base = partial(self._read_base, activation.key, is_stored=is_stored)
@@ -390,23 +426,29 @@ class StateManager:
         return others
 
     async def _read_base(self, key: AgentKey, *, is_stored: bool) -> bytes | None:
-        """Read the state to roll back to from the store; None if the store doesn't have it.
+        """Read the agent's stored state, as the starting point for rolling a handler back.
 
-        ``is_stored`` says whether the stored state was up to date when the handler to be rolled back began. If it is
-        False, this returns None without reading.
+        ``is_stored`` says whether the stored state was up to date when that handler began. Returns None if
+        ``is_stored`` is False, or if the store has no state for the agent.
         """
         rows = await self.store.rows(key, "", 1) if is_stored else []
         return next((row.value for row in rows if row.key == key), None)
 
     async def wait_for_snapshot(self, activation: Activation) -> None:
-        """Wait until the snapshot that is being taken or committed, if any, has succeeded or failed."""
+        """Wait until the agent's current state snapshot has been committed or has failed.
+
+        Returns at once if no snapshot is in progress.
+        """
         if activation.saving is not None and not activation.ended:
             with suppress(StateError):  # the activation has ended
                 await activation.saving.committed()
 
     @contextmanager
     def snapshots_held(self, activation: Activation) -> Iterator[None]:
-        """Postpone the agent's snapshots until the block ends. No snapshot may be in progress on entry."""
+        """Postpone snapshots of the agent's state until the ``with`` block ends.
+
+        Enter the block only while no snapshot of the agent is in progress.
+        """
         held = activation.saving = SnapshotRequest()
         try:
             yield
@@ -414,9 +456,10 @@ class StateManager:
             self._end_snapshot(activation, held)
 
     def commit_state(self, activation: Activation, state: bytes, writes: Sequence[Write] = ()) -> asyncio.Future[None]:
-        """Start committing ``state`` with the pending outcomes and writes, and return a future for the commit.
+        """Start committing the given ``state``, even if a handler holds the agent's lock.
 
-        This ignores the agent's lock. No snapshot may be in progress.
+        The commit includes ``writes``, and also the agent's pending call outcomes and record writes. The returned
+        future completes when the commit does. Call this only while no snapshot of the agent is in progress.
         """
         request = activation.begin_snapshot()
         for write in writes:
@@ -427,10 +470,12 @@ class StateManager:
         return committed
 
     async def roll_back(self, activation: Activation, state: bytes, reason: str) -> None:
-        """Drop the agent's instance at once, and commit ``state`` in place of the instance's own state.
+        """Roll the agent back by committing ``state`` and discarding the activation.
 
-        The commit includes the call outcomes and record writes that were waiting for one. Call this only while no
-        snapshot of the agent is in progress. Raises StateError if the commit fails.
+        The agent's pending call outcomes and record writes are committed too. ``reason`` explains in error messages why
+        the activation ended.
+
+        Call this only while no snapshot of the agent is in progress. Raises StateError if the commit fails.
         """
         key = activation.key
         committed = self.commit_state(activation, state)
@@ -445,10 +490,13 @@ class StateManager:
             restored.set()
 
     async def discard_holder(self, activation: Activation, reason: str) -> None:
-        """Roll back the job that holds the agent's lock: commit only other handlers' changes, and drop the instance.
+        """Discard the state changes of the job that holds the agent's lock.
 
-        If the job's changes can't be separated from the other handlers', nothing is rolled back: the instance is kept,
-        and a commit of its whole state is scheduled. Raises StoreError.
+        The changes of other handlers are committed. The activation then ends, with ``reason`` as the explanation.
+        Raises StoreError if the commit fails.
+
+        If the job's changes can't be separated from the others, nothing is discarded. The activation continues, and a
+        commit of its whole state is scheduled.
         """
         others, committed = activation.other_changes, None
         # Another handler may end during each write, so repeat until the store has the latest changes.
@@ -465,7 +513,10 @@ class StateManager:
             self.discard(activation, reason)
 
     def touch(self, activation: Activation) -> None:
-        """Schedule a commit of the agent's state, after its configured delay if it has one, and return at once."""
+        """Schedule a commit of the agent's state, without waiting for the commit.
+
+        If the agent has a commit delay (``every_s``), the commit starts after that delay.
+        """
         if activation.ended or activation.timer is not None:
             return
         if activation.every_s:
@@ -487,7 +538,10 @@ class StateManager:
                 await self.commit(activation, at_once=True)
 
     async def begin_lock(self, activation: Activation) -> None:
-        """Mark the agent as locked by a handler, which postpones its snapshots until ``end_lock``."""
+        """Postpone the agent's commits until ``end_lock``, because a handler has taken the agent's lock.
+
+        If other handlers are already waiting for the next commit, this first waits for that commit.
+        """
         request = activation.request
         # Interleaved handlers have ended since ``settle``, and await a snapshot. They must not await the holder too.
         if request is not None and request.waiters and not activation.ended:
@@ -501,7 +555,7 @@ class StateManager:
 
     @contextmanager
     def lock_extended(self, activation: Activation | None) -> Iterator[None]:
-        """Keep the agent marked as locked during the block, which postpones commits of its state.
+        """Postpone the agent's commits during the ``with`` block, as if a handler still held the lock.
 
         Use this after a handler has ended, while its changes may still have to be rolled back. If the block raises, the
         instance is dropped with its uncommitted changes. Does nothing if ``activation`` is None.
@@ -519,20 +573,29 @@ class StateManager:
             self.end_lock(activation)
 
     def end_lock(self, activation: Activation) -> None:
-        """Mark the agent as unlocked, and schedule any snapshot that was requested while it was locked."""
+        """Allow the agent's commits again, after a handler has released the agent's lock.
+
+        Any commit that the lock has postponed is scheduled now.
+        """
         activation.is_locked = False
         if activation.request is not None:
             self._changed.append(activation)
             self._start_worker()
 
     def _is_due(self, activation: Activation) -> None:
-        """Schedule a snapshot of the agent's state, now that the timer for its delayed commit has fired."""
+        """Schedule the agent's delayed commit, which is now due.
+
+        This is the callback of the agent's ``every_s`` timer.
+        """
         activation.timer = None
         if not activation.ended:
             self._request(activation)
 
     def _request(self, activation: Activation) -> SnapshotRequest:
-        """Return the request for the agent's next snapshot, creating and scheduling it if there is none."""
+        """Schedule a snapshot of the agent's state, unless one is already scheduled.
+
+        Returns the ``SnapshotRequest`` of the scheduled snapshot. Callers can add writes to it, or await its commit.
+        """
         request = activation.request
         if request is None:
             request = activation.request = SnapshotRequest()
@@ -542,7 +605,10 @@ class StateManager:
         return request
 
     def _start_worker(self) -> None:
-        """Start a task that takes the requested snapshots, unless such a task is about to run."""
+        """Start an asyncio task that snapshots the states of the queued agents.
+
+        Does nothing if the queue is empty, or if such a task is about to start.
+        """
         if self._is_starting or not self._changed:
             return
         self._is_starting = True
@@ -551,7 +617,10 @@ class StateManager:
         worker.add_done_callback(self._workers.discard)
 
     async def _work(self) -> None:
-        """Take the requested snapshots. The store commits them together, but each succeeds or fails alone."""
+        """Snapshot the states of up to ``SAVES`` queued agents, and submit the snapshots to the store.
+
+        The snapshots are sent in groups, but each is a separate transaction.
+        """
         self._is_starting = False
         for _ in range(SAVES):
             if not self._changed:
@@ -566,17 +635,21 @@ class StateManager:
         self._flush()
 
     def _resume(self) -> None:
-        """Commit the snapshots taken so far, and start another asyncio task to take the remaining ones.
+        """Continue taking the queued state snapshots in a new asyncio task.
 
-        This keeps the snapshots going when the previous task is waiting in a slow ``save_state``, or has ended after
-        taking its maximum number of snapshots.
+        The previous task may be waiting in a slow ``save_state``, or may have reached its limit of snapshots. The
+        snapshots already taken are submitted to the store first.
         """
         self._is_watching = False
         self._flush()
         self._start_worker()
 
     async def _save(self, activation: Activation) -> None:
-        """Take the agent's requested snapshot and add it to the next commit. End the activation if saving fails."""
+        """Snapshot the agent's state, and add the snapshot to the next group commit.
+
+        Does nothing if no snapshot was requested. The snapshot is postponed if the agent is locked or an earlier
+        snapshot is in progress. The activation ends if the state can't be saved.
+        """
         if activation.is_locked or activation.saving is not None:  # it is queued again afterwards
             return
         if activation.request is None or activation.ended:
@@ -595,7 +668,11 @@ class StateManager:
         self._add_snapshot(activation, request, state)
 
     def _add_snapshot(self, activation: Activation, request: SnapshotRequest, state: bytes) -> None:
-        """Add an encoded state to the next group commit, or complete its request if there is nothing to write."""
+        """Add the encoded ``state`` to the next group commit.
+
+        ``request`` holds the outcomes and record writes to commit with the state. If there is nothing new to write,
+        ``request`` completes at once.
+        """
         # The activation may have been discarded or replaced while save_state() was suspended.
         if activation.ended:
             self._end(activation, activation.ended, request)
@@ -621,7 +698,7 @@ class StateManager:
         return Transaction(writes, (change,))
 
     def _flush(self) -> None:
-        """Submit the collected snapshots to the store as one group."""
+        """Start one group commit of the state snapshots that have been taken but not yet submitted."""
         snapshots = self._snapshots
         self._snapshots = []
         if snapshots:
@@ -636,7 +713,12 @@ class StateManager:
             result.add_done_callback(partial(self._committed, snapshots, result.get_loop().time()))
 
     def _committed(self, snapshots: list[_Snapshot], sent_s: float, result: asyncio.Future[Sequence[bool]]) -> None:
-        """Handle the store's response to a group commit: wake the waiters, or end the activations that have failed."""
+        """Handle the store's response to a group commit.
+
+        ``result`` says for each snapshot whether the store accepted it. For an accepted snapshot, the callers that
+        await its commit resume. For a refused snapshot, the activation ends. ``sent_s`` is the event loop time when the
+        group was submitted.
+        """
         try:
             applied = result.result()
         except StoreError as error:
@@ -655,10 +737,10 @@ class StateManager:
                 self._replaced(activation, request)
 
     def _failed(self, snapshots: list[_Snapshot], error: StoreError) -> None:
-        """Handle a failed group commit by ending the activations whose snapshots it contained.
+        """Handle a failed group commit of ``snapshots``.
 
-        If the error is a ``RejectedError``, which a single bad row can cause, a group of several snapshots is instead
-        retried one snapshot at a time.
+        If the store rejected a group of several snapshots (``RejectedError``), each snapshot is retried separately.
+        After any other failure, every snapshot's activation ends.
         """
         # One bad or locked row has failed the whole group. Committed separately, only its own agent fails.
         if isinstance(error, RejectedError) and len(snapshots) > 1:
@@ -684,14 +766,21 @@ class StateManager:
             self._start_worker()
 
     def _replaced(self, activation: Activation, request: SnapshotRequest | None) -> None:
-        """End an activation whose write or version check the store has refused."""
+        """End an activation because the store has refused its version as outdated.
+
+        ``request`` is the refused commit, or None if the refusal came from a check without a write.
+        """
         activation.replaced = True
         # The store reports only that the version differs, not why.
         reason = "its stored state was forgotten or imported meanwhile, or another process has taken the agent over"
         self._end(activation, reason, request)
 
     def _end(self, activation: Activation, reason: str, request: SnapshotRequest | None = None) -> None:
-        """End the activation, so that its instance is not used again. Pending commits raise StateError."""
+        """End the activation, so that it handles no more messages.
+
+        Callers that await the agent's next commit get a StateError that quotes ``reason``. ``request`` is a commit that
+        has already begun, if any. Callers that await it get that error too.
+        """
         is_first = not activation.ended
         activation.ended = activation.ended or reason
         for one in (request, activation.request):
@@ -705,7 +794,7 @@ class StateManager:
             self._ended(activation)
 
     def _warn_of_store(self, error: StoreError) -> None:
-        """Log a failure of the store, unless one has been logged since the last successful commit."""
+        """Log a store failure, at most once between two successful commits."""
         if not self._is_failing:
             self._is_failing = True
             logger.error("the state store fails, and calls that need it end with StateError: %s", error)

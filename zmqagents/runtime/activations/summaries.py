@@ -1,8 +1,9 @@
-"""Builds the summary that is committed with a conversation's state, so that listings needn't load whole states.
+"""Builds summaries of conversations, so that listing conversations needn't load their whole states.
 
-Summaries are stored under the same kind of key as the chunks of a large state. Releases that predate summaries
-therefore still delete them with the state, and leave them out of exports. ``inspection/summary_index.py`` reads the
-summaries.
+A summary is committed together with the conversation's state. ``inspection/summary_index.py`` reads the summaries.
+
+A large state is stored in chunks, and summaries use the same key format as those chunks. So older zmqagents versions
+treat a summary as a chunk: they delete it with the state, and leave it out of exports.
 """
 
 from __future__ import annotations
@@ -24,24 +25,30 @@ Summarize: TypeAlias = Callable[[bytes], tuple[str, str]]
 
 
 class StateSummary(Struct, frozen=True, array_like=True):
-    """The data that a listing shows for one persisted agent."""
+    """The data that a list of conversations shows about one conversation's agent."""
 
     agent: AgentKey
     size_bytes: int
     updated: str
-    """The time of the last update, in ISO 8601; empty if the state has nothing to list."""
+    """The time of the conversation's last update, in ISO 8601.
+
+    Empty if the agent's state holds no conversation to list.
+    """
     title: str
 
 
 def summarizer_of(cls: type | None) -> Summarize | None:
-    """Return the function that summarizes an agent class's states for listings, or None if the class has none."""
+    """Return the agent class's function for summarizing a saved conversation.
+
+    Returns None if the class has no such function.
+    """
     return getattr(cls, "_summarize", None)
 
 
 def summary_writes(agent: AgentKey, state: bytes, summarize: Summarize) -> list[Write]:
-    """Return the writes that update an agent's summary, to commit with its state.
+    """Return the store writes that update an agent's summary to match ``state``.
 
-    An empty state deletes the summary.
+    Commit the writes together with the state. If ``state`` is empty, the writes delete the summary.
     """
     keys = summary_keys_of(agent)
     if not state:
@@ -56,10 +63,12 @@ def summary_writes(agent: AgentKey, state: bytes, summarize: Summarize) -> list[
 
 
 def place_of(updated: str) -> int:
-    """Return the sort key of a conversation last updated at ``updated`` (ISO 8601): newest first, undated last.
+    """Return a conversation's sort key for listings.
 
-    The key is stored as the due time of the summary's record, since the store orders records by that.
+    ``updated`` is the time of the conversation's last update, in ISO 8601. Newer conversations get smaller keys. An
+    empty ``updated`` gets the largest key.
     """
+    # The key is stored as the due time of the summary's record, since the store orders records by due time.
     if not updated:
         return MAX_NUMBER
     try:
