@@ -135,95 +135,6 @@ LIST_APPROVALS = OperationSpec[InboxRequest, InboxPage](
 DECIDE = OperationSpec[Answer, None](Operation.DECIDE, Answer, NoneType, background=True)
 
 
-class JobQueries:
-    """Serves requests for signals, approvals, job listings and job details. ``JobServer`` serves the rest."""
-
-    def __init__(self, operations: Operations, scheduler: Scheduler, codec: Codec) -> None:
-        self._operations = operations
-        self._scheduler = scheduler
-        self._codec = codec
-        self._records = scheduler.storage
-        self.finder = JobFinder(scheduler)
-
-    def handlers(self) -> list[Handler]:
-        """Return the request handlers for signals, approvals, job listings and job details."""
-        return [
-            SIGNAL_JOB.served_by(self._signal),
-            JOB_MESSAGE.served_by(self._message),
-            JOB_STEPS.served_by(self._steps),
-            JOB_CHILDREN.served_by(self._children),
-            LIST_JOBS.served_by(self._list),
-            LIST_APPROVALS.served_by(self._inbox),
-            DECIDE.served_by(self._decide),
-        ]
-
-    async def _signal(self, request: SignalRequest) -> None:
-        if self._scheduler.is_home(request.agent):
-            self._codec.decode(request.signal.value, response=True)  # the sender gets the error, instead of the job
-        await self._wake(await send_signal(self._records, key_of(request.agent, Kind.JOB, request.id), request.signal))
-
-    async def _inbox(self, request: InboxRequest) -> InboxPage:
-        max_bytes = self._codec.max_bytes
-        return InboxPage(*await read_inbox(self._records, request.user, request.after, request.limit, max_bytes))
-
-    async def _decide(self, answer: Answer) -> None:
-        job = await decide(self._records, answer)
-        if job is not None:
-            await (self._scheduler.announce(job) if job.is_idle else self._wake(job))
-
-    async def _wake(self, job: DurableMessage) -> None:
-        """Tell the process that runs a job, or its scheduler if the job is queued, that the job has a new signal."""
-        if job.is_running:
-            # A wait also polls, in case this is lost.
-            await self._operations.try_ask(job.runner, CHECK_SIGNALS, job.key, timeout_s=NOTIFY_S)
-        elif job.status == "queued" and (job.has_steps or job.was_suspended):
-            await self._scheduler.announce(job)
-
-    async def _get(self, request: DetailsRequest) -> DurableMessage:
-        return await load_job(self._records.store, key_of(request.agent, Kind.JOB, request.id))
-
-    async def _message(self, request: DetailsRequest) -> Payload:
-        return decode_body((await self._get(request)).body or b"").message
-
-    async def _steps(self, request: DetailsRequest) -> FittingItems[StepReport]:
-        history = await read_history(self._records.store, await self._get(request))
-        steps = [
-            StepReport(entry.name, entry.started_ms, entry.ended_ms, result)
-            for entry, result in history.entries
-            if entry.kind == "step" and entry.outcome == "done" and not entry.released and result is not None
-        ]
-        steps.sort(key=lambda one: one.ended_ms)  # so that steps which finish between two requests come last
-        return self._fitting(steps[request.skip :], MAX_LISTED)
-
-    async def _children(self, request: DetailsRequest) -> FittingItems[str]:
-        job = await self._get(request)
-        while job.is_cleaning_up and await self._is_submitting(job):
-            await asyncio.sleep(POLL_S)
-            job = await self._get(request)
-        keys = await read_children(self._records.store, job)
-        return self._fitting(sorted(keys)[request.skip :], MAX_LISTED)
-
-    async def _is_submitting(self, job: DurableMessage) -> bool:
-        """Return whether a cancelled job may still be submitting a child, for example to an unresponsive home."""
-        if not await lacks_a_child(self._records.store, job):
-            return False
-        response = await self._operations.try_ask(job.runner, IS_SUBMITTING, job.key, timeout_s=NOTIFY_S)
-        if not isinstance(response, NoResponse):
-            return response
-        view = self._scheduler.view
-        # A runner on the other side of a network partition can't answer, but may still store the child.
-        is_apart = not view.is_member(job.runner) or view.node.is_cut_off(job.runner)
-        return is_apart and await self._scheduler.liveness.status_of(job) is RunnerStatus.ALIVE
-
-    async def _list(self, request: JobsRequest) -> FittingItems[DurableMessage]:
-        limit = min(request.limit, MAX_LISTED)
-        return self._fitting(await self.finder.newest(request, limit + 1), limit)
-
-    def _fitting(self, items: Sequence[T], limit: int) -> FittingItems[T]:
-        fitting = take_fitting(items[:limit], lambda item: len(msgspec.json.encode(item)), self._codec.max_bytes)
-        return FittingItems(fitting, len(fitting) < len(items))
-
-
 # -- server --------------------------------------------------------------------------------------------------------
 
 POLL_S = 0.25  # between the retries of a request
@@ -305,7 +216,7 @@ def report_of(job: DurableMessage) -> JobReport:
 
 
 class JobServer:
-    """Serves requests to submit, report on, cancel, retry and resume jobs."""
+    """Serves all requests about jobs, their signals and their approvals."""
 
     def __init__(
         self,
@@ -322,10 +233,10 @@ class JobServer:
         self._records = scheduler.storage
         self._submitted_us = 0
         self._held = HeldResponses(scheduler.watchers, report_of)
-        self._queries = JobQueries(operations, scheduler, codec)
+        self._finder = JobFinder(scheduler)
 
     def handlers(self) -> list[Handler]:
-        """Return the handlers for all job requests, including the handlers of ``JobQueries``."""
+        """Return the handlers for all job requests."""
         return [
             SUBMIT_JOB.started_by(self._submit),
             JOB_STATUS.started_by(self._status),
@@ -333,8 +244,16 @@ class JobServer:
             RETRY_JOB.served_by(self._retry),
             RESUME_JOB.served_by(self._resume),
             MESSAGE_STORED.served_by(self._stored_elsewhere),
-            *self._queries.handlers(),
+            SIGNAL_JOB.served_by(self._signal),
+            JOB_MESSAGE.served_by(self._message),
+            JOB_STEPS.served_by(self._steps),
+            JOB_CHILDREN.served_by(self._children),
+            LIST_JOBS.served_by(self._list),
+            LIST_APPROVALS.served_by(self._inbox),
+            DECIDE.served_by(self._decide),
         ]
+
+    # -- submitting ----------------------------------------------------------------------------------------------
 
     def _submit(self, given: Submission, responder: Responder[JobReport | None]) -> None:
         scheduler = self._scheduler
@@ -382,7 +301,7 @@ class JobServer:
             parent=given.parent,
             body=encode(given.body),
         )
-        self._queries.finder.on_submission()
+        self._finder.on_submission()
         if given.rescan:
             self._scheduler.rescan(agent_type_of(given.agent))
         self._scheduler.insert(job, partial(self._inserted, given, responder))
@@ -416,6 +335,8 @@ class JobServer:
     async def _stored_elsewhere(self, key: str) -> None:
         if (message := await self._records.get(key)) is not None:
             self._scheduler.written(message)
+
+    # -- reporting -----------------------------------------------------------------------------------------------
 
     async def _get(self, request: JobRequest) -> DurableMessage:
         job = await load_job(self._records.store, request.key)
@@ -477,6 +398,8 @@ class JobServer:
             latest = await changed
         return self._report(request, latest if latest is not None and latest.body else await self._get(request))
 
+    # -- cancelling, retrying and resuming -----------------------------------------------------------------------
+
     async def _cancel(self, request: JobRequest) -> bool:
         job = await self._get(request)
         while not job.has_outcome:
@@ -520,14 +443,84 @@ class JobServer:
             await self._scheduler.announce(latest)
         return applied
 
+    async def interrupt_all(self, messages: list[DurableMessage]) -> None:
+        """Cancel the handlers of all running messages in the list, in whichever process they run."""
+        await asyncio.gather(*map(self._interrupt, messages))
+
+    # -- signals and approvals -----------------------------------------------------------------------------------
+
+    async def _signal(self, request: SignalRequest) -> None:
+        if self._scheduler.is_home(request.agent):
+            self._codec.decode(request.signal.value, response=True)  # the sender gets the error, instead of the job
+        await self._wake(await send_signal(self._records, key_of(request.agent, Kind.JOB, request.id), request.signal))
+
+    async def _inbox(self, request: InboxRequest) -> InboxPage:
+        max_bytes = self._codec.max_bytes
+        return InboxPage(*await read_inbox(self._records, request.user, request.after, request.limit, max_bytes))
+
+    async def _decide(self, answer: Answer) -> None:
+        job = await decide(self._records, answer)
+        if job is not None:
+            await (self._scheduler.announce(job) if job.is_idle else self._wake(job))
+
+    async def _wake(self, job: DurableMessage) -> None:
+        """Tell the process that runs a job, or its scheduler if the job is queued, that the job has a new signal."""
+        if job.is_running:
+            # A wait also polls, in case this is lost.
+            await self._operations.try_ask(job.runner, CHECK_SIGNALS, job.key, timeout_s=NOTIFY_S)
+        elif job.status == "queued" and (job.has_steps or job.was_suspended):
+            await self._scheduler.announce(job)
+
+    # -- details and listings ------------------------------------------------------------------------------------
+
+    async def _load(self, request: DetailsRequest) -> DurableMessage:
+        return await load_job(self._records.store, key_of(request.agent, Kind.JOB, request.id))
+
+    async def _message(self, request: DetailsRequest) -> Payload:
+        return decode_body((await self._load(request)).body or b"").message
+
+    async def _steps(self, request: DetailsRequest) -> FittingItems[StepReport]:
+        history = await read_history(self._records.store, await self._load(request))
+        steps = [
+            StepReport(entry.name, entry.started_ms, entry.ended_ms, result)
+            for entry, result in history.entries
+            if entry.kind == "step" and entry.outcome == "done" and not entry.released and result is not None
+        ]
+        steps.sort(key=lambda one: one.ended_ms)  # so that steps which finish between two requests come last
+        return self._fitting(steps[request.skip :], MAX_LISTED)
+
     async def journal_of(self, agent: AgentKey, job_id: str) -> StoredJournal:
         """Read a job's journal, so that other code can use its stored steps. Raises JobNotFoundError or StoreError."""
         entries, _ = await read_journal(self._records.store, await self._get(JobRequest(agent, job_id)))
         return StoredJournal(entries, OutcomeCodec(self._codec))
 
-    async def interrupt_all(self, messages: list[DurableMessage]) -> None:
-        """Cancel the handlers of all running messages in the list, in whichever process they run."""
-        await asyncio.gather(*map(self._interrupt, messages))
+    async def _children(self, request: DetailsRequest) -> FittingItems[str]:
+        job = await self._load(request)
+        while job.is_cleaning_up and await self._is_submitting(job):
+            await asyncio.sleep(POLL_S)
+            job = await self._load(request)
+        keys = await read_children(self._records.store, job)
+        return self._fitting(sorted(keys)[request.skip :], MAX_LISTED)
+
+    async def _is_submitting(self, job: DurableMessage) -> bool:
+        """Return whether a cancelled job may still be submitting a child, for example to an unresponsive home."""
+        if not await lacks_a_child(self._records.store, job):
+            return False
+        response = await self._operations.try_ask(job.runner, IS_SUBMITTING, job.key, timeout_s=NOTIFY_S)
+        if not isinstance(response, NoResponse):
+            return response
+        view = self._scheduler.view
+        # A runner on the other side of a network partition can't answer, but may still store the child.
+        is_apart = not view.is_member(job.runner) or view.node.is_cut_off(job.runner)
+        return is_apart and await self._scheduler.liveness.status_of(job) is RunnerStatus.ALIVE
+
+    async def _list(self, request: JobsRequest) -> FittingItems[DurableMessage]:
+        limit = min(request.limit, MAX_LISTED)
+        return self._fitting(await self._finder.newest(request, limit + 1), limit)
+
+    def _fitting(self, items: Sequence[T], limit: int) -> FittingItems[T]:
+        fitting = take_fitting(items[:limit], lambda item: len(msgspec.json.encode(item)), self._codec.max_bytes)
+        return FittingItems(fitting, len(fitting) < len(items))
 
 
 def refuse_jobs(instance_id: str) -> list[Handler]:
