@@ -25,7 +25,7 @@ from zmqagents.runtime.dispatch.dispatcher import Dispatcher
 from zmqagents.runtime.dispatch.interventions import Interventions
 from zmqagents.runtime.dispatch.ordering import Quarantine
 from zmqagents.runtime.durable.attempt.executor import Executor
-from zmqagents.runtime.durable.attempt.handler import new_timers
+from zmqagents.runtime.durable.attempt.handler import owner_of_timer
 from zmqagents.runtime.durable.attempt.record import AttemptServices
 from zmqagents.runtime.durable.attempt.warning_log import WarningLog
 from zmqagents.runtime.durable.core.message import DurableMessage
@@ -38,6 +38,7 @@ from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscrib
 from zmqagents.runtime.durable.hosts.failovers import SessionChecks
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
 from zmqagents.runtime.durable.housekeeping import AgentExpiry, EventUpkeep, Housekeeper, Sweeper
+from zmqagents.runtime.durable.introspection import Timers
 from zmqagents.runtime.durable.jobs.client import JobClient
 from zmqagents.runtime.durable.jobs.feeds import Feeds, FeedServer
 from zmqagents.runtime.durable.jobs.server import (
@@ -155,7 +156,7 @@ class _Wiring:
             partial(notify_home, core.view, core.operations, core.background),
             class_of=core.catalog.class_of,
             warnings=core.job_warnings,
-            timers=new_timers(),
+            timers=Timers(owner_of_timer),
             is_strict=config.strict_replay,
             replays_always=config.always_replay,
         )

@@ -33,13 +33,12 @@ from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.core.transitions import CancellationSeen
 from zmqagents.runtime.durable.core.warnings import FATAL, Doubt, with_warning
-from zmqagents.runtime.durable.introspection import Site, Timer, Timers, own_frames, suspended_frames
+from zmqagents.runtime.durable.introspection import Site, Timer, own_frames, suspended_frames
 from zmqagents.runtime.durable.parts import PartBuffer
 from zmqagents.runtime.durable.replay.agent_state import AgentState
 from zmqagents.runtime.durable.replay.control import DormancyView
 from zmqagents.runtime.durable.replay.journal import Journal
 from zmqagents.runtime.durable.replay.steps import StepRunner
-from zmqagents.runtime.durable.store.approvals import JobRun
 from zmqagents.runtime.events.storage import current_step
 from zmqagents.runtime.telemetry.tracing import SUSPENDED
 
@@ -296,13 +295,6 @@ class AttemptHandler:
             return not has_state(self._services.class_of(self.agent) or object)
         return self.can_roll_back_alone() if self.state.is_exclusive else not self.state.may_have_changed()
 
-    def hand_over(self) -> None:
-        """Cancel the handler so that a new attempt, usually on another host, continues the job.
-
-        If a replay warning forbids continuing, the job becomes a dead letter instead.
-        """
-        self.interrupt(Interruption.HAND_OVER)
-
     def can_roll_back_alone(self) -> bool:
         """Return whether the job's state changes can be undone without undoing those of the agent's other handlers.
 
@@ -340,11 +332,6 @@ class AttemptHandler:
         return self._services.telemetry.step(step)
 
     # -- for the handler's code --------------------------------------------------------------------------------
-
-    @property
-    def run_of_job(self) -> JobRun:
-        """An identifier of the job that changes with each manual ``retry()``, so that earlier approvals expire."""
-        return JobRun.of(self._record.message)
 
     def runs_this_code(self) -> bool:
         """Return whether the calling code runs in this job's handler, or in an asyncio task that the handler started.
@@ -421,18 +408,13 @@ class AttemptHandler:
         return self.fatal_warning or next(reasons, None)
 
 
-def _owner_of_timer(context: Context) -> object:
+def owner_of_timer(context: Context) -> object:
     """Return the job handler that set the asyncio timer with this context, or None if it was set inside a step.
 
     A handler's pending timers can delay its job's suspension. Timers set inside steps, such as a connection pool's
     keep-alive, must not do so.
     """
     return None if context.get(current_step) else context.get(timer_owner)
-
-
-def new_timers() -> Timers:
-    """Create the scanner that finds the asyncio timers of each job's handler, shared by a process's attempts."""
-    return Timers(_owner_of_timer)
 
 
 def current_job_handler() -> AttemptHandler | None:

@@ -145,16 +145,17 @@ class Outbox:
         else:
             self._forget(held)
 
-    def withdraw(self, held: HeldEvent) -> None:
-        """Stop delivering an event because the call that published it has failed.
+    def withdraw(self, events: Sequence[HeldEvent]) -> None:
+        """Stop delivering events because the call that published them has failed.
 
-        If the event's record may already be stored, the record is kept and the scheduler delivers it. Deleting the
+        If an event's record may already be stored, the record is kept and the scheduler delivers it. Deleting the
         record could lose an earlier, successful publication of the same event, which has the same key.
         """
-        if held.is_written:
-            self.release_in_order(held)
-        else:
-            self._forget(held)
+        for held in events:
+            if held.is_written:
+                self.release_in_order(held)
+            else:
+                self._forget(held)
 
     def count_attempt(self, held: HeldEvent, crashes: int) -> asyncio.Task[None]:
         """Store an increased crash count before the event is handled, and return the task that writes it.

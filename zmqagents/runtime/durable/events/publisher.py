@@ -170,18 +170,14 @@ class DurableEvents:
             if isinstance(error, MessageTooLargeError) or is_uncommitted:
                 for held in added:
                     held.is_written = False
-            self._withdraw(added)
+            self._outbox.withdraw(added)
             if isinstance(error, UNAVAILABLE) and not isinstance(error, MessageTooLargeError):
                 raise StateError(
                     f"the durable event {event.message_id!r} may or may not have been stored; publishing it again is"
                     f" safe if it had a message_id: {error}"
                 ) from error
             raise
-        return Accepted(parked, partial(self._withdraw, added))
-
-    def _withdraw(self, added: list[HeldEvent]) -> None:
-        for held in added:
-            self._outbox.withdraw(held)
+        return Accepted(parked, partial(self._outbox.withdraw, added))
 
     async def _absent_types(self, topic_type: str) -> list[str]:
         """Return the subscribing agent types that have no host, asking a member if this process has no store."""

@@ -302,14 +302,17 @@ class Subscribers:
     def warn(self, topic_type: str) -> None:
         """Warn that the topic's subscribers without a host miss non-durable events, once per type and absence."""
         for name in self._absent(topic_type):
-            self._warn_once(name, "misses the events that are published now, except those with durable=True")
+            self._warnings.warn(
+                "agent type %r has no host and misses the events that are published now, except those with durable=True",
+                name,
+            )
 
     def warn_of_waiting(self, agent_type: str) -> None:
         """Warn that an agent type has no host and that its events wait in the store, once per absence."""
-        self._warn_once(agent_type, "its durable events, and those of persisted agents, wait in the store")
-
-    def _warn_once(self, agent_type: str, consequence: str) -> None:
-        self._warnings.warn("agent type %r has no host and %s", agent_type, consequence)
+        self._warnings.warn(
+            "agent type %r has no host and its durable events, and those of persisted agents, wait in the store",
+            agent_type,
+        )
 
     def _absent(self, topic_type: str) -> list[str]:
         """Return the agent types that subscribe to the topic type but have no host."""

@@ -62,6 +62,7 @@ from zmqagents.runtime.durable.jobs.steps import check_name, deadline_after
 from zmqagents.runtime.durable.parts import JOB_PARTS, NUMBERS_PER_ATTEMPT, PartsBatch, PartsRequest
 from zmqagents.runtime.durable.replay.open_waits import WaitEnd
 from zmqagents.runtime.durable.replay.operations import JobOperations, new_id
+from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.replay.waits import WaitRunner
 from zmqagents.runtime.durable.store.journal_records import Signal
 from zmqagents.runtime.durable.store.schema import key_of, split_key
@@ -543,10 +544,10 @@ class Job:
         marked as waiting for this job.
         """
         steps = current_steps()
-        return self._as_child(client, read) if steps is None else self._read_in_job(client, WaitRunner(steps), read)
+        return self._as_child(client, read) if steps is None else self._read_in_job(client, steps, read)
 
-    async def _read_in_job(self, client: JobClient, waits: WaitRunner, read: Callable[[], Awaitable[T]]) -> T:
-        with waits.reading_child(self._record_key):
+    async def _read_in_job(self, client: JobClient, steps: StepRunner, read: Callable[[], Awaitable[T]]) -> T:
+        with steps.awaiting(steps.current_scope()), steps.control.awaiting_child(self._record_key):
             return await self._as_child(client, read)
 
     def _parts_in(self, client: JobClient, batch: PartsBatch, after: int) -> Iterator[JobPart]:

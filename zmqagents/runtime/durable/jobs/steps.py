@@ -334,7 +334,7 @@ def hide_message() -> None:
 def current_run() -> JobRun | None:
     """Return the identity of the calling job's current run, or None outside a job."""
     attempt = current_job_handler()
-    return attempt.run_of_job if attempt is not None else None
+    return JobRun.of(attempt.stored) if attempt is not None else None
 
 
 async def stand_back(delay_s: float) -> None:

@@ -33,14 +33,13 @@ class ReplayAudit:
         self._attempt = attempt
         self._journal = journal
         self._control = control
-        self.warn = attempt.warn
         self.changing_step: Entry | None = None
         """The latest step of this attempt that changed the agent's state without committing it, if any."""
 
     @property
     def is_behind(self) -> bool:
         """Whether this attempt has yet to replay some outcome or open wait of an earlier attempt."""
-        return self._control.order.is_replaying or self._control.has_unreached_wait()
+        return self._control.order.is_replaying or self._control.unreached_wait() is not None
 
     # -- the agent's state -----------------------------------------------------------------------------------------
 
@@ -48,7 +47,7 @@ class ReplayAudit:
         """Once the replay has reached the end of the journal, warn if the replayed code changed the agent's state."""
         state = self._attempt.state
         if state is not None and state.replay_watch is not None and not self.is_behind and (keys := state.end_replay()):
-            self.warn(Doubt.REPEATED_CHANGE, keys)
+            self._attempt.warn(Doubt.REPEATED_CHANGE, keys)
 
     async def watch_step(self, step: Entry, call: Coroutine[Any, Any, T]) -> T:
         """Await a top-level step's function, and record in its entry which keys of the agent's state it changes."""
@@ -70,7 +69,7 @@ class ReplayAudit:
 
     def warn_of_loss(self, step: Entry) -> None:
         """Warn that the step's change to the agent's state was never committed."""
-        self.warn(Doubt.LOST_CHANGE, f"{label_of(step)} has changed {step.changed}", _site_in(step))
+        self._attempt.warn(Doubt.LOST_CHANGE, f"{label_of(step)} has changed {step.changed}", _site_in(step))
 
     # -- steps -----------------------------------------------------------------------------------------------------
 
@@ -80,7 +79,7 @@ class ReplayAudit:
         ``scope`` is the path of that step, or empty for the handler.
         """
         if (displaced := next(iter(identities.displaced.values()), None)) is not None:
-            self.warn(Doubt.SHIFTED_ITEMS, label_of(displaced), _site_in(displaced))
+            self._attempt.warn(Doubt.SHIFTED_ITEMS, label_of(displaced), _site_in(displaced))
         if self._attempt.is_turn or not (scope or self._journal.loaded_count):
             return
         entries = list(self._journal.entries.directly_in(scope))
@@ -90,7 +89,7 @@ class ReplayAudit:
         skipped = [*order.undelivered_steps(), *unclaimed]
         undone = {one.replaces for one in entries if one.replaces is not None}
         if repeated := [one for one in skipped if identities.was_passed_over(one)]:
-            self.warn(Doubt.PASSED_OVER, label_of(repeated[0]), _site_in(repeated[0]))
+            self._attempt.warn(Doubt.PASSED_OVER, label_of(repeated[0]), _site_in(repeated[0]))
         reported: set[Doubt] = set()  # the first of each kind, or a loop's steps would crowd out all other warnings
         for entry in skipped:
             # If the entry came after a failure that a retry has since undone, it may have compensated for that.
@@ -101,7 +100,7 @@ class ReplayAudit:
             is_intended = not followed.isdisjoint(self._journal.job.rerun) and not is_replaced
             if not is_intended and doubt not in reported:
                 reported.add(doubt)
-                self.warn(doubt, label_of(entry), _site_in(entry))
+                self._attempt.warn(doubt, label_of(entry), _site_in(entry))
 
     def check_retries(self) -> None:
         """Warn of failed steps that the job's retries never ran again, because the handler caught their exceptions.
@@ -111,7 +110,7 @@ class ReplayAudit:
         standing = (one for one in self._journal.entries.within(()) if one.outcome == "failed" and not one.released)
         names = [repr(rerun_name_of(one)) for one in standing if len(one.path) == 1]
         if names and not self._attempt.is_turn:
-            self.warn(Doubt.FUTILE_RETRIES, f"step {', '.join(names[:10])}")
+            self._attempt.warn(Doubt.FUTILE_RETRIES, f"step {', '.join(names[:10])}")
 
     def check_child_not_rejected(self, scope: Scope, step: Entry, error: BaseException | None) -> None:
         """Warn if a retried step has failed again after reusing a child job that succeeded in an earlier try.
@@ -121,7 +120,7 @@ class ReplayAudit:
         """
         is_retry = step.tries > 0 or step.is_rerun
         if scope.has_reused_child and is_retry and error is not None and unavailable_in(error) is None:
-            self.warn(Doubt.SAME_CHILD, label_of(step))
+            self._attempt.warn(Doubt.SAME_CHILD, label_of(step))
 
     def record_call(self, scope: Scope, step: Entry, call: CallInStep, message_class: type) -> None:
         """Record an agent call in the journal, if it is the step's first call with a message of this class.
@@ -162,7 +161,7 @@ class ReplayAudit:
         """
         repeated = {call.name for call in scope.calls}
         if any(sent.sent_ms and name not in repeated for name, sent in (step.calls or {}).items()):
-            self.warn(Doubt.OTHER_CALL, label_of(step))
+            self._attempt.warn(Doubt.OTHER_CALL, label_of(step))
 
     def check_not_expired(self, scope: Scope, step: Entry, call: CallInStep) -> None:
         """Warn if a step repeats an agent call so late that the callee's deduplication record may have expired."""
@@ -176,7 +175,7 @@ class ReplayAudit:
                 sent_ms = max(sent_ms, since_ms, 0 if outer.inside is None else outer.inside[0].seen_ms)
                 outer = outer.outer
         if sent_ms and journal.now_ms() - sent_ms > OUTCOMES_KEPT_S * 1_000:
-            self.warn(Doubt.EXPIRED_CALL, label_of(step))
+            self._attempt.warn(Doubt.EXPIRED_CALL, label_of(step))
 
 
 def _site_in(entry: Entry) -> Site | None:

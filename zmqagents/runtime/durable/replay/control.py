@@ -21,6 +21,7 @@ from typing import Any, NoReturn, Protocol
 
 from zmqagents._tasks import create_task
 from zmqagents.runtime.cluster.view import ClusterView
+from zmqagents.runtime.durable.core.endings import Interruption
 from zmqagents.runtime.durable.core.entries import Entry, Path, label_of
 from zmqagents.runtime.durable.core.handler_life import (
     CANCEL_DELIVERED,
@@ -98,8 +99,8 @@ class AttemptView(Protocol):
     def can_roll_back_alone(self) -> bool:
         """Return whether the job's state changes can be undone without undoing those of other handlers."""
 
-    def hand_over(self) -> None:
-        """Cancel the handler so that a new attempt, usually on another host, continues the job.
+    def interrupt(self, reason: Interruption) -> None:
+        """Cancel the handler. After ``HAND_OVER``, a new attempt, usually on another host, continues the job.
 
         If a replay warning forbids continuing, the job becomes a dead letter instead.
         """
@@ -248,7 +249,7 @@ class Control:
         """
         is_busy = self.running_steps or self.submitting or self.phase in WINDING_DOWN
         if self.phase not in CANCELLED and not is_busy and self._attempt.can_roll_back_alone():
-            self._attempt.hand_over()
+            self._attempt.interrupt(Interruption.HAND_OVER)
             await self._park()
 
     def begin_effect(self) -> None:
@@ -336,13 +337,10 @@ class Control:
 
         For a cancelled job, outcomes that were stored after the cancellation don't count.
         """
-        return self.order.is_before(self._cancellation) or self.has_unreached_wait()
+        return self.order.is_before(self._cancellation) or self.unreached_wait() is not None
 
-    def has_unreached_wait(self) -> bool:
-        """Return whether an earlier attempt left a wait open that this attempt has not reached."""
-        return self._unreached_wait() is not None
-
-    def _unreached_wait(self) -> Entry | None:
+    def unreached_wait(self) -> Entry | None:
+        """Return a wait that an earlier attempt left open and this attempt has not reached, or None."""
         begun = (entry for entry in self._journal.entries.directly_in(()) if not entry.outcome)
         waits = (one for one in begun if one.kind not in ("step", "job", "note"))
         return next((one for one in waits if not self.identities.is_claimed(one)), None)
@@ -351,7 +349,7 @@ class Control:
         """Return a successful step or open wait of an earlier attempt that this attempt has not reached, or None."""
         # A step that was requested, but whose result the job's cancellation withholds, counts as reached.
         unreached = (step for step in self.order.undelivered_steps() if not self.identities.is_claimed(step))
-        return next(unreached, None) or self._unreached_wait()
+        return next(unreached, None) or self.unreached_wait()
 
     # -- idleness ----------------------------------------------------------------------------------------------
 
@@ -425,7 +423,7 @@ class Control:
             if not self.running_steps:
                 self._is_drained.set()
         elif self._is_handing_over:
-            self._attempt.hand_over()
+            self._attempt.interrupt(Interruption.HAND_OVER)
         elif self.phase not in CANCELLED:
             self.suspended_on = self.waits.open
             if self._children or not self._try_suspending():

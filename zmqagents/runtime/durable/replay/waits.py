@@ -215,9 +215,3 @@ class WaitRunner:
         if has_capacity and control.is_recording:
             await self._steps.end(scope, entry, payload, None)
         return payload
-
-    @contextmanager
-    def reading_child(self, key: str) -> Iterator[None]:
-        """Count the handler as waiting for the job ``key`` during the block, which reads its next streamed part."""
-        with self._steps.awaiting(self._steps.current_scope()), self._control.awaiting_child(key):
-            yield
