@@ -36,13 +36,12 @@ from zmqagents.runtime.durable.core.transitions import GivenUp, NoCapableHost
 from zmqagents.runtime.durable.events.outbox import HeldEvent, Outbox
 from zmqagents.runtime.durable.events.records import (
     ABSENT_SUBSCRIBERS,
-    RETRY_S,
     UNAVAILABLE,
     EventRecords,
     EventRequest,
 )
 from zmqagents.runtime.durable.hosts.absent_types import Announcements, Subscribers, outage_in
-from zmqagents.runtime.durable.store.retries import retrying
+from zmqagents.runtime.durable.store.retries import RETRY_S, retrying
 from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.events.dead_letters import DeadLetters
 from zmqagents.runtime.events.storage import Accepted, EventHistory, new_token, revived

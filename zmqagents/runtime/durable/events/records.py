@@ -27,7 +27,6 @@ from zmqagents.runtime.operations.requests import Handler, NoResponse, Operation
 
 UNAVAILABLE = (ZmqAgentsError, UndeliverableException)
 """The exceptions after which a request to the store or to a peer is worth retrying."""
-RETRY_S = 0.5
 SYNC_US = 60_000_000  # how long a process without a store relies on its offset from the store's clock
 SYNC_TIMEOUT_S = 5.0
 MAX_DRIFT_US = 1_000_000  # a smaller change of the offset doesn't disturb the order of events

@@ -28,9 +28,9 @@ from zmqagents.runtime.durable.core.message import DurableMessage
 from zmqagents.runtime.durable.core.transitions import GivenUp
 from zmqagents.runtime.durable.events.holders import HolderAudit, Holdings
 from zmqagents.runtime.durable.events.outbox import Outbox
-from zmqagents.runtime.durable.events.records import RETRY_S, EventRecords, event_of
+from zmqagents.runtime.durable.events.records import EventRecords, event_of
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness, RunnerStatus
-from zmqagents.runtime.durable.store.retries import retrying
+from zmqagents.runtime.durable.store.retries import RETRY_S, retrying
 from zmqagents.runtime.durable.store.schema import RECEIPT
 from zmqagents.runtime.durable.store.storage import MessageStore, Swap
 from zmqagents.runtime.events.dead_letters import DeadLetters

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterator
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
-from datetime import datetime, timedelta, timezone
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any, Literal, TypeVar, cast, get_args, overload
 
@@ -58,7 +58,7 @@ from zmqagents.runtime.durable.jobs.server import (
     SignalRequest,
     report_of,
 )
-from zmqagents.runtime.durable.jobs.steps import check_name, deadline_after
+from zmqagents.runtime.durable.jobs.steps import EPOCH, check_name, deadline_after
 from zmqagents.runtime.durable.parts import JOB_PARTS, NUMBERS_PER_ATTEMPT, PartsBatch, PartsRequest
 from zmqagents.runtime.durable.replay.open_waits import WaitEnd
 from zmqagents.runtime.durable.replay.operations import JobOperations, new_id
@@ -75,8 +75,6 @@ T = TypeVar("T")
 
 # -- status --------------------------------------------------------------------------------------------------------
 # What applications can read about a job.
-
-_EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +149,7 @@ class JobPart:
 
 def status_of(job: DurableMessage) -> JobStatus:
     """Convert a stored job to its public ``JobStatus``."""
-    submitted = _EPOCH + timedelta(microseconds=job.created_us)
+    submitted = EPOCH + timedelta(microseconds=job.created_us)
     # Release 0.2.0 stores only the times of submission and expiry, so derive the finish time from the expiry.
     changed_ms = job.changed_ms or (0 if job.is_pending or job.dead else job.due_ms - job.retention_ms)
     updated = max(time_of(changed_ms), submitted)
@@ -181,7 +179,7 @@ def time_of(stored_ms: int) -> datetime:
 
     This avoids ``fromtimestamp``, which fails for distant years on Windows.
     """
-    return _EPOCH + timedelta(milliseconds=stored_ms)
+    return EPOCH + timedelta(milliseconds=stored_ms)
 
 
 # -- handle --------------------------------------------------------------------------------------------------------
@@ -471,7 +469,7 @@ class Job:
                     raise timeout from None
                 return await self._fetch(client)
 
-        deadline_of = deadline_after("timeout_s", timeout_s)
+        deadline_of = deadline_after(timeout_s)
         if (steps := current_steps()) is None:
             deadline_of(0)  # checks the argument
             return self._decode(client, await read(WaitEnd(0)))

@@ -40,7 +40,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 MAX_NAME_CHARS = 256
-_EPOCH = datetime.fromtimestamp(0, timezone.utc)
+EPOCH = datetime.fromtimestamp(0, timezone.utc)
 
 
 class StepCall(Protocol):
@@ -153,7 +153,7 @@ async def wait_for_signal(
         UnsupportedError: ``approvers`` is set, and a host of the agent's type runs release 0.3.0 or earlier.
         RuntimeError: It was called outside a job, or inside a step.
     """
-    deadline_of = deadline_after("timeout_s", timeout_s)
+    deadline_of = deadline_after(timeout_s)
     steps = _steps_for("wait_for_signal", name, deadline_of)
     if approvers is None and (text or arguments is not None):
         raise ValueError("text= and arguments= are for approvers: pass approvers= too")
@@ -217,7 +217,7 @@ async def sleep_until(name: str, when: datetime) -> None:
         validation.check("when", when, datetime, "a datetime, such as datetime.now(timezone.utc) + timedelta(days=1)")
         if when.utcoffset() is None:
             raise ValueError(f"when={when} has no time zone: add one, as in when.replace(tzinfo=timezone.utc)")
-        return min(max(math.ceil((when - _EPOCH) / timedelta(milliseconds=1)), now_ms), NEVER_MS)
+        return min(max(math.ceil((when - EPOCH) / timedelta(milliseconds=1)), now_ms), NEVER_MS)
 
     await WaitRunner(_steps_for("sleep_until", name, deadline_of)).wait("sleep", name, deadline_of)
 
@@ -241,13 +241,13 @@ async def patched(name: str) -> bool:
     return steps is None or decide_patch(steps, name)
 
 
-def deadline_after(argument: str, timeout_s: float | None) -> Callable[[int], int]:
+def deadline_after(timeout_s: float | None) -> Callable[[int], int]:
     """Return a function that computes a wait's deadline from its start time, both in milliseconds.
 
     The returned function validates ``timeout_s``; ``argument`` is the parameter name for its error messages. A replay
     that finds a stored deadline doesn't call the function, and so skips the validation.
     """
-    return (lambda _: NEVER_MS) if timeout_s is None else partial(_deadline_after, argument, timeout_s)
+    return (lambda _: NEVER_MS) if timeout_s is None else partial(_deadline_after, "timeout_s", timeout_s)
 
 
 def _deadline_after(argument: str, duration_s: float, now_ms: int) -> int:

@@ -230,8 +230,7 @@ class AgentState:
 
     def watch_replay(self, handler: Coroutine[Any, Any, T]) -> Awaitable[T]:
         """Wrap the handler's coroutine so that its state changes are recorded until ``end_replay``."""
-        watch = self.replay_watch = ChangeWatch(self._activation, self._snapshots, lambda: True)
-        self._watches.append(watch)
+        watch = self.replay_watch = self.begin_watch(lambda: True)
         return Stepwise(handler, watch.begin_resumption)
 
     def end_replay(self) -> str:
@@ -239,9 +238,9 @@ class AgentState:
         watch, self.replay_watch = self.replay_watch, None
         return "" if watch is None else self.end_watch(watch)
 
-    def watch_step(self, is_sequential: Callable[[], bool]) -> ChangeWatch:
-        """Start recording a step's state changes. ``is_sequential`` tells whether the job has used only one task."""
-        self._watches.append(ChangeWatch(self._activation, self._snapshots, is_sequential))
+    def begin_watch(self, is_undisturbed: Callable[[], bool]) -> ChangeWatch:
+        """Start recording state changes. ``is_undisturbed`` tells whether no other task of the job can interfere."""
+        self._watches.append(ChangeWatch(self._activation, self._snapshots, is_undisturbed))
         return self._watches[-1]
 
     def end_watch(self, watch: ChangeWatch) -> str:

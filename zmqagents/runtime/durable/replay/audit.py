@@ -54,7 +54,7 @@ class ReplayAudit:
         state, order = self._attempt.state, self._control.order
         if state is None or self._attempt.is_turn:
             return await call
-        watch = state.watch_step(lambda: order.is_sequential)
+        watch = state.begin_watch(lambda: order.is_sequential)
         try:
             return await (call if watch.is_alone else Stepwise(call, watch.begin_resumption))
         finally:

@@ -14,7 +14,7 @@ from zmqagents.runtime.dispatch.failures import Action, Cause, History, RetryLim
 from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.core.message import Payload, RetryPolicy, encode
 from zmqagents.runtime.durable.store.journal_records import FAILURE, StepOutput, decode_output
-from zmqagents.runtime.durable.store.storage import Codec
+from zmqagents.runtime.durable.store.storage import Codec, check_fits
 from zmqagents.runtime.serialization import json_text
 from zmqagents.runtime.serialization.content_types import JSON
 from zmqagents.runtime.serialization.exceptions import ancestry_of
@@ -121,8 +121,7 @@ class OutcomeCodec:
         """Serialize a note as JSON. Raises MessageTooLargeError beyond ``free_bytes`` or the codec's size limit."""
         body = json_text.encode(note)
         max_bytes = min(self._codec.max_bytes, free_bytes)
-        if len(body) > max_bytes:
-            raise MessageTooLargeError(len(body), max_bytes)
+        check_fits(len(body), max_bytes)
         return body
 
 

@@ -35,7 +35,6 @@ from zmqagents.errors import (
     InvalidAnswerError,
     JobFinishedError,
     JobNotFoundError,
-    MessageTooLargeError,
 )
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.context import User, add_user
@@ -54,6 +53,7 @@ from zmqagents.runtime.durable.store.storage import (
     MessageStore,
     Position,
     by_prefix,
+    check_fits,
     message_of,
     new_version,
     take_fitting,
@@ -165,8 +165,7 @@ class Content(Struct, frozen=True, omit_defaults=True):
 
     def checked(self) -> Content:
         """Return this content, or raise MessageTooLargeError if its JSON exceeds ``MAX_REQUEST_BYTES``."""
-        if (size_bytes := len(msgspec.json.encode(self))) > MAX_REQUEST_BYTES:
-            raise MessageTooLargeError(size_bytes, MAX_REQUEST_BYTES)
+        check_fits(len(msgspec.json.encode(self)), MAX_REQUEST_BYTES)
         return self
 
 

@@ -437,7 +437,7 @@ class Codec:
         Raises SerializationError or MessageTooLargeError.
         """
         type_name, content_type, payload = self._payloads.encode(message, {} if reader is None else reader.readable)
-        _check_size(len(payload), limit_bytes(self._max_message_bytes, reader) // 2)
+        check_fits(len(payload), limit_bytes(self._max_message_bytes, reader) // 2)
         return type_name, content_type, bytes(payload)
 
     def encode_own(self, value: Any) -> Payload:
@@ -454,7 +454,7 @@ class Codec:
                 payload = STATE_VALUE, "application/json", encode_state({"value": value})
             except SerializationError:
                 payload = self._encode_as_item(value, error)
-            _check_size(len(payload[2]), self.max_bytes)
+            check_fits(len(payload[2]), self.max_bytes)
         return payload
 
     def _encode_as_item(self, value: Any, error: SerializationError) -> Payload:
@@ -536,6 +536,7 @@ class Codec:
         return self._exceptions.decode(Error(0, ErrorCode.RAISED, *stored), "the process that ran the job")
 
 
-def _check_size(size_bytes: int, max_bytes: int) -> None:
+def check_fits(size_bytes: int, max_bytes: int) -> None:
+    """Raise MessageTooLargeError if ``size_bytes`` exceeds ``max_bytes``."""
     if size_bytes > max_bytes:
         raise MessageTooLargeError(size_bytes, max_bytes)
