@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from types import NoneType
 
 from zmqagents.errors import StateError, StoreError, UnsupportedError, ZmqAgentsError
-from zmqagents.protocol.members.membership import MemberChange
+from zmqagents.protocol.members.membership import MemberChange, MemberEvent
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import STORES_EVENTS
@@ -311,6 +311,9 @@ class DurableService:
     def member_changed(self, change: MemberChange) -> None:
         """Tell the components that a cluster member has joined, changed or gone."""
         self.events.member_changed(change)
+        is_gone = change.change in (MemberEvent.LEFT, MemberEvent.DIED)
+        if is_gone and self.records is not None:
+            self.records.upkeep.wake(has_lost_member=True)
         self.liveness.member_changed(change)
         if self.session_checks is not None:
             self.session_checks.member_changed(change)

@@ -193,7 +193,7 @@ class _Wiring:
             reminders=ReminderClient(
                 core.config, core.payloads, core.view, core.operations, core.telemetry, clock_of(core.store)
             ),
-            events=self._durable_events(None if records is None else records.upkeep),
+            events=self._durable_events(records),
             executor=self._executor,
             liveness=self._liveness,
             housekeeper=self._housekeeper,
@@ -220,7 +220,7 @@ class _Wiring:
             timeout_s=core.config.call_timeout_s,
         )
 
-    def _durable_events(self, upkeep: EventUpkeep | None) -> DurableEvents:
+    def _durable_events(self, records: RecordWork | None) -> DurableEvents:
         return DurableEvents(
             self._core.view,
             self._core.operations,
@@ -228,7 +228,7 @@ class _Wiring:
             self._outbox,
             self._subscribers,
             announcements=self._announcements,
-            upkeep=upkeep,
+            save_subscriptions=None if records is None else records.upkeep.save,
             dead_letters=self._core.dead_letters,
             tasks=self._event_writes,
         )

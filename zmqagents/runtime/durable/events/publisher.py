@@ -16,7 +16,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Coroutine
 from contextlib import suppress
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from msgspec.structs import replace
 
@@ -60,19 +60,6 @@ COUNT_S = 2.0  # for the store to count an attempt
 FLUSH_S = 2.0  # at a stop, for each bit of progress of the last writes
 
 
-class Upkeep(Protocol):
-    """The interface to the periodic maintenance of stored events; see ``EventUpkeep`` in ``housekeeping.py``."""
-
-    def wake(self, *, has_lost_member: bool = False) -> None:
-        """Run the maintenance of stored events soon, because hosts or subscriptions have changed.
-
-        With ``has_lost_member``, that run also looks for events that a departed member was delivering.
-        """
-
-    async def save(self) -> None:
-        """Store this process's subscriptions and handled message classes one last time before it stops."""
-
-
 class _Parked(NamedTuple):
     """A reference to an event that waits in the store, and that later events for its recipient must not overtake."""
 
@@ -96,7 +83,7 @@ class DurableEvents:
         subscribers: Subscribers,
         *,
         announcements: Announcements,
-        upkeep: Upkeep | None,
+        save_subscriptions: Callable[[], Coroutine[Any, Any, None]] | None,
         dead_letters: DeadLetters,
         tasks: Tasks,
     ) -> None:
@@ -107,7 +94,8 @@ class DurableEvents:
         self._subscribers = subscribers
         self._announcements = announcements
         self.is_unhandled = announcements.is_unhandled
-        self._upkeep = upkeep
+        self._save_subscriptions = save_subscriptions
+        """Stores this process's subscriptions and handled message classes at a stop. None without a store."""
         self._dead_letters = dead_letters
         self._tasks = tasks
         self._last_parked: OrderedDict[AgentKey, _Parked] = OrderedDict()
@@ -490,8 +478,6 @@ class DurableEvents:
         if record.phase is Phase.ACTIVE and is_departing:
             self._subscribers.left(record, is_stored=has_store)
             self.has_absent_subscribers |= bool(self._subscribers.known)
-        if is_gone and self._upkeep is not None:
-            self._upkeep.wake(has_lost_member=True)
 
     async def flush(self) -> None:
         """At shutdown, leave all undelivered events in the store for other processes, and wait for the pending writes.
@@ -499,8 +485,8 @@ class DurableEvents:
         The wait ends early if no write finishes for ``FLUSH_S`` seconds.
         """
         writes: Collection[asyncio.Task[None]] = [*self._unwritten, *self._outbox.release_all()]
-        if self._upkeep is not None:
-            writes = [*writes, self._tasks.spawn(self._upkeep.save(), self._tasks.context)]
+        if self._save_subscriptions is not None:
+            writes = [*writes, self._tasks.spawn(self._save_subscriptions(), self._tasks.context)]
         while writes and (self._records.has_store or self._records.members()):
             done, writes = await asyncio.wait(writes, timeout=FLUSH_S)
             if not done:

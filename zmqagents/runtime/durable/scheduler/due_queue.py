@@ -93,7 +93,9 @@ class DueQueue:
         self._tasks = tasks
         self._owner = owner
         self._limits = owner.limits
-        self.reader = QueueReader(agent_type, storage, tasks, self, owner.share, owner.limits, view=owner.view)
+        self.reader = QueueReader(
+            agent_type, storage, tasks, self, owner.share, owner.limits, view=owner.view, is_ours=owner.is_ours
+        )
         self._hosts_digest = owner.view.hosts_digest(agent_type)
         """A hash of the type's hosts at the last rescan. If it changes, the stored queue must be read again."""
         self._upcoming: list[tuple[int, int, str]] = []
@@ -262,10 +264,6 @@ class DueQueue:
     def is_leader(self) -> bool:
         """Return whether this process reads the agent type's stored queue on behalf of the other hosts."""
         return self._backlogs is not None and self._owner.is_leader(self.agent_type)
-
-    def is_ours(self, message: DurableMessage) -> bool:
-        """Return whether this process schedules the message."""
-        return self._owner.is_ours(message)
 
     def is_full(self) -> bool:
         """Return whether so many due messages are in memory that reading from the store has to pause."""

@@ -129,9 +129,6 @@ class Sink(Protocol):
     def is_leader(self) -> bool:
         """Return whether this host reads the stored queue on behalf of the other hosts."""
 
-    def is_ours(self, message: DurableMessage) -> bool:
-        """Return whether this host schedules the message."""
-
     def is_full(self) -> bool:
         """Return whether the sink is out of room, so that the scan must pause until ``QueueReader.resume``."""
 
@@ -152,6 +149,7 @@ class QueueReader:
     """Scans one agent type's queue in the store, and passes the messages that are due soon to ``sink``.
 
     While this host reads for the whole cluster, each range that it has read is also passed to ``share``.
+    ``is_ours`` tells whether this host schedules a message.
     """
 
     def __init__(
@@ -164,7 +162,9 @@ class QueueReader:
         limits: SchedulerLimits,
         *,
         view: ClusterView,
+        is_ours: Callable[[DurableMessage], bool],
     ) -> None:
+        self._is_ours = is_ours
         self._view = view
         self._limits = limits
         self._agent_type = agent_type
@@ -317,7 +317,7 @@ class QueueReader:
         page = await self._storage.pending(self._agent_type, start, self._limits.page_size)
         # A holder may have released its events since the earlier pages were read, and this page's would overtake them.
         passed = self._passed_before(page.messages)
-        if passed and any(map(self._sink.is_ours, await self._storage.headers(passed))):
+        if passed and any(map(self._is_ours, await self._storage.headers(passed))):
             self.rewind(0)
         was_rewound_past_page = self._was_rewound and self._cursor < start
         if self._needs_preparation or was_rewound_past_page:  # during the read; using the page would leave a gap
@@ -362,7 +362,7 @@ class QueueReader:
         """Remember the events that are skipped because a process is already delivering them."""
         for message in messages:
             is_held_event = message.kind is Kind.EVENT and message.runner
-            if is_held_event and not self._sink.is_ours(message):
+            if is_held_event and not self._is_ours(message):
                 # A process hands its events back in order, so only its last key per recipient is needed.
                 self._passed.setdefault(message.agent, {})[message.runner] = message.key
 
@@ -373,7 +373,7 @@ class QueueReader:
         scheduler, they must be delivered first.
         """
         later = [one for one in messages if one.kind is Kind.EVENT and one.agent in self._passed]
-        agents = dict.fromkeys(one.agent for one in later if self._sink.is_ours(one))
+        agents = dict.fromkeys(one.agent for one in later if self._is_ours(one))
         return [key for agent in agents for key in self._passed[agent].values()]
 
     def _lag(self) -> None:
