@@ -244,8 +244,8 @@ async def patched(name: str) -> bool:
 def deadline_after(timeout_s: float | None) -> Callable[[int], int]:
     """Return a function that computes a wait's deadline from its start time, both in milliseconds.
 
-    The returned function validates ``timeout_s``; ``argument`` is the parameter name for its error messages. A replay
-    that finds a stored deadline doesn't call the function, and so skips the validation.
+    The returned function validates ``timeout_s``. A replay that finds a stored deadline doesn't call the function,
+    and so skips the validation.
     """
     return (lambda _: NEVER_MS) if timeout_s is None else partial(_deadline_after, "timeout_s", timeout_s)
 

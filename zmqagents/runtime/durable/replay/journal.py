@@ -194,8 +194,9 @@ class Journal:
             self._bodies[entry.index] = body
 
     def change_request(self, write: Write) -> None:
-        """Queue an unconditional write or deletion of an approval request for the journal's next write."""
+        """Schedule a journal write that also stores or deletes an approval request, unconditionally."""
         self._requests[write.key] = write
+        self.write_soon()
 
     def amend(self, entry: Entry) -> None:
         """Mark a modified entry, so that the next write stores it again at the same index."""

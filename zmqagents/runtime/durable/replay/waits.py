@@ -144,13 +144,11 @@ class WaitRunner:
             # Withdraw the request only if the handler itself has cancelled the wait. It must outlast a suspension.
             if control.is_recording and control.phase not in CANCELLED:
                 journal.change_request(withdrawal)
-                journal.write_soon()
             raise
         signals = [] if journal.mailbox is None else journal.mailbox.signals
         # A decision removes its request from the inbox. A timeout or an approver's early signal doesn't.
         if end.signal is None or not signals[end.signal].approval:
             journal.change_request(withdrawal)
-            journal.write_soon()
         return end
 
     async def _file(self, approval: Approval, content: Content) -> None:

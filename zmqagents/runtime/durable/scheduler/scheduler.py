@@ -36,7 +36,7 @@ from zmqagents.runtime.durable.scheduler.routing import AttemptRouter, Scheduler
 from zmqagents.runtime.durable.scheduler.watchers import UnfinishedJobs, Watchers
 from zmqagents.runtime.durable.store.journal_records import wake_parent
 from zmqagents.runtime.durable.store.retries import pause_after
-from zmqagents.runtime.durable.store.storage import MessageStore
+from zmqagents.runtime.durable.store.storage import FIRST_PAUSE_S, MAX_PAUSE_S, MessageStore
 from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
 
@@ -45,8 +45,6 @@ T = TypeVar("T")
 
 
 LIMITS = SchedulerLimits()
-FIRST_PAUSE_S = 0.05  # while a message makes no progress; it doubles
-MAX_PAUSE_S = 2.0
 NOTICE_S = 1.0  # the longest that a submitter waits for a busy home to be notified
 WARN_EVERY_S = 60.0
 FRESH_MS = 250  # a tool that changes a job in the store notifies its home only with the next sweep

@@ -55,7 +55,7 @@ logger = logging.getLogger("zmqagents")
 
 
 PAGE = 256  # records read at a time: about a millisecond of decoding
-FIRST_PAUSE_S = 0.05  # before a failed read is repeated; it doubles
+FIRST_PAUSE_S = 0.05  # before repeating a failed read, or a delivery that made no progress; it doubles
 MAX_PAUSE_S = 2.0
 USUAL_RUN_MS = 600_000
 MAX_TIED = 10_000  # records of one due time on one page, about 5 MiB; beyond that, their order is that of their keys
