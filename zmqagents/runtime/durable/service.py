@@ -312,7 +312,7 @@ class DurableService:
         """Tell the components that a cluster member has joined, changed or gone."""
         self.events.member_changed(change)
         is_gone = change.change in (MemberEvent.LEFT, MemberEvent.DIED)
-        if is_gone and self.records is not None:
+        if is_gone and self.records is not None:  # look for the stored events that it was delivering
             self.records.upkeep.wake(has_lost_member=True)
         self.liveness.member_changed(change)
         if self.session_checks is not None:

@@ -465,10 +465,7 @@ class DurableEvents:
     # -- the cluster and this process --------------------------------------------------------------------------
 
     def member_changed(self, change: MemberChange) -> None:
-        """Record which message classes a changed member handles and, if the member is departing, its subscriptions.
-
-        If the member has left or died, also trigger a search for the stored events that it was delivering.
-        """
+        """Record which message classes a changed member handles and, if the member is departing, its subscriptions."""
         record = change.previous or change.record
         is_gone = change.change in (MemberEvent.LEFT, MemberEvent.DIED)
         has_store = self._records.has_our_store(record)

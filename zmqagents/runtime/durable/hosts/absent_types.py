@@ -303,7 +303,8 @@ class Subscribers:
         """Warn that the topic's subscribers without a host miss non-durable events, once per type and absence."""
         for name in self._absent(topic_type):
             self._warnings.warn(
-                "agent type %r has no host and misses the events that are published now, except those with durable=True",
+                "agent type %r has no host and misses the events that are published now,"
+                " except those with durable=True",
                 name,
             )
 
