@@ -70,8 +70,7 @@ class _Parked(NamedTuple):
 class DurableEvents:
     """Stores durable events when they are published, and stores failed events for a retry or as dead letters.
 
-    This implements ``EventStorage``. ``upkeep`` runs the periodic maintenance of stored events, and is None if this
-    process has no store.
+    This implements ``EventStorage``.
     """
 
     def __init__(

@@ -30,19 +30,35 @@ def decide_patch(steps: StepRunner, name: str) -> bool:
     path = ((f"the patch {name!r}", 0),)
     if (stored := journal.entries.find("note", path)) is not None:
         return stored.is_patched
-    is_patched = not any(_is_ahead(steps, entry) for entry in journal.entries.within(()))
+    position = _position_of(steps)
+    is_patched = not any(_is_ahead(steps, entry, position) for entry in journal.entries.within(()))
     if steps.control.is_recording:  # else a suspension is running a ``finally`` block that the job has yet to reach
         journal.append(Entry("note", path, journal.now_ms(), is_patched=is_patched))
     return is_patched
 
 
-def _is_ahead(steps: StepRunner, entry: Entry) -> bool:
-    """Return whether the entry shows that an earlier attempt got past the handler's current position."""
-    delivered = steps.control.order.seen
-    if not delivered < entry.index < steps.journal.loaded_count:
+def _position_of(steps: StepRunner) -> int:
+    """Return the journal index up to which the handler has certainly passed all entries, or -1."""
+    control = steps.control
+    # A failed attempt may have stored steps in an ``except`` block, which this attempt will never reach.
+    if steps.journal.job.failures and control.unreached_wait() is None:
+        return control.order.seen
+    # A step that a deploy has added is stored last, although it precedes older entries in the code. So a step's own
+    # index proves nothing. That of a wait or a retried step does, and so does that of a skipped step with a successor.
+    ended = (one for one in steps.journal.entries.directly_in(()) if one.has_ended and one.kind not in ("job", "note"))
+    delivered = [one for one in ended if one.index <= control.order.seen and control.identities.is_claimed(one)]
+    possibly_added = {one.index for one in delivered if one.kind == "step" and one.seen and not one.is_rerun}
+    passed = {index for one in delivered for index in (one.index, *one.seen)}
+    return max(passed - possibly_added, default=-1)
+
+
+def _is_ahead(steps: StepRunner, entry: Entry, position: int) -> bool:
+    """Return whether ``entry`` shows that an earlier attempt got further than the journal index ``position``."""
+    if not position < entry.index < steps.journal.loaded_count:
         return False
     if entry.kind == "job":  # a child's end is stored again under a later index, so check when it was submitted
-        was_submitted_later = not entry.seen or entry.seen[0] >= delivered
+        # Not ``position``, which would count the children of replayed steps, whose submits are never reached.
+        was_submitted_later = not entry.seen or entry.seen[0] >= steps.control.order.seen
         return was_submitted_later and entry.name not in steps.reached_children
     was_cut_off = entry.kind == "step" and not entry.outcome
     is_bookkeeping = entry.kind in ("note", "cancel") and not entry.is_operation

@@ -10,7 +10,7 @@ from autogen_core import AgentId
 
 from tests.integration.clusters import eventually
 from tests.unit.runtime.durable.steps.scripts import ACTOR, Actor, calls, flaky, paid, reach, script, scripts
-from zmqagents import durable_sleep, patched, step, wait_for_job, wait_for_signal
+from zmqagents import Retry, durable_sleep, patched, step, wait_for_job, wait_for_signal
 
 OTHER = AgentId("actor", "2")
 
@@ -153,6 +153,63 @@ async def test_step_that_stays_unreached_does_not_count(host):
         return await patched("change")
 
     assert await (await after_deploy(host, old, new)).result() == "True"
+
+
+@pytest.mark.parametrize("kind", [kind for kind in STORED if kind != "submit with an id"])
+async def test_patch_is_false_after_added_steps_in_a_job_that_had_passed_it(after_crash, kind):
+    async def old(agent):
+        await STORED[kind](agent)
+        await step("cut off", hang)
+
+    async def new(agent):
+        await step("added", paid, "added")
+        await asyncio.gather(*(step(name, paid, name) for name in "xy"))
+        return await patched("before"), await old(agent), await patched("after")
+
+    assert await after_crash(old, new) == "(False, None, True)"
+
+
+async def test_waiting_job_is_not_charged_again_after_an_added_step(host):
+    async def old(agent):
+        await step("charge", paid, "charge")
+        await wait_for_signal("go")
+
+    async def new(agent):
+        await step("audit", paid, "audit")
+        await step("pay" if await patched("billing") else "charge", paid, "charge")
+        await wait_for_signal("go")
+
+    await result_of(await after_deploy(host, old, new))
+    assert (calls["audit"], calls["charge"]) == (1, 1)
+
+
+async def test_removed_step_does_not_count_after_the_step_that_followed_it(host):
+    async def old(agent):
+        await step("removed", paid, "removed")
+        await step("kept", paid, "kept")
+        await step("ship", flaky, "ship")
+
+    async def new(agent):
+        await step("kept", paid, "kept")
+        await step("ship", paid, "ship")
+        return await patched("change")
+
+    job = await host.submit(script(old), ACTOR, retry=Retry(attempts=1))
+    await reach(job, "failed")
+    scripts["old"] = new
+    await job.resume()
+    assert await job.result() == "True"
+
+
+async def test_step_that_reported_a_failed_attempt_does_not_make_a_new_job_old(host):
+    async def handler(agent):
+        if not calls["report"]:
+            await step("report", paid, "report")
+            raise ConnectionError
+        await step("a", paid, "a")
+        return await patched("change")
+
+    assert await (await host.submit(script(handler), ACTOR, retry=Retry(backoff_s=0.01))).result() == "True"
 
 
 async def test_step_of_a_concurrent_task_does_not_make_a_new_job_old(after_crash):
