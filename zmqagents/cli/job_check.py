@@ -32,6 +32,7 @@ from zmqagents.state import open_store
 from zmqagents.state.urls import url_of
 
 SAMPLE_S = 0.25  # between two looks at which handler has the event loop
+_ADVICE = 'Guard changed steps with `if await patched("name")`, and give new fields defaults.'
 _HEADINGS = {"error": "error", "note": "note", "unchecked": "not checked"}
 
 
@@ -62,13 +63,14 @@ async def check_jobs(
         with progress("checked") as advance, _interrupting_blockers():
             await checker.run(prefix, advance)
 
-    counts = checker.counts
+    counts = checker.counts()
     groups = sorted(checker.groups.values(), key=lambda group: (group.level, -group.count))
     if as_json:
         print_json({"store": export or name, "jobs": counts.total(), **counts, "findings": list(map(asdict, groups))})
     else:
         summary = "{passed:,} passed, {broken:,} would break, {unchecked:,} not checked".format_map(counts)
-        typer.echo("\n\n".join([*map(_paragraph, groups), f"{_jobs(counts.total())}: {summary}"]))
+        advice = [_ADVICE] if counts["broken"] else []
+        typer.echo("\n\n".join([*map(_paragraph, groups), *advice, f"{_jobs(counts.total())}: {summary}"]))
     if counts["broken"]:
         raise typer.Exit(FAILED)
 

@@ -196,12 +196,14 @@ def check_jobs(
     code outside steps DO run, including `finally` blocks. If the last stored step or wait was removed, so does the
     code after it. The setup gets default settings, and its calls are refused.
 
-    To tell an added step from a renamed one, it gives the step a stand-in result: None, then a stored step's. Where it
-    can't go on, as at a new wait or just before a running job's last stored step, it fails: use patched() there.
+    To tell an added step from a renamed one, it gives the step a stand-in result: None, then a false and a true dummy.
+    If no job shows that the step was only added, or a wait is new, the check fails: use patched() there.
 
     It counts as not checked: turns of hosted agents, unregistered types, empty journals, steps inside an unfinished
-    step, and what follows a failed step that runs again, a call outside steps, an unsuitable stand-in or the timeout.
-    It misses a changed job_id of a child that isn't awaited.
+    step, and what follows a failed step that runs again, a call outside steps or the timeout.
+
+    It misses code that a job has yet to reach, a renamed field with a default, and a changed job_id of a child that
+    isn't awaited.
     """
     from zmqagents.cli import job_check
     from zmqagents.cli.store import StoreTarget

@@ -134,7 +134,7 @@ async def running_beside_others(agent):
     await asyncio.gather(step("slow", asyncio.Event().wait), running(agent))
 
 
-@workflow("error:skipped")
+@workflow("error:undecided")
 async def cancelled(agent):
     await steps(*"x" if IS_NEW else "")  # a cancelled job would end here, without its clean-up
     try:
@@ -171,7 +171,7 @@ async def renamed_last(agent):
     await steps("a", "b", "c" + V2)
 
 
-@workflow("error:skipped")
+@workflow("error:undecided")
 async def renamed_while_running(agent):
     await steps("a" + V2, "b" + V2)
     work("after the last outcome")
@@ -189,7 +189,7 @@ async def renamed_in_gather(agent):
     await asyncio.gather(steps("a" + V2), steps("b", "c"))
 
 
-@workflow("error:skipped")
+@workflow("error:undecided")
 async def renamed_wait(agent):
     await steps("a")
     await durable_sleep("trial" + V2, 3_600)
@@ -218,7 +218,7 @@ async def added_first(agent):
     await steps("a")
 
 
-@workflow("note:added")
+@workflow("note:before_wait")
 async def added_last(agent):
     await steps(*"ab" if IS_NEW else "a")
 
@@ -229,10 +229,42 @@ async def added_while_running(agent):
     await running(agent)
 
 
-@workflow("unchecked:undecided")
+@workflow("note:added")
 async def added_and_needed(agent):
     if not IS_NEW or (await step("fraud", work))["score"] < 1:
         await steps("a")
+
+
+@workflow("note:added")
+async def added_after_gather_while_running(agent):
+    await gathered(agent)
+    await added_while_running(agent)
+
+
+@workflow("error:undecided")
+async def added_and_parsed(agent):
+    if not IS_NEW or Receipt.model_validate(await step("fraud", work)):
+        await steps("a")
+
+
+@workflow("error:skipped")
+async def added_and_renamed(agent):
+    if IS_NEW and (await step("fraud", work)).score > 80:
+        raise ValueError("rejected")
+    await step("b", work, await steps("a" + V2))
+
+
+@workflow("error:other_arguments note:added")
+async def added_to_an_argument(agent):
+    await step("charge", work, 90 + (await step("tax", work) if IS_NEW else 0))
+
+
+@workflow("unchecked:undecided")
+async def added_before_the_last_step(agent):
+    """Bob's job gets further than Ann's, and shows that the step is no renamed one."""
+    await steps(*"xa" if IS_NEW else "a")
+    if agent.id.key == "ann":
+        await step("slow", hang, agent)
 
 
 @workflow("error:other_arguments")
@@ -365,6 +397,7 @@ async def fill_and_crash(url):
     runtime = ZmqAgentRuntime(cluster=uuid.uuid4().hex, discovery="none", listen="loopback", state=url)
     await setup(runtime)
     retry = Retry(attempts=2, backoff_s=3_600)
+    await until_at_rest(await runtime.submit("tea", AgentId("added_before_the_last_step", "bob")))
     jobs = {name: await runtime.submit("tea", AgentId(name, "ann"), job_id="o-1", retry=retry) for name in WORKFLOWS}
     await asyncio.gather(*map(until_at_rest, jobs.values()))
     await jobs["cancelled"].cancel()

@@ -65,7 +65,7 @@ def test_change_is_found(changed, workflow):
 
 def test_every_unfinished_job_is_counted(unchanged):
     counts = [unchanged.document[name] for name in ("jobs", "broken", "unchecked")]
-    assert (counts, unchanged.stderr) == ([len(WORKFLOWS) + 1, 0, 5], "")  # with the child that is due later
+    assert (counts, unchanged.stderr) == ([len(WORKFLOWS) + 2, 0, 5], "")  # with a child, and Bob's job
 
 
 @pytest.mark.parametrize("workflow", ["renamed_in_loop", "renamed_wait", "other_arguments", "raising"])
@@ -90,7 +90,7 @@ def test_store_and_cluster_of_the_environment_are_untouched(engine_url):
         environment = {"ZMQAGENTS_STATE": engine_url, "ZMQAGENTS_SEEDS": endpoint, "BROKER_URL": endpoint}
         ended = check("--json", setup="setup_with_own_runtime", **environment)
         assert not select.select([seed], [], [], 0)[0]
-    assert (ended.status, ended.document["jobs"]) == (0, len(WORKFLOWS) + 1)
+    assert (ended.status, ended.document["jobs"]) == (0, len(WORKFLOWS) + 2)
     assert contents_of(engine_url) == before
 
 

@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from typing import TypeAlias
 
 from msgspec import DecodeError
 from msgspec.structs import replace
@@ -13,6 +14,7 @@ from msgspec.structs import replace
 from zmqagents._text import abridged
 from zmqagents.admin.job_check.isolation import IsolatedRuntime
 from zmqagents.admin.job_check.replay import DryRun, JobFinding, Level, expected_of
+from zmqagents.admin.job_check.stand_ins import STAND_INS
 from zmqagents.conversations.hosting.agent import ConversationAgent
 from zmqagents.errors import SerializationError
 from zmqagents.protocol.wire.ids import agent_type_of
@@ -20,6 +22,7 @@ from zmqagents.runtime.durable.attempt.record import AttemptServices
 from zmqagents.runtime.durable.core.life_cycle import allows, apply
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind, decode_body
 from zmqagents.runtime.durable.core.transitions import Interrupted, Woken
+from zmqagents.runtime.durable.introspection import Site
 from zmqagents.runtime.durable.store.journal_records import read_journal
 from zmqagents.runtime.durable.store.schema import BACKLOG, BLOCKED, MAILBOX, MESSAGE, PENDING, journal_of, split_key
 from zmqagents.runtime.durable.store.storage import PAGE, MessageStore, by_prefix, message_of
@@ -29,6 +32,9 @@ from zmqagents.state.store import Change
 
 PAGE_JOBS = 64  # replayed concurrently, so that the pauses of their replays overlap
 MAX_TEXT_CHARS = 600
+
+_GroupKey: TypeAlias = tuple[str, Level, str, Site | None]
+"""An agent type, and the level, kind and line of a finding."""
 
 
 @dataclass
@@ -53,8 +59,9 @@ class JobChecker:
     ) -> None:
         self._source, self._copy = source, services.states.store
         self._runtime, self._services, self._timeout_s = runtime, services, timeout_s
-        self.groups: dict[object, Group] = {}
-        self.counts = Counter(passed=0, broken=0, unchecked=0)
+        self.groups: dict[_GroupKey, Group] = {}
+        self._jobs: Counter[frozenset[_GroupKey]] = Counter()
+        """The number of jobs for each combination of findings."""
 
     async def run(self, prefix: str, advance: Callable[[int], None]) -> None:
         """Check the jobs of the agents whose ids have this prefix, and report progress to ``advance``."""
@@ -64,6 +71,19 @@ class JobChecker:
             for record in filter(_is_unfinished_job, page):
                 by_agent.setdefault(split_key(record.key)[0], []).append(record.key)
             await asyncio.gather(*(self._check_agent(agent, keys, advance) for agent, keys in by_agent.items()))
+        # A running job's journal may end too early to tell an added step from a renamed one. Longer journals can tell.
+        for (agent_type, _, kind, site), group in self.groups.items():
+            if kind == "undecided" and (agent_type, "note", "added", site) in self.groups:
+                group.level = "unchecked"
+                group.text += "; in other jobs, it was only added"
+
+    def counts(self) -> Counter[str]:
+        """Return how many jobs have passed, would break, or were not fully checked."""
+        counts = Counter(passed=0, broken=0, unchecked=0)
+        for keys, count in self._jobs.items():
+            levels = {self.groups[key].level for key in keys}
+            counts["broken" if "error" in levels else "unchecked" if "unchecked" in levels else "passed"] += count
+        return counts
 
     async def _check_agent(self, agent: str, keys: list[str], advance: Callable[[int], None]) -> None:
         for state in await self._source.rows(agent, "", 1):
@@ -86,25 +106,28 @@ class JobChecker:
         except DecodeError as error:
             findings = [JobFinding("unchecked", "damaged", f"the job is damaged, or from a newer release: {error}")]
         agent, _, job_id = split_key(key)
-        for level, kind, text, site in {(one.level, one.kind, one.site): one for one in reversed(findings)}.values():
+        unique = {(agent_type_of(agent), one.level, one.kind, one.site): one for one in reversed(findings)}
+        for group_key, (level, kind, text, site) in unique.items():
             file, line = site or (None, None)
             group = Group(level, kind, abridged(text, MAX_TEXT_CHARS), file, line, agent, job_id)
-            self.groups.setdefault((agent_type_of(agent), level, kind, site), group).count += 1
-        levels = {one.level for one in findings}
-        self.counts["broken" if "error" in levels else "unchecked" if "unchecked" in levels else "passed"] += 1
+            self.groups.setdefault(group_key, group).count += 1
+        self._jobs[frozenset(unique)] += 1
 
     async def _findings_of(self, record: StoredRecord) -> list[JobFinding]:
-        """Replay a job, twice if a new step leaves stored ones unreached. Raises DecodeError."""
+        """Replay a job, repeatedly if a new step leaves stored ones unreached. Raises DecodeError."""
         if (job := message_of(record)) is None:
             raise DecodeError("its header can't be read")
         if (obstacle := self._obstacle_to(job)) is not None:
             return [obstacle]
         journal = await self._read_journal(job)
-        first = await self._replay(job, journal, lends_outcomes=False)
-        if first is None:
-            return [JobFinding("unchecked", "empty", "the job has stored no step or wait to compare")]
-        second = await self._replay(job, journal, lends_outcomes=True) if first.passed and first.missing else None
-        return min(second or first, first, key=lambda run: len(run.missing)).findings
+        runs = []
+        for stand_in in STAND_INS:
+            if (run := await self._replay(job, journal, stand_in)) is None:
+                return [JobFinding("unchecked", "empty", "the job has stored no step or wait to compare")]
+            runs.append(run)
+            if not (run.passed and run.missing):
+                break
+        return min(runs, key=lambda run: len(run.missing)).findings
 
     def _obstacle_to(self, job: DurableMessage) -> JobFinding | None:
         """Return why the job's handler can't be started, if anything prevents that."""
@@ -128,7 +151,7 @@ class JobChecker:
         pages = [await self._source.get_records(keys[start : start + PAGE]) for start in range(0, len(keys), PAGE)]
         return [record for page in pages for record in page if record is not None]
 
-    async def _replay(self, job: DurableMessage, journal: list[StoredRecord], *, lends_outcomes: bool) -> DryRun | None:
+    async def _replay(self, job: DurableMessage, journal: list[StoredRecord], stand_in: object) -> DryRun | None:
         """Make a dry run on a fresh copy of the job. Returns None if its journal has nothing to replay."""
         storage, run = MessageStore(self._copy), None
         await self._copy.transact([Transaction([Write(record.key, None, record) for record in journal])])
@@ -140,9 +163,7 @@ class JobChecker:
                 job = apply(job, Woken(), now_ms=self._copy.now_ms()).message
             # It starts at once and outside the quarantine, and has only the check's time limit.
             job = await storage.put(replace(job, crashes=0, attempt_timeout_ms=0))
-            run = DryRun(
-                self._services, storage, job, entries, timeout_s=self._timeout_s, lends_outcomes=lends_outcomes
-            )
+            run = DryRun(self._services, storage, job, entries, timeout_s=self._timeout_s, stand_in=stand_in)
             await run.run()
             self._services.parts.drop(job.key)
         await storage.delete([job.key, *(record.key for record in journal)])

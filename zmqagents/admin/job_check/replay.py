@@ -5,8 +5,8 @@ cancelled, as at a suspension, once it has asked for all that the journal holds.
 stored entry follows it, because the code after the last one may never have run.
 
 A step that the journal lacks was added or renamed, and only the code after it can show which. So, while stored steps
-lie ahead, it gets a *stand-in* result: None in a first run, and in a second the outcome of the step that it may have
-replaced. It was added if either run reaches every stored step.
+lie ahead, it gets a *stand-in* result (``stand_ins.py``). It was added if the replay then reaches every stored step.
+Where that can't be shown, the finding is an error, since a renamed step would repeat its effect.
 """
 
 from __future__ import annotations
@@ -39,6 +39,7 @@ from zmqagents.runtime.durable.store.storage import MessageStore
 
 TICK_S = 0.05  # time is counted in ticks, so a handler that blocks the event loop costs the others only one
 MAX_ADDED_STEPS = 1_000  # a loop that polls with a new step would take stand-ins for ever
+_WAITS = ("signal", "sleep", "result")
 _BREAKING = (Doubt.OTHER_ARGUMENTS, Doubt.OTHER_MESSAGE, *FATAL)
 
 Level: TypeAlias = Literal["error", "note", "unchecked"]
@@ -75,7 +76,7 @@ def expected_of(entries: Iterable[Entry]) -> list[Entry]:
 
 
 class DryRun(AttemptHandler):
-    """The handler of an attempt that only replays. With ``lends_outcomes``, stand-ins are stored outcomes, not None."""
+    """The handler of an attempt that only replays. Each new step returns ``stand_in``."""
 
     def __init__(
         self,
@@ -85,12 +86,12 @@ class DryRun(AttemptHandler):
         entries: list[Entry],
         *,
         timeout_s: float,
-        lends_outcomes: bool,
+        stand_in: object,
     ) -> None:
         self._attempt = Attempt(services, storage, job, self._dispatch)
         super().__init__(services, self._attempt.record)
         self._attempt.handler = self
-        self._job, self._timeout_s, self._lends_outcomes = job, timeout_s, lends_outcomes
+        self._job, self._timeout_s, self.stand_in = job, timeout_s, stand_in
         self._reruns = [one for one in entries if one.is_rerun and len(one.path) == 1]
         self.horizon = max(map(_seen_by, entries))
         """The index of the last outcome that a stored entry follows."""
@@ -99,14 +100,15 @@ class DryRun(AttemptHandler):
         self.passed: list[_Request] = []
         """The new steps and operations that the handler was let past."""
         self.findings: list[JobFinding] = []
-        self._lent: set[int] = set()
+        self._after_stand_in: list[JobFinding] = []
+        """The findings that a stand-in may have caused. They are left out if the new step may be a renamed one."""
         self._parked: list[Site | None] = []
         """The line of each parked task."""
         self._obstacle: _Request | None = None
         """The first new step, wait or operation that the handler was not let past."""
         self._progress = -1
         """The index of the last outcome that precedes a stored entry which the handler has asked for."""
-        self._has_ended = asyncio.Event()
+        self._has_ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._quiet_s = self._blocking_s = 0.0
 
     # -- running and stopping ----------------------------------------------------------------------------------
@@ -128,7 +130,7 @@ class DryRun(AttemptHandler):
                 raise JobError(f"{self._job.label} could not be replayed") from task.exception()
         finally:
             self.interrupt(Interruption.STOP)
-            self._has_ended.set()
+            self._has_ended.set_result(None)
 
     def charge_blocking(self, duration_s: float) -> None:
         """Count time for which the handler has blocked the event loop. Raises CancelledError beyond the limit."""
@@ -151,9 +153,12 @@ class DryRun(AttemptHandler):
         has_no_other_task = not ahead or ahead[0].is_sequential or is_blocked_alone
         if has_no_other_task and not self._job.is_cleaning_up:  # whose cancellation may be on its way
             return self._quiet_s > TICK_S
-        # Code outside steps takes its time again, as in ``Order``.
-        needed_s = ahead[0].elapsed_ms / 1_000 if ahead else 0
-        return self._quiet_s > 2 * PAUSE_S + (needed_s if self.timers() else min(needed_s, MAX_PAUSE_S))
+        return self._quiet_s > self._patience_s() + PAUSE_S
+
+    def _patience_s(self) -> float:
+        """Return how long a task may need to reach the next stored entry. Code outside steps takes its time again."""
+        needed_s = next((one.elapsed_ms for one in self._ahead()), 0) / 1_000
+        return PAUSE_S + (needed_s if self.timers() else min(needed_s, MAX_PAUSE_S))
 
     async def _dispatch(self, running: RunningHandler, delivery: Delivery) -> NoReturn:
         """Run the handler, judge how it has ended, and abort the attempt before it can commit."""
@@ -173,8 +178,9 @@ class DryRun(AttemptHandler):
         """Record the verdict and cancel the handler, once. ``reason`` says why the replay can't go on."""
         if not self.is_interrupted():
             # A possible rename must not pass as a mere timeout.
-            is_cut_short = reason is not None and not (self._obstacle and self._job.was_suspended)
-            self.findings += filter(None, [reason, self._verdict(is_cut_short=is_cut_short)])
+            may_be_renamed = self.passed or (self._obstacle and self._job.was_suspended)
+            is_cut_short = reason is not None and not may_be_renamed
+            self.findings += filter(None, [reason, *self._verdicts(is_cut_short=is_cut_short)])
             self.interrupt(Interruption.STOP)
 
     async def park(self) -> NoReturn:
@@ -186,7 +192,7 @@ class DryRun(AttemptHandler):
                 self.stop()
             elif self.steps is not None and self.steps.journal.entries.find("cancel", (("cancel", 0),)):
                 await self.steps.control.admit()  # lets the stored cancellation through, so that the clean-up replays
-            await self._has_ended.wait()
+            await asyncio.shield(self._has_ended)
         finally:
             self._parked.remove(site)
         raise asyncio.CancelledError
@@ -201,20 +207,21 @@ class DryRun(AttemptHandler):
         if not self.missing:
             await self.park()
 
-    async def pass_new(self, entry: Entry) -> Entry:
-        """Return the entry whose outcome stands in for a new one's, itself for None. Parks the caller if none may."""
-        request, ahead = _Request(entry, self.site()), [one for one in self._ahead() if one.has_ended]
-        if entry.kind not in ("step", "note") or not self._may_pass(ahead):
+    async def pass_new(self, entry: Entry) -> None:
+        """Return if the handler may continue after a new step or operation. Otherwise park the caller."""
+        request = _Request(entry, self.site())
+        # Beside other tasks, it may be an old step that was running. Those tasks then reach all stored entries.
+        may_be_old = not self._job.was_suspended and not all(one.is_sequential for one in self._ahead()[:1])
+        while may_be_old and self._quiet_s < self._patience_s() and not self.is_interrupted():
+            await asyncio.wait([self._has_ended], timeout=TICK_S)
+        if self.is_interrupted() or entry.kind not in ("step", "note") or not self._may_pass():
             self._obstacle = self._obstacle or request
             await self.park()
         self.passed.append(request)
-        steps = [one for one in ahead if one.kind == entry.kind == "step" and self._lends_outcomes]
-        lent = min(steps, key=lambda one: (one.arguments != entry.arguments, one.index in self._lent), default=entry)
-        self._lent.add(lent.index)
-        return lent
 
-    def _may_pass(self, ahead: list[Entry]) -> bool:
-        """Return whether the code after a new step has run before, even if the step replaces one of ``ahead``."""
+    def _may_pass(self) -> bool:
+        """Return whether the code after a new step has run before, even if the step replaces a stored one."""
+        ahead = [one for one in self._ahead() if one.has_ended and not self._follows_rerun(one)]
         # In a journal of release 0.3.0, it may be an old step that has failed.
         if not ahead or not ahead[0].seen:
             return False
@@ -223,10 +230,8 @@ class DryRun(AttemptHandler):
             return False
         if self._job.was_suspended and any(map(_is_open_wait, self.missing.values())):
             return True
-        # Beside other tasks, it may be an old step that was running, and so has no entry yet.
-        is_new = self._job.was_suspended or ahead[0].is_sequential
         unexplained = sum(_seen_by(one.entry) >= self._progress for one in self.passed)
-        return is_new and unexplained < len(ahead) and ahead[unexplained].index <= self.horizon
+        return unexplained < len(ahead) and ahead[unexplained].index <= self.horizon
 
     def _ahead(self) -> list[Entry]:
         """Return the missing entries that the handler has not got past."""
@@ -234,45 +239,42 @@ class DryRun(AttemptHandler):
 
     # -- findings ----------------------------------------------------------------------------------------------
 
-    def _verdict(self, *, is_cut_short: bool) -> JobFinding | None:
-        """Return what the missing and the new entries mean; None if there is nothing to say."""
+    def _verdicts(self, *, is_cut_short: bool) -> list[JobFinding]:
+        """Return what the missing and the new entries mean."""
         # Unless the job was suspended, a step without an entry may simply have been running.
         is_obstacle_new = self._job.was_suspended or not all(map(self._follows_rerun, self.missing.values()))
         new = [*self.passed, *([self._obstacle] if self._obstacle and is_obstacle_new else [])]
         missing = [one for one in self.missing.values() if new or _matters_if_removed(one)]
         if not missing:
-            return JobFinding("note", "added", f"{label_of(new[0].entry)} is new", new[0].site) if new else None
-        stored, is_ahead = label_of(missing[0]), missing[0] in self._ahead()
-        if is_cut_short and is_ahead:
-            return None
-        if not new:
-            site = self._parked[-1] if self._parked else None
-            if all(map(self._follows_rerun, missing)):
-                return JobFinding("unchecked", "rerun", f"{stored} followed a failure whose step runs again", site)
-            return JobFinding("error", "skipped", f"{stored} is stored, but the handler skips it", site)
-        return self._added_or_renamed(new, missing)
+            added = (JobFinding("note", "added", f"{label_of(entry)} is new", site) for entry, site in new)
+            return [*added, *self._after_stand_in]
+        if is_cut_short and missing[0] in self._ahead():
+            return []
+        if new:
+            return self._added_or_renamed(new, missing)
+        stored, site = label_of(missing[0]), self._parked[-1] if self._parked else None
+        if all(map(self._follows_rerun, missing)):
+            return [JobFinding("unchecked", "rerun", f"{stored} followed a failure whose step runs again", site)]
+        return [JobFinding("error", "skipped", f"{stored} is stored, but the handler skips it", site)]
 
-    def _added_or_renamed(self, new: list[_Request], missing: list[Entry]) -> JobFinding:
-        """Return the finding for a replay that has both new and missing entries."""
+    def _added_or_renamed(self, new: list[_Request], missing: list[Entry]) -> list[JobFinding]:
+        """Return the findings of a replay that has both new and missing entries."""
         stored = label_of(missing[0])
         entry, site = next((one for one in new if _seen_by(one.entry) >= _seen_by(missing[0])), new[-1])
         label = label_of(entry)
         if not missing[0].seen:
             text = f"{label} is new, or else release 0.3.0 has not stored it, as it stores no failure"
-            return JobFinding("unchecked", "undecided", text, site)
-        if missing[0] not in self._ahead():  # the handler has gone on to what followed it
-            return JobFinding(
-                "error", "skipped", f"{stored} is stored but skipped, and {label} would run instead", site
-            )
-        if self._obstacle is None:  # the handler has ended after a stand-in
-            text = f"{label} is new, and its result decides whether the stored {stored} is reached"
-            return JobFinding("unchecked", "undecided", text, site)
-        # Every stored step was reached, so the new one can't be a renamed one.
-        lacks_only_waits = all(map(_is_open_wait, missing))
-        if lacks_only_waits and self._obstacle.entry.kind in ("step", "note") and not self._job.is_cleaning_up:
-            return JobFinding("note", "added", f"{label} is new; the replay ends there, before {stored}", site)
-        text = f"{stored} is stored, but the replay ends at the new {label}, which replaces or precedes it"
-        return JobFinding("error", "skipped", text, site)
+            return [JobFinding("unchecked", "old_journal", text, site)]
+        # Every stored step was reached, so no new step can be a renamed one.
+        lacks_only_waits = all(one.kind in _WAITS for one in missing)
+        if lacks_only_waits and new[-1].entry.kind not in _WAITS and not self._job.is_cleaning_up:
+            text = f"{label} is new, and would run before {stored} or in its place"
+            return [JobFinding("note", "before_wait", text, site), *self._after_stand_in]
+        if missing[0] in self._ahead():
+            text = f"{label} is new, and the check can't tell whether it replaces {stored}, which is stored"
+            return [JobFinding("error", "undecided", text, site)]
+        # The handler has gone on to what followed the stored entry.
+        return [JobFinding("error", "skipped", f"{stored} is stored but skipped, and {label} would run instead", site)]
 
     def _follows_rerun(self, entry: Entry) -> bool:
         """Return whether the entry followed a failure that was released, so that unchanged code may not reach it."""
@@ -286,14 +288,16 @@ class DryRun(AttemptHandler):
     def warn(self, doubt: Doubt, name: str, site: Site | None = None) -> None:
         """Turn a warning of the audit into a finding. As in a job, each line gets one of each kind."""
         site, kind, text = site or self.site(), doubt.name.lower(), doubt.about(name, "").text
+        level: Level = "error" if doubt in _BREAKING else "note"
         if self.is_interrupted() or any((one.kind, one.site) == (kind, site) for one in self.findings):
             return
         if any(one.text.startswith(text) for one in self._job.warnings):  # its line may have moved
             self.findings.append(JobFinding("note", kind, f"the job already has this warning: {text}", site))
+        elif self.passed:
+            text += f". The cause may be the result of {label_of(self.passed[-1].entry)}, which is new"
+            self._after_stand_in.append(JobFinding(level, kind, text, site))
         else:
-            if self.passed:
-                text += f". The cause may be the stand-in result of the new {label_of(self.passed[-1].entry)}"
-            self.findings.append(JobFinding("error" if doubt in _BREAKING else "note", kind, text, site))
+            self.findings.append(JobFinding(level, kind, text, site))
 
     @override
     def _create_steps(self, journal: Journal | None = None) -> StepRunner | None:
@@ -323,8 +327,8 @@ class _DrySteps(StepRunner):
             run.findings.append(JobFinding("unchecked", "inner_steps", text, run.site()))
             stored = stored or entry
         if stored is None:
-            lent = await run.pass_new(entry)
-            return entry, _NONE if lent is entry else lent
+            await run.pass_new(entry)
+            return entry, _NEW
         try:
             self._load_values(stored)
         except SerializationError as error:  # reported here, since the handler might catch it
@@ -356,7 +360,7 @@ class _DrySteps(StepRunner):
 
     @override
     def outcome_of(self, scope: Scope, stored: Entry) -> Any:
-        return None if stored is _NONE else super().outcome_of(scope, stored)
+        return self.attempt.stand_in if stored is _NEW else super().outcome_of(scope, stored)
 
     @override
     async def _admit(self, scope: Scope, entry: Entry, task: asyncio.Task[Any] | None) -> None:
@@ -383,8 +387,8 @@ class _DryIdentities(Identities):
         return stored
 
 
-_NONE = Entry("step", (("", 0),), 0, outcome="done", index=-1)
-"""Stands in for a step that returns None."""
+_NEW = Entry("step", (("", 0),), 0, outcome="done", index=-1)
+"""Takes the place of the stored entry that a new step lacks."""
 
 
 def _seen_by(entry: Entry) -> int:
@@ -393,7 +397,7 @@ def _seen_by(entry: Entry) -> int:
 
 
 def _is_open_wait(entry: Entry) -> bool:
-    return entry.kind in ("signal", "sleep", "result") and not entry.outcome
+    return entry.kind in _WAITS and not entry.outcome
 
 
 def _matters_if_removed(entry: Entry) -> bool:
