@@ -53,9 +53,10 @@ from zmqagents.runtime.serialization.exceptions import THE_STORE, ancestry_of
 logger = logging.getLogger("zmqagents")
 
 Dispatch: TypeAlias = Callable[[RunningHandler, Delivery], Awaitable[Outcome]]
-"""A function that runs a message's handler and returns its outcome, normally ``Dispatcher.dispatch``.
+"""A function that runs a message's handler and returns the outcome.
 
-If a reminder's agent is hosted by zmqagents 0.1.0, the function sends the reminder there as an ordinary call instead.
+This is normally ``Dispatcher.dispatch``. A reminder for a host that runs zmqagents 0.1.0 uses a different function,
+which sends the reminder as an ordinary call.
 """
 
 _ROLLED_BACK = "a job has ended early, and its changes were rolled back"
@@ -78,7 +79,10 @@ class _StoredDelivery(Delivery, eq=False, kw_only=True):
 
 
 class _NotStartedError(Exception):
-    """Raised if an attempt's start was not recorded, because the record has changed or the store has failed."""
+    """Raised if an attempt's start could not be stored.
+
+    Either another writer changed the message's record, or the store failed.
+    """
 
     def __init__(self, latest: DurableMessage | None, failure: StoreError | None = None) -> None:
         self.latest, self.failure = latest, failure
@@ -100,9 +104,10 @@ class Attempt:
         self.handler = AttemptHandler(services, self.record)
         self.key, self.agent = self.handler.key, message.agent
         self._blocked = message.blocked
-        """The reason and deadline of the message's earlier wait for a suitable host; None if it had no such wait.
+        """The message's ``blocked`` field before this attempt; None if the message was not blocked.
 
-        Starting an attempt clears these from the record. This copy keeps the deadline in case the message blocks again.
+        A blocked message waits for a suitable host until a deadline. Starting an attempt clears the stored field. If
+        the message is blocked again, this copy supplies the original deadline.
         """
         self.is_returned = False
         """Whether the executor has handed the message back to its scheduler before the attempt started."""
@@ -113,9 +118,9 @@ class Attempt:
         return self.handler.phase not in UNSTARTED
 
     async def run(self, message: DurableMessage) -> DurableMessage | None:
-        """Run the attempt, and return the message's stored record afterwards, or None if there is none.
+        """Run the attempt, and return the message's latest record (None if deleted).
 
-        ``message`` must include its body. Raises StoreError.
+        ``message`` must include its payload, so a header is not enough. Raises StoreError.
         """
         handler = self.handler
         self.record.message = message
@@ -159,7 +164,10 @@ class Attempt:
                 self.handler.abandon()
 
     async def _run(self, queued: DurableMessage) -> DurableMessage | None:
-        """Dispatch the handler if the message is ready, and store the outcome. Returns the stored record."""
+        """Run the message's handler, store the outcome, and return the message's latest record.
+
+        The handler is skipped if the message can't run now, for example because its payload is unreadable.
+        """
         record, handler = self.record, self.handler
         if not queued.is_pending:  # the crash that ``run`` has just counted was the last one allowed
             return await record.write(t.Transition(queued))
@@ -200,9 +208,10 @@ class Attempt:
     # -- before the handler runs -------------------------------------------------------------------------------
 
     async def _must_block(self, queued: DurableMessage) -> bool:
-        """Return whether a message that this host has no handler for should wait for a host that has one.
+        """Return True if the message should wait for a host that can handle its type.
 
-        A reminder stored in the format of release 0.1.0 can't wait.
+        Call this when the local agent type has no handler for the message. Always False for a reminder stored in the
+        format of release 0.1.0, which can't represent such a wait.
         """
         if self.record.storage.is_legacy:
             return False
@@ -231,10 +240,10 @@ class Attempt:
         )
 
     async def start(self, queued: DurableMessage) -> None:
-        """Record the attempt's start in the store and load its journal, just before the handler runs.
+        """Store the attempt's start and load the job's journal, just before the handler runs.
 
-        A message that was running during a crash first waits in the ``Quarantine``, which limits how many such suspects
-        run together.
+        If the message is a suspect (it was running in a process that crashed), this first waits for the ``Quarantine``.
+        The quarantine limits how many suspects run at once.
         """
         handler = self.handler
         group_size = 0
@@ -263,8 +272,8 @@ class Attempt:
     async def _not_started(self, queued: DurableMessage, body: Body, outcome: Outcome) -> DurableMessage | None:
         """Conclude an attempt whose handler never started, and return the message's stored record.
 
-        An unreadable or refused message is recorded as a failure. After a shutdown or a migration, the record is left
-        unchanged. Raises StoreError if writing the attempt's start failed.
+        A failure is stored if the payload was unreadable or the dispatcher refused the message. If a shutdown or a
+        migration prevented the start, the record stays unchanged. Raises StoreError if writing the start failed.
         """
         error = outcome.error
         if isinstance(error, _NotStartedError):
@@ -327,9 +336,10 @@ class Attempt:
         return is_process_leaving or isinstance(error, RedirectedError)
 
     async def _success(self, body: Body) -> t.Transition:
-        """Return the transition for a handler that has returned, which normally completes the message.
+        """Return the transition to store after the handler has returned normally.
 
-        A replay warning may make the job a dead letter instead, and a signal that arrived late may queue it again.
+        The message usually succeeds. However, a replay warning can make a job a dead letter. A job is also queued again
+        if a signal arrived between its last wait's timeout and its return.
         """
         record = self.record
         if (halted := self._halted()) is not None:
@@ -357,9 +367,10 @@ class Attempt:
         return self._apply(self.record.message, t.GivenUp(reason))
 
     def _warn_of_changes(self) -> None:
-        """Add a warning to a requeued job if this attempt changed the agent's state without being rolled back.
+        """Add a warning to the job if this attempt has changed the agent's state.
 
-        The next attempt's replay will apply those changes a second time.
+        Call this when a job is queued again without a rollback. The next attempt's replay will make the same changes a
+        second time.
         """
         state, steps = self.handler.state, self.handler.steps
         # Warn now, because the replay can't detect changes that were made after the last stored step or wait.
@@ -393,10 +404,10 @@ class Attempt:
         return self._apply(message, t.Failed(cause, str(error)))
 
     async def _has_run_on_stale_state(self) -> bool:
-        """Return whether another process has taken over the failed job's agent, making the state here outdated.
+        """Return True if the failed job may have run on outdated agent state.
 
-        A takeover is normally detected when the state is committed. A failed job commits no state, so this method asks
-        the store.
+        The state is outdated if another process has taken over the agent. A commit would reveal the takeover, but a
+        failed job commits no state, so this method asks the store.
         """
         activation = self.handler.activation
         if activation is None or not self.handler.running.is_exclusive or self.record.message.kind is not Kind.JOB:
@@ -407,10 +418,10 @@ class Attempt:
         return activation.replaced
 
     async def _await_callee(self, postponed: t.Transition, error: BaseException) -> t.Transition:
-        """Return a transition that blocks the message if ``error`` says that a called agent type has no host.
+        """Return a transition that makes the message wait until a missing agent type has a host.
 
-        The message then waits for that type to get a host. For any other error, this returns ``postponed``, the
-        transition for an ordinary delayed retry.
+        This applies if ``error`` shows that the handler called an agent type with no host. For any other error, the
+        result is ``postponed``, the transition for an ordinary delayed retry.
         """
         needed = unavailable_in(error) or ""
         if not needed.startswith("@"):  # else it is the store or a peer, and no agent type
@@ -446,10 +457,10 @@ class Attempt:
     def _apply(
         self, message: DurableMessage, event: t.JobEvent, error: BaseException | None = None, *, jitter: float = 0.0
     ) -> t.Transition:
-        """Apply ``event`` to the message, and return the transition for the caller to store.
+        """Compute the transition that ``event`` causes, and return it for the caller to store.
 
-        This also emits the transition's log line, and marks the failed steps that must run again. ``error`` is the
-        exception that caused the event.
+        This also logs the transition's warning or error, and marks the failed steps that must run again. ``error`` is
+        the exception that caused the event. ``jitter``, from 0 to 1, lengthens the delay before a retry.
         """
         transition = apply(message, event, now_ms=self._now_ms(), jitter=jitter)
         if error is not None and (steps := self.handler.steps) is not None:
@@ -469,10 +480,13 @@ class Attempt:
         return transition
 
     async def _pause(self, steps: StepRunner, activation: Activation | None) -> DurableMessage | None:
-        """Store the job as suspended, or as queued for another attempt, and return its stored record.
+        """End an attempt that was suspended or handed over, and return the job's latest record.
 
-        The handler's changes to a persisted agent are first rolled back if the job holds the agent's lock, and
-        otherwise kept.
+        A job that is blocked in a wait is stored as suspended. After a hand-over or ``stand_back``, the job is queued
+        again.
+
+        If the job holds its agent's lock, its changes to the persisted state are rolled back first. Without the lock,
+        the changes are kept.
         """
         # The job's record and the agent's state are written separately. An arriving signal can make the record's write
         # fail, and in a shared transaction that failure would end the activation.
@@ -495,9 +509,10 @@ class Attempt:
         return await steps.journal.suspend(steps.control.suspended_on)
 
     async def _commit_shared(self, steps: StepRunner, activation: Activation) -> None:
-        """Commit the agent's state, or schedule that commit, when a job is suspended or handed over.
+        """Save the agent's state when a job without the agent's lock is suspended or handed over.
 
-        This is for jobs that don't hold their agent's lock, whose state changes can't be rolled back.
+        Such a job shares the state with other handlers, so its changes can't be rolled back. If a step has changed the
+        state, the commit happens at once. Otherwise the commit is only scheduled.
         """
         if self.handler.state is not None and (keys := self.handler.state.changes_since_mark()):
             self.handler.warn(Doubt.CHANGE_OF_SUSPENSION, keys)
@@ -510,10 +525,10 @@ class Attempt:
             steps.audit.warn_of_loss(step)
 
     def _roll_back(self, activation: Activation | None) -> Activation | None:
-        """Discard the handler's changes to the agent's state, provided that the handler holds the agent's lock.
+        """Discard the handler's changes to the agent's state if the handler holds the agent's lock.
 
-        Without the lock, a rollback could lose other handlers' changes, so this returns ``activation`` for the caller
-        to commit. Otherwise it returns None.
+        Returns None if nothing is left to commit. Without the lock, a rollback could lose other handlers' changes. In
+        that case, the changes stay, and ``activation`` is returned for the caller to commit.
         """
         if activation is None or not self.handler.running.is_exclusive:
             return activation

@@ -1,4 +1,6 @@
-"""Keeps an agent's durable messages in order between its scheduler and its host, even when either role moves.
+"""Keeps an agent's durable messages in order on their way from the scheduler to the agent's host.
+
+The order holds even if the scheduler or the agent moves to another process.
 
 When a host stops or is lost, its messages return to the scheduler one by one. A new message could overtake them by
 going straight to the next host. Two rules prevent that. The scheduler sends a message only to the host that has all the
@@ -7,7 +9,7 @@ which may already be in flight (``ReturnedMessages``).
 
 If an agent handles one message at a time (``per_agent=1``), its next message also waits until the store shows the
 previous one as finished or postponed. Until then, another process may be running the previous message, as after a
-network split. Activating the agent here would make that process's commit fail.
+network split. Activating the agent a second time would make that process's commit fail.
 """
 
 from __future__ import annotations
@@ -33,16 +35,17 @@ class _Entry(Struct):
     """The process that the message was sent to; None until it is dispatched."""
     dispatched: asyncio.Event = field(default_factory=asyncio.Event)
     overdue_s: float = math.inf
-    """The event-loop time at which later messages stop waiting for the host to hand this message back.
+    """The event-loop time at which this message stops blocking the agent's later messages.
 
-    Agents that handle one message at a time ignore this deadline.
+    The deadline is set when the agent has moved while this message is still at the previous host. The deadline doesn't
+    apply to agents that handle one message at a time.
     """
 
 
 class DispatchOrder:
-    """Prevents a scheduler from sending a message to a host ahead of the same agent's earlier messages.
+    """Makes a scheduler send each agent's messages in order.
 
-    Keyless agents, whose messages any host may take, have no order.
+    Keyless agents are exempt, because any host of their type may take their messages.
     """
 
     def __init__(self, own: NodeId, is_keyless: Callable[[AgentKey], bool]) -> None:
@@ -52,7 +55,10 @@ class DispatchOrder:
         self._by_agent: dict[AgentKey, dict[str, _Entry]] = {}
 
     def hold(self, message: DurableMessage) -> None:
-        """Register ``message`` as unsent, which blocks its agent's later messages until it is sent or removed."""
+        """Register ``message`` as waiting to be sent.
+
+        The same agent's later messages must wait until ``message`` is sent or removed.
+        """
         key = message.key
         agent = message.agent
         self.remove(key)
@@ -69,7 +75,10 @@ class DispatchOrder:
                 del self._by_agent[entry.agent]
 
     def has_held(self, agent: AgentKey) -> bool:
-        """Return whether any of the agent's messages is waiting to be sent, or is at another process."""
+        """Return True if any message of ``agent`` is still tracked for ordering.
+
+        A tracked message is either unsent or has been sent to another process.
+        """
         return agent in self._by_agent
 
     async def wait(self, message: DurableMessage) -> None:
@@ -80,11 +89,12 @@ class DispatchOrder:
             await max(held, key=attrgetter("rank")).dispatched.wait()
 
     def admit(self, message: DurableMessage, host: NodeId, *, is_serial: bool = False) -> bool:
-        """Return whether the message may be sent to ``host`` now, and if so, mark it as dispatched.
+        """Mark the message as sent to ``host`` and return True, unless the message must wait.
 
-        Returns False while an earlier message of the same agent is unsent or is at a different host. A message at a
-        different host blocks this one for at most ``RETURN_S``, since it may be running there. With ``is_serial`` (the
-        agent handles one message at a time), there is no such time limit.
+        Returns False while an earlier message of the same agent is unsent, or is at a different host.
+
+        The wait for a different host ends after ``RETURN_S`` seconds. With ``is_serial`` (the agent handles one message
+        at a time), that wait has no time limit.
         """
         entry = self._entries.get(message.key) if self._entries else None
         if entry is None:
@@ -108,16 +118,20 @@ class DispatchOrder:
 
 
 class ReturnedMessages:
-    """Tracks the messages that this host handed back to their scheduler unfinished, so that none is overtaken."""
+    """Tracks the unfinished messages that this host has handed back to their schedulers.
+
+    The host uses this to stop an agent's later messages from running first.
+    """
 
     def __init__(self) -> None:
         self._ranks: dict[AgentKey, dict[str, Rank]] = {}
         self._timers: dict[AgentKey, asyncio.TimerHandle] = {}
 
     def add(self, message: DurableMessage) -> None:
-        """Record that this host has handed ``message`` back to the scheduler.
+        """Note in memory that this host has handed ``message`` back to the scheduler.
 
-        ``admit`` then refuses the same agent's later messages, until ``message`` arrives again or ``RESEND_S`` passes.
+        ``admit`` then refuses the same agent's later messages. The refusal ends when ``message`` arrives again, or
+        after ``RESEND_S`` seconds.
         """
         agent = message.agent
         self._ranks.setdefault(agent, {})[message.key] = message.rank
@@ -126,10 +140,10 @@ class ReturnedMessages:
         self._timers[agent] = asyncio.get_running_loop().call_later(RESEND_S, self._forget, agent)
 
     def admit(self, message: DurableMessage) -> bool:
-        """Return whether ``message`` may run now without overtaking an earlier message of the same agent.
+        """Return True if ``message`` may run now without overtaking an earlier message of the same agent.
 
-        Returns False while an earlier message that this host handed back to the scheduler has not been resent.
-        ``message`` is then recorded as handed back too.
+        Returns False if this host has handed back an earlier message, and the scheduler has yet to resend it. In that
+        case, ``message`` is also tracked as handed back.
         """
         ranks = self._ranks.get(message.agent)
         if ranks is None:

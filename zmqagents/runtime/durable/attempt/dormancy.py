@@ -55,7 +55,7 @@ ENTRY_BYTES = 2 << 10
 class DormantJobs:
     """The registry of one process's dormant handlers, which stay in memory while their jobs are suspended.
 
-    It includes handlers that are being evicted.
+    A handler that has been evicted (cancelled) stays registered until it has ended.
     """
 
     def __init__(self, services: AttemptServices, catalog: Catalog, tasks: Tasks) -> None:
@@ -72,22 +72,24 @@ class DormantJobs:
         return len(self._sizes)
 
     def attempt_at(self, key: str) -> Attempt | None:
-        """Return the attempt whose handler is kept in memory for the suspended job ``key``, or None."""
+        """Return the attempt of the job ``key`` if its handler is dormant, or else None."""
         return self._by_key[key].attempt if key in self._by_key else None
 
     async def recheck(self, job: DurableMessage) -> Swap | None:
-        """Postpone a suspended job again if its handler is in memory and the jobs that it awaits are unfinished.
+        """Check the jobs that the suspended ``job`` awaits, and postpone ``job`` if none has finished.
 
-        Returns the result of that compare-and-set write, or None if the job was not postponed. Asking the in-memory
-        handler saves reading the journal and all child jobs from the store.
+        The returned ``Swap`` says whether the store applied the postponement, and holds the latest record. None means
+        that no write was tried, for example because ``job`` has no dormant handler.
         """
+        # Asking the dormant handler saves reading the journal and all child jobs from the store.
         dormancy = self._by_key.get(job.key)
         return await dormancy.recheck(job) if dormancy is not None and dormancy.can_continue(job) else None
 
     def continuation(self, attempt: Attempt, job: DurableMessage) -> Dormancy:
-        """Return the runner that continues a suspended job. The caller must await its ``run`` next.
+        """Return the ``Dormancy`` that will continue the suspended ``job``.
 
-        It reuses the job's handler if that is still in memory and usable, and otherwise replays the job in ``attempt``.
+        If the job's dormant handler can resume, the result is that handler's ``Dormancy``. Otherwise a new one replays
+        the job, using ``attempt``. The caller must await ``Dormancy.run`` next.
         """
         dormancy = self._by_key.get(job.key)
         if dormancy is not None and dormancy.can_continue(job) and not attempt.handler.is_interrupted():
@@ -98,12 +100,12 @@ class DormantJobs:
         return Dormancy(self, attempt, job)
 
     def has_room(self, size_bytes: int) -> bool:
-        """Return whether the memory budget allows keeping another suspended job's handler of this size."""
+        """Return whether a dormant handler of ``size_bytes`` fits in the remaining memory budget."""
         # No handler is evicted to make room: the oldest one tends to belong to the job that is due next.
         return not self._is_closed and size_bytes <= self._free_bytes
 
     def add(self, dormancy: Dormancy, size_bytes: int) -> None:
-        """Register a handler that stays in memory while its job is suspended, and charge it to the memory budget."""
+        """Register a dormant handler, and deduct ``size_bytes`` from the free memory budget."""
         self._by_key[dormancy.attempt.key] = dormancy
         self._sizes[dormancy] = size_bytes
         self._free_bytes -= size_bytes
@@ -117,22 +119,26 @@ class DormantJobs:
             )
 
     def discard(self, dormancy: Dormancy) -> None:
-        """Unregister a handler that was kept in memory, once it resumes or ends, and free its memory budget."""
+        """Unregister a dormant handler, and give its bytes back to the memory budget.
+
+        Call this when the handler resumes or ends.
+        """
         self._free_bytes += self._sizes.pop(dormancy, 0)
         if self._by_key.get(dormancy.attempt.key) is dormancy:  # else a slow eviction has outlasted a later attempt
             del self._by_key[dormancy.attempt.key]
 
     def close(self) -> None:
-        """Cancel all handlers kept in memory for suspended jobs, and keep no more, because the runtime is stopping."""
+        """Cancel all dormant handlers and refuse new ones, because the runtime is stopping."""
         self._is_closed = True
         for dormancy in list(self._sizes):
             dormancy.evict()
 
 
 class Dormancy:
-    """Runs a job's attempt in a separate asyncio task, so that its handler can stay in memory during a suspension.
+    """Keeps one job's handler in memory while the job is suspended.
 
-    When the job wakes, the handler continues where it paused, without a replay.
+    The attempt runs in a separate asyncio task for that purpose. When the job wakes, the handler continues where it
+    paused, without a replay.
     """
 
     def __init__(self, jobs: DormantJobs, attempt: Attempt, job: DurableMessage) -> None:
@@ -143,26 +149,27 @@ class Dormancy:
         self._record = attempt.record
         self._handler.dormancy = self
         self._has_stopped = asyncio.Event()
-        """An event that is set when the handler has ended, or has paused in memory for its job's suspension."""
+        """An event that is set when the handler ends or becomes dormant."""
         self._is_stored = asyncio.Event()
-        """An event that is clear while the job's suspension, or its next attempt's start, is being stored.
+        """An event that is set once the job's suspension or resumption has been written to the store.
 
-        ``end`` waits for this event, so that the journal and the agent's lock aren't released during such a write.
+        The event is also set if the write fails. ``end`` waits for the event, to avoid releasing the journal and the
+        agent's lock during the write.
         """
         self._is_out_of_the_way = asyncio.Event()
         now_ms = attempt.record.storage.clock.now_ms()
         self._replay_due_ms = now_ms + max(now_ms - job.created_us // 1_000, MAX_STAY_S * 1_000)
         self._is_evicted = False
         self._timer: asyncio.TimerHandle | None = None
-        """The timer that cancels a suspended job's handler once it has stayed in memory for too long.
+        """The timer that limits how long a dormant handler occupies its agent.
 
-        When the handler is cancelled, a second timer takes this place, and frees the agent for other messages if the
-        handler is slow to end. None whenever the handler is not listed in ``Catalog.dormant``.
+        At first, this is a timer that cancels the handler. After the cancellation, this is a timer that frees the agent
+        even if the handler has not ended. None while the handler is not listed in ``Catalog.dormant``.
         """
         self._steps: StepRunner
-        """The handler's step runner, set by ``is_possible``.
+        """The handler's step runner. ``is_possible`` sets this attribute as a side effect.
 
-        ``handler.steps`` becomes None when the handler ends, so pending store writes use this reference instead.
+        Store writes that outlast the handler need this reference, because ``handler.steps`` is None by then.
         """
         self._task = jobs.tasks.spawn(self._run_attempt(job), jobs.tasks.context)
 
@@ -183,7 +190,10 @@ class Dormancy:
             self._has_stopped.set()
 
     async def run(self) -> DurableMessage | None:
-        """Run or continue the handler until it ends or its job is suspended, and return the job's stored record."""
+        """Run the handler until it ends or the job is suspended.
+
+        A dormant handler resumes where it paused. Returns the job's latest record (None if deleted).
+        """
         try:
             if self._handler.is_dormant and not (start := await self._resume()).applied:
                 await self._has_stopped.wait()  # for its eviction, which nobody else waits for
@@ -196,7 +206,10 @@ class Dormancy:
     # -- becoming dormant --------------------------------------------------------------------------------------
 
     def is_possible(self) -> bool:
-        """Return whether keeping the handler in memory is safe, saves a costly replay and delays no other work."""
+        """Return whether the handler may stay in memory while its job is suspended.
+
+        Staying must be safe, must save a costly replay, and must not delay other work.
+        """
         handler = self._handler
         self._steps = cast("StepRunner", handler.steps)
         job = self._steps.journal.job
@@ -213,7 +226,10 @@ class Dormancy:
         return self._jobs.has_room(self._size_bytes()) and self._is_alone() and self._has_no_changes()
 
     def _is_alone(self) -> bool:
-        """Return whether no other message uses the job's agent, or waits for the agent or for a concurrency slot."""
+        """Return True if keeping this handler in memory would block no other message.
+
+        No other message may be using the job's agent, waiting for that agent, or waiting for a concurrency slot.
+        """
         agent, runs = self._handler.agent, self._handler.running.runs
         if (contender := self._contender) is not None and not contender.pool.allows_dormancy(contender):
             return False
@@ -222,7 +238,7 @@ class Dormancy:
         return runs is not None and len(runs.running(agent)) == 1
 
     def _has_no_changes(self) -> bool:
-        """Return whether the agent has no uncommitted state changes, so that a rollback would make no difference."""
+        """Return True if the agent has no uncommitted state changes."""
         state = self._handler.state
         is_unchanged = state is None or state.is_unchanged()
         return is_unchanged and self._steps.audit.changing_step is None and self._handler.can_roll_back_alone()
@@ -242,7 +258,10 @@ class Dormancy:
         return HANDLER_BYTES + ENTRY_BYTES * journal.job.entries + payloads + (0 if parts is None else parts.size_bytes)
 
     def begin(self) -> None:
-        """Pause the handler in memory for a limited time, and wake ``run`` to store the job as suspended."""
+        """Make the handler dormant, and start the timer that will evict it.
+
+        The pending call of ``run`` then wakes up and stores the job as suspended.
+        """
         handler = self._handler
         handler.advance(HandlerEvent.SLEEP)
         handler.stop_timeout()
@@ -295,10 +314,13 @@ class Dormancy:
         return is_dormant and job.is_idle and job.was_at_most_woken_since(self._steps.journal.job)
 
     async def recheck(self, job: DurableMessage) -> Swap | None:
-        """Postpone a suspended job again, without waking its handler, if the jobs that it awaits are unfinished.
+        """Check the jobs that the suspended ``job`` awaits, and postpone ``job`` if none has finished.
 
-        Returns the result of that compare-and-set write. Returns None, without writing, if the job awaits no jobs, one
-        of its waits is over, or its in-memory handler can't resume. Raises StoreError.
+        The dormant handler is not woken. The returned ``Swap`` says whether the store applied the postponement, and
+        holds the latest record. Raises StoreError.
+
+        Returns None without writing in three cases: ``job`` awaits no jobs, one of its waits is over, or its handler
+        can't resume.
         """
         journal, waits = self._steps.journal, self._steps.control.waits
         is_for_jobs = any(wait.kind == "job" for wait in waits.open) and job.waits[0].deadline_ms > journal.now_ms()
@@ -308,7 +330,11 @@ class Dormancy:
         return await self._record.storage.apply(job, Rechecked(is_parent=waits.are_all_for_children))
 
     def claim(self, job: DurableMessage) -> None:
-        """Reserve the handler kept in memory for its job's next attempt, so that other messages no longer evict it."""
+        """Reserve the dormant handler for the job's next attempt.
+
+        After this call, other messages can't evict the handler. ``job`` is the job's current record. Nothing is written
+        to the store.
+        """
         self._record.message = self._steps.journal.job = job
         self._jobs.discard(self)
         self._release_agent()
@@ -318,9 +344,10 @@ class Dormancy:
         self._is_stored.clear()
 
     async def _resume(self) -> Swap:
-        """Record the start of the job's next attempt in the store, and wake the handler that was kept in memory.
+        """Store the start of the job's next attempt, and wake the dormant handler.
 
-        Returns (whether the attempt started, the job's latest record). If it did not start, the handler is cancelled.
+        In the result, ``applied`` is True if the attempt started, and ``latest`` is the job's latest record. If the
+        attempt did not start, the handler is cancelled.
         """
         handler, record = self._handler, self._record
         try:
@@ -360,7 +387,10 @@ class Dormancy:
     # -- eviction ----------------------------------------------------------------------------------------------
 
     def evict(self) -> asyncio.Event:
-        """Cancel a suspended job's in-memory handler, and return an event that is set once its agent is free."""
+        """Cancel the dormant handler.
+
+        Returns an event that is set once other messages may use the job's agent.
+        """
         if self._timer is not None and not self._is_evicted:
             self._is_evicted = True
             self._timer.cancel()
@@ -376,9 +406,9 @@ class Dormancy:
         self._is_out_of_the_way.set()
 
     async def end(self) -> DurableMessage | None:
-        """Finish discarding a suspended job's in-memory handler, and return the job's last known record.
+        """Finish evicting the dormant handler, and return the job's last known record.
 
-        Stores any warnings that the handler's ``finally`` blocks have caused.
+        This stores any replay warnings that the handler's ``finally`` blocks have caused.
         """
         await self._is_stored.wait()
         journal = self._steps.journal

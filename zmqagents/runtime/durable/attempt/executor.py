@@ -1,4 +1,8 @@
-"""Runs and tracks this process's attempts at jobs and reminders. An attempt continues even if its scheduler is lost."""
+"""Runs and tracks this process's attempts at jobs and reminders.
+
+A scheduler, which may be in another process, requests each attempt. The attempt continues even if that scheduler dies
+or disconnects.
+"""
 
 from __future__ import annotations
 
@@ -46,7 +50,7 @@ CANCEL_S = 5.0  # for a cancelled handler to end; after that its job is cancelle
 
 
 class RunRequest(Struct):
-    """A scheduler's request that a host run a stored message (RUN_MESSAGE)."""
+    """The payload of RUN_MESSAGE, which a scheduler sends to make a host run a durable message."""
 
     store: str
     """The identity of the scheduler's store, which the host must be using too."""
@@ -68,7 +72,10 @@ CHECK_SIGNALS = OperationSpec[str, None](Operation.CHECK_SIGNALS, str, NoneType,
 CHILD_FINISHED = OperationSpec[tuple[str, str], None](
     Operation.CHILD_FINISHED, tuple[str, str], NoneType, background=True
 )
-"""The request that tells a parent job's process that a child has finished. Its argument is (parent key, child key)."""
+"""The operation that reports a finished child job to the process running the parent job.
+
+The argument is (parent's key, child's key).
+"""
 IS_SUBMITTING = OperationSpec[str, bool](Operation.IS_SUBMITTING, str, bool, background=True)
 
 
@@ -78,9 +85,9 @@ class _Admission(NamedTuple):
     message: DurableMessage | None
     """The latest stored version of the message; None if it was deleted."""
     is_reserved: bool = False
-    """Whether the attempt may begin, because this process has reserved the agent (``Liveness.reserve``)."""
+    """Whether this process has reserved the agent with ``Liveness.reserve``. Only then may the attempt begin."""
     dormancy: Dormancy | None = None
-    """The object whose ``run`` continues the job if it was suspended before; None for other messages."""
+    """The ``Dormancy`` that will continue a previously suspended job; None for any other message."""
 
 
 class Executor:
@@ -107,19 +114,22 @@ class Executor:
         self._loop = asyncio.get_running_loop()
         self._attempts: dict[str, tuple[Attempt, asyncio.Future[DurableMessage | None]]] = {}
         self._asked: dict[str, DurableMessage] = {}
-        """The message of each current attempt as its scheduler sent it, by the message's key."""
+        """The messages of the current attempts, by key. Each value is the copy that the scheduler sent."""
         self._dormant = DormantJobs(services, catalog, tasks)
         self._order = Lanes()
         self._returned = ReturnedMessages()
         self._last_spawned: Attempt | None = None
-        """The newest attempt if its asyncio task has not begun to run yet; otherwise None.
+        """The newest attempt, until its asyncio task begins to run; then None.
 
-        Tasks start in order, so None means that all have started.
+        Tasks begin in creation order, so None means that every attempt's task has begun.
         """
         self._closed = False
 
     def handlers(self, storages: Iterable[MessageStore]) -> list[Handler]:
-        """Return the RPC handlers through which peers run, cancel, notify and query the messages in ``storages``."""
+        """Return the RPC handlers that this executor offers to peers.
+
+        Peers use them to run the messages in ``storages``, and to cancel, notify or query running jobs.
+        """
         by_name = {storage.name: storage for storage in storages}
         return [
             RUN_MESSAGE.served_by(partial(self._serve_run, by_name)),
@@ -138,7 +148,10 @@ class Executor:
         return sum(attempt.handler.phase not in INTERRUPTIBLE for attempt, _ in self._attempts.values())
 
     def running(self, key: str) -> DurableMessage | None:
-        """Return the last written record of a job whose handler is running here, or None if it isn't running here."""
+        """Return the record of the job ``key`` if this process is running that job, or else None.
+
+        The record is the attempt's copy in memory. The store is not read.
+        """
         attempt, _ = self._attempts.get(key, (None, None))
         return attempt.handler.stored if attempt is not None and attempt.has_started else None
 
@@ -147,8 +160,10 @@ class Executor:
     ) -> DurableMessage | None:
         """Run one attempt at the message, and return the message's latest record (None if deleted).
 
-        If an attempt at the message is already running here, this waits for that attempt instead. A message that this
-        process can't run now is returned unchanged. Raises StoreError.
+        If this process is already running the message, the call waits for the existing attempt. If this process can't
+        run the message now, the call returns ``message`` unchanged.
+
+        ``dispatch`` replaces the default function that invokes the handler. Raises StoreError.
         """
         key = message.key
         # This process has lost the store, so the agent must move to a host that still reaches it.
@@ -182,10 +197,10 @@ class Executor:
         return await asyncio.shield(self._attempts[key][1])
 
     def _attempt_before_detaching(self, occurrence: DurableMessage) -> asyncio.Future[DurableMessage | None] | None:
-        """Return the future of the local attempt that is already running this reminder occurrence, or None.
+        """Return the future of the local attempt that is already running a detached reminder occurrence, or None.
 
-        If a reminder is set again while its handler runs, the running occurrence's record moves to a new key. Its
-        attempt is still registered under the reminder's original key, so this method looks there.
+        An occurrence is one firing of a reminder. Setting the reminder again during a firing *detaches* the occurrence:
+        its record moves to a new key. The attempt stays registered under the original key.
         """
         key = key_of(occurrence.agent, Kind.REMINDER, occurrence.reminder_name)
         asked = self._asked.get(key)
@@ -193,9 +208,10 @@ class Executor:
         return self._attempts[key][1] if is_under_way else None
 
     async def _run(self, attempt: Attempt, storage: MessageStore, asked: DurableMessage) -> DurableMessage | None:
-        """Run the attempt once it may begin, and return the message's latest record (None if deleted).
+        """Admit and run the attempt, and return the message's latest record (None if deleted).
 
-        ``asked`` is the copy of the message that the scheduler sent.
+        ``asked`` is the copy of the message that the scheduler sent. The attempt is skipped if admission is refused,
+        for example because the message has already finished.
         """
         if self._last_spawned is attempt:
             self._last_spawned = None
@@ -234,9 +250,10 @@ class Executor:
                 self._client.left(agent)
 
     async def _admit_in_order(self, attempt: Attempt, storage: MessageStore, asked: DurableMessage) -> _Admission:
-        """Load the message and decide whether its attempt may begin, taking an agent's messages in arrival order.
+        """Load a message, and decide whether its attempt may begin.
 
-        The agent's earlier messages are decided first, so that a slow store read can't reorder messages.
+        ``asked`` is the copy of the message that the scheduler sent. Each agent's messages are admitted in arrival
+        order, even if their store reads finish in a different order.
         """
         with self._order.enter(asked.agent) as is_first:
             message = asked if asked.body is not None else await self._read(attempt, storage)
@@ -258,9 +275,10 @@ class Executor:
         return _Admission(message if is_reserved or message is None else message.header(), is_reserved)
 
     async def _continue(self, attempt: Attempt, job: DurableMessage) -> Dormancy:
-        """Return the ``Dormancy`` whose ``run`` continues a suspended job, and register its attempt as current.
+        """Prepare to continue a suspended job, and return the ``Dormancy`` that the caller must run.
 
-        The job's handler is reused if it is still in memory. Otherwise the job is replayed in ``attempt``.
+        If the job's dormant handler can resume, that handler's attempt replaces ``attempt`` in this executor. Otherwise
+        ``attempt`` replays the job.
         """
         dormancy = self._dormant.continuation(attempt, job)
         self._attempts[job.key] = dormancy.attempt, self._attempts[job.key][1]
@@ -279,10 +297,12 @@ class Executor:
         )
 
     async def _admit(self, attempt: Attempt, storage: MessageStore, message: DurableMessage) -> Swap:
-        """Try to reserve the message's agent, so that no process across a network split works on it concurrently.
+        """Try to reserve the message's agent for this process.
 
-        If such a process already has the agent, this polls the store until the agent is free. Returns (whether the
-        agent was reserved, the message's latest record).
+        The reservation stops both sides of a network split from working on the agent at once. While the other side is
+        using the agent, this method polls the store.
+
+        In the result, ``applied`` is True if the agent was reserved, and ``latest`` is the message's latest record.
         """
         liveness = self._liveness
         while True:
@@ -310,7 +330,10 @@ class Executor:
             message = latest
 
     def _hold_back(self, unfinished: DurableMessage) -> None:
-        """Hand the agent's later, unstarted messages back to the scheduler, so none overtakes ``unfinished``."""
+        """Prevent later messages of the same agent from running before ``unfinished``.
+
+        Later messages that have not started are handed back to the scheduler.
+        """
         agent = unfinished.agent
         was_returned = self._attempts[unfinished.key][0].is_returned
         if was_returned:  # the later messages went back with it; searching again would take quadratic time
@@ -322,7 +345,10 @@ class Executor:
                 self._return(attempt)
 
     def _return(self, attempt: Attempt) -> None:
-        """Hand a message that has not started back to its scheduler, which may send it here again."""
+        """Stop an unstarted attempt, and hand its message back to the scheduler.
+
+        The scheduler may send the message to this process again.
+        """
         attempt.is_returned = True
         attempt.handler.interrupt(Interruption.STOP)
         if not self._view.is_keyless(attempt.agent):
@@ -338,7 +364,10 @@ class Executor:
         return RunResponse(None if latest is None else latest.header())
 
     async def _cancel(self, key: str) -> None:
-        """Cancel a job's attempt, and wait up to ``CANCEL_S`` for it to end or to begin its clean-up."""
+        """Cancel this process's attempt at the job ``key``.
+
+        Then wait until the attempt ends or its first clean-up step begins, for at most ``CANCEL_S`` seconds.
+        """
         if key in self._attempts:
             attempt, task = self._attempts[key]
             attempt.handler.interrupt(Interruption.CANCEL)
@@ -364,44 +393,54 @@ class Executor:
                 attempt.handler.steps.control.waits.child_finished(child)
 
     async def _is_submitting(self, key: str) -> bool:
-        """Return whether a job that is being cancelled here is still in the middle of submitting a child job."""
+        """Return True if the job ``key`` has a pending cancellation and is still submitting a child job.
+
+        Returns False if this process is not running the job.
+        """
         steps = self._attempts[key][0].handler.steps if key in self._attempts else None
         return steps is not None and steps.control.phase in CANCEL_PENDING and steps.control.submitting > 0
 
     def cancel_outdated(self, message: DurableMessage) -> None:
-        """Cancel the local attempt at ``message``, if that attempt is based on the same record version.
+        """Cancel this process's attempt at a message whose record is no longer valid.
 
-        This is called when an operator has replaced or deleted the record, or when inserting a new job has failed.
+        ``message`` is the outdated record: an operator has replaced or deleted it, or its insertion has failed. An
+        attempt that holds a different version of the record keeps running.
         """
         running = self._attempts.get(message.key)
         if running is not None and running[0].handler.stored.version == message.version:
             running[0].handler.interrupt(Interruption.CANCEL)
 
     async def abandon_superseded(self) -> None:
-        """Interrupt the jobs running here that another process has taken over.
+        """Interrupt each local attempt whose job has been taken over by another process.
 
-        The local attempts can no longer commit, and could otherwise hold their agents' locks for hours.
+        Such an attempt can no longer commit. If left running, it could hold its agent's lock for hours.
         """
         running = [attempt for attempt, _ in self._attempts.values() if attempt.has_started]
         with suppress(StoreError):  # the next heartbeat tries again
             await gather_all(attempt.abandon_if_superseded() for attempt in running)
 
     def abandon_withdrawn(self) -> None:
-        """Interrupt the attempts that other hosts must take over because this process can't reach the store."""
+        """Interrupt the attempts of all agents from which this process has withdrawn.
+
+        A process withdraws when it can't reach the store. Other hosts then take over the agents' messages.
+        """
         for attempt, _ in list(self._attempts.values()):
             if attempt.record.is_withdrawn:
                 attempt.handler.interrupt(Interruption.STOP)
 
     def release_misplaced(self) -> None:
-        """Hand back the unstarted messages of agents that have no instance yet and now belong on another host."""
+        """Start a background task that hands misplaced agents' unstarted messages back to their schedulers.
+
+        An agent is misplaced if it is assigned to this process, has no instance yet, and has its home on another host.
+        """
         if self._attempts:
             self._tasks.spawn(self._release_misplaced(), self._tasks.context)
 
     async def _release_misplaced(self) -> None:
-        """Hand back to the scheduler the unstarted messages of agents that now belong on another host.
+        """Hand the unstarted messages of misplaced agents back to their schedulers.
 
-        This repeats for a few seconds, because the scheduler keeps resending the messages here until it learns that
-        their agent has left this process.
+        A misplaced agent has no instance yet and belongs on another host. The hand-back repeats for a few seconds,
+        because a scheduler resends the messages to this process until it learns of the move.
         """
         agents: set[AgentKey] = set()
         for pause_s in RELEASE_PAUSES_S:
@@ -422,7 +461,10 @@ class Executor:
                 self._view.node.agents.retire(agent)
 
     def _is_misplaced(self, agent: AgentKey) -> bool:
-        """Return whether the agent is placed in this process but not instantiated yet, and its home is elsewhere."""
+        """Return True if the agent should leave this process before it is instantiated.
+
+        Such an agent is assigned to this process and has no instance yet, but its home is another host.
+        """
         view = self._view
         catalog = self._catalog
         if agent in catalog.instances or agent in catalog.arrived or catalog.is_activating(agent):
@@ -431,7 +473,10 @@ class Executor:
         return view.node.agents.is_active(agent) and not is_routed_here and view.home(agent) not in (view.own, None)
 
     def close(self) -> None:
-        """Refuse new attempts, and hand unstarted messages back for another process to run."""
+        """Stop accepting attempts, because this process is stopping.
+
+        Unstarted messages go back to their schedulers, and dormant handlers are cancelled.
+        """
         if not self._closed and self._attempts:
             self._tasks.spawn(self._release_stalled_parents(), self._tasks.context)
         self._closed = True
@@ -445,9 +490,10 @@ class Executor:
                 self._return(attempt)
 
     async def _release_stalled_parents(self) -> None:
-        """During a shutdown, interrupt and requeue the jobs that await a child job which only this process could run.
+        """Interrupt and requeue the parent jobs that would stall this process's shutdown.
 
-        A stopping process starts no new jobs, so such a parent would only hold up the shutdown.
+        A parent stalls if it awaits a child job that no other process can run. The child can't start, because a
+        stopping process starts no new jobs.
         """
         suspects: set[tuple[str, str]] = set()
         while self._attempts:
@@ -466,7 +512,11 @@ class Executor:
             suspects = stalled
 
     def _is_stuck_here(self, agent: AgentKey, parent: AgentKey) -> bool:
-        """Return whether no other process can run a child job: it shares its parent's agent, or has no other host."""
+        """Return True if no other process can run a child job of a local parent job.
+
+        ``agent`` is the child's agent, and ``parent`` is the parent's agent. The child is stuck if they are the same
+        agent. The child is also stuck if no other process hosts its agent type.
+        """
         return agent == parent or all(host == self._view.own for host in self._view.hosts(agent_type_of(agent)))
 
     async def interrupt_all(self) -> None:
@@ -484,10 +534,10 @@ def is_void(storage: MessageStore, message: DurableMessage | None) -> bool:
 
 
 def _has_same_place(stored: DurableMessage, asked: DurableMessage) -> bool:
-    """Return whether a message's position in its agent's queue is unchanged since the scheduler sent it here.
+    """Return True if a message has kept its position in its agent's queue.
 
-    ``asked`` is the copy that the scheduler sent, and ``stored`` is the current record. If only other fields differ,
-    the message should still run: handing it back would let later messages overtake it.
+    ``asked`` is the copy that the scheduler sent, and ``stored`` is the current record. Changes to other fields are
+    ignored, because refusing the message would let later messages overtake it.
     """
     if stored.version == asked.version:
         return True

@@ -71,23 +71,29 @@ class AttemptHandler:
         self._has_returned = False
         self.standing_back_ms: int | None = None
         self.missed_entry = ""
-        """The label of a stored step or wait that was not reached when replaying a cancelled job; otherwise empty."""
+        """The label of a stored step or wait that a cancelled job's replay never reached; empty if none."""
         self.fatal_warning: str | None = None
         self.is_turn = False
-        """Whether the job is a conversation turn, which a cancellation ends at once, even during a replay."""
+        """Whether the job is a conversation turn.
+
+        Cancelling such a job stops its handler at once, even during a replay.
+        """
         self.state: AgentState | None = None
         self.replays_always = services.replays_always
         self.shows_message = True
-        """Whether an approval request that is given no ``arguments`` shows the job's message to the approvers."""
+        """Whether approvers see the job's input message by default.
+
+        The default applies when the handler asks for approval without passing ``arguments``.
+        """
         self.leave_quarantine: Callable[[], object] = bool
         self.view = services.view
         self.dormancy: DormancyView | None = None
 
     @property
     def is_dormant(self) -> bool:
-        """Whether the handler was kept in memory when its job was suspended, and has not resumed since.
+        """Whether the handler became dormant (paused in memory) and has not resumed since.
 
-        This remains true if the handler is then cancelled.
+        Cancelling a dormant handler doesn't resume it, so the value stays True.
         """
         return self.phase in (HandlerPhase.DORMANT, HandlerPhase.EVICTED)
 
@@ -108,7 +114,10 @@ class AttemptHandler:
         self.phase = next_phase(self.phase, event)
 
     def prepare(self) -> None:
-        """Mark the handler as running, start its timeout and open its stream buffer, once the start is recorded."""
+        """Mark the handler as running, and start its timeout.
+
+        For a job, this also opens the buffer for streamed parts. Call this after the attempt's start has been stored.
+        """
         message = self._record.message
         self.advance(HandlerEvent.RUN)
         if message.attempt_timeout_ms:
@@ -123,10 +132,12 @@ class AttemptHandler:
             self._timer.cancel()
 
     async def load_journal(self) -> None:
-        """Load the job's journal and, if the job was cancelled, arrange for the replay to receive the cancellation.
+        """Load the job's journal from the store.
 
-        Call this before the handler runs. Loading at the first step instead would add an ``await`` that could reorder
-        the handler's asyncio tasks.
+        If the job has been cancelled, this also schedules a CancelledError for the replayed handler.
+
+        Call this before the handler runs. Loading at the first step would add an ``await`` that could reorder the
+        handler's asyncio tasks.
         """
         journal = self._record.new_journal(self.published_tokens)
         await journal.load()
@@ -135,10 +146,11 @@ class AttemptHandler:
             self._begin_cleanup(steps, is_replay=True)
 
     def observed(self, activation: Activation, invocation: Invocation) -> Awaitable[Outcome]:
-        """Start tracking changes to the persisted agent's state, and return an awaitable that runs ``invocation``.
+        """Start tracking changes to the agent's state, and return an awaitable that runs the handler.
 
-        A job that doesn't hold its agent's lock is not rolled back, so its replay could apply a state change twice. In
-        that case the awaitable also watches for such changes.
+        The result is normally ``invocation``, the pending call of the handler. If a job replays without its agent's
+        lock, the result is a wrapper that watches for state changes. Such a job was not rolled back, so the replay
+        could apply a change twice.
         """
         contender, is_exclusive = self.running.contender, self.running.is_exclusive
         is_interleaved = contender is not None and contender.per_agent == 1 and not is_exclusive
@@ -148,9 +160,10 @@ class AttemptHandler:
         return self.state.watch_replay(invocation) if is_repeating else invocation
 
     def _create_steps(self, journal: Journal | None = None) -> StepRunner | None:
-        """Return the step runner, creating it on first use, or None if this is not a started job.
+        """Return the job's step runner, creating it on first use.
 
-        Pass the loaded ``journal`` if the job has stored entries.
+        Returns None for a reminder, and for a job that has not started. Pass the loaded ``journal`` if the job has
+        stored entries.
         """
         if self.steps is None and self.parts is not None:
             journal = self._record.journal = journal or self._record.new_journal(self.published_tokens)
@@ -161,10 +174,10 @@ class AttemptHandler:
         return self.steps
 
     async def end(self, *, has_raised: bool) -> None:
-        """Wind up after the handler has returned or raised: finish running steps and pending journal writes.
+        """Finish the handler's outstanding work after the handler has returned or raised.
 
-        Running steps are awaited only after a failure or the job's cancellation. Afterwards, tasks that the handler has
-        left behind can no longer change the job's record.
+        This waits for pending journal writes. If the handler failed or the job was cancelled, this first waits for
+        running steps. Afterwards, the handler's leftover asyncio tasks can't change the job's record.
         """
         self._has_returned = not has_raised
         # Advance the phase first, or the eviction would cancel the task that runs this method.
@@ -200,7 +213,8 @@ class AttemptHandler:
     def close(self) -> None:
         """Release the attempt's resources and break its reference cycles.
 
-        Otherwise a burst of suspensions would hold its memory until a full garbage collection.
+        With the cycles intact, ended attempts would stay in memory until a full garbage collection. That matters when
+        many jobs are suspended at once.
         """
         self.advance(HandlerEvent.END)
         self.delivery = self.state = self.dormancy = None
@@ -218,7 +232,11 @@ class AttemptHandler:
         return self.interruption is not None
 
     def interrupt(self, reason: Interruption) -> None:
-        """Cancel the handler for this reason, or prevent it from starting. The first reason decides the outcome."""
+        """Ask the handler to stop.
+
+        A running handler is cancelled, and an unstarted handler never starts. After several interruptions, the first
+        ``reason`` decides the attempt's outcome.
+        """
         # A dormant handler no longer owns the job's record, so any interruption is only an eviction.
         if self.is_dormant:
             reason = Interruption.SUSPEND
@@ -263,16 +281,19 @@ class AttemptHandler:
         return TimeoutError(f"the attempt was cancelled after attempt_timeout_s={message.attempt_timeout_ms / 1_000:g}")
 
     def cancel_handler(self) -> None:
-        """Cancel the handler's task and cancellation token, if its current phase allows that."""
+        """Cancel the handler's asyncio task and its cancellation token.
+
+        Does nothing unless the handler's phase is in ``INTERRUPTIBLE``.
+        """
         if self.phase in INTERRUPTIBLE and self.running.task is not None:
             self.running.task.cancel(SUSPENDED if self.interruption is Interruption.SUSPEND else None)
             self.token.cancel()
 
     def suspend(self) -> bool:
-        """Cancel the handler in order to suspend its job, and return True.
+        """Try to suspend the job by cancelling its handler. Return True on success.
 
-        Suspending rolls back the job's changes to the agent's state. If that would also lose another handler's changes,
-        this does nothing and returns False.
+        Suspending rolls back the job's changes to the agent's state. If the rollback would also lose another handler's
+        changes, this returns False and leaves the handler running.
         """
         if can_suspend := self.can_roll_back_alone():
             self.interrupt(Interruption.SUSPEND)
@@ -296,7 +317,7 @@ class AttemptHandler:
         return self.can_roll_back_alone() if self.state.is_exclusive else not self.state.may_have_changed()
 
     def can_roll_back_alone(self) -> bool:
-        """Return whether the job's state changes can be undone without undoing those of the agent's other handlers.
+        """Return True if rolling back this job would lose no other handler's changes to the agent's state.
 
         If the job and another handler have changed the same state, this also logs a warning, once.
         """
@@ -311,16 +332,19 @@ class AttemptHandler:
         return others is None or not (others.is_mixed or others.running)
 
     def abandon(self) -> None:
-        """Cancel the handler without failing the job, unless the attempt is already interrupted.
+        """Cancel the handler without failing the job. Does nothing if the attempt is already interrupted.
 
-        This is called when the attempt can no longer write the job's record, and during a shutdown for a job that
-        awaits a child job which can't start.
+        This is called when the attempt can no longer write the job's record. It is also called during a shutdown, if
+        the job awaits a child job that can't start.
         """
         if self.interruption is None:
             self.interrupt(Interruption.STOP)
 
     def report_idle(self) -> None:
-        """Make the scheduler reread the job's record, which now says that the running handler is blocked in a wait."""
+        """Tell the scheduler that the job is idle: its handler is blocked in a wait.
+
+        The scheduler reacts by rereading the job's record, so store the wait before calling this.
+        """
         self._services.notify_home(self._record.message)
 
     def timers(self) -> list[Timer]:
@@ -334,22 +358,26 @@ class AttemptHandler:
     # -- for the handler's code --------------------------------------------------------------------------------
 
     def runs_this_code(self) -> bool:
-        """Return whether the calling code runs in this job's handler, or in an asyncio task that the handler started.
+        """Return True if the calling code belongs to this job's handler.
 
-        For a task that outlives the handler, this stays True if the handler failed or was interrupted, and becomes
-        False if the handler returned normally.
+        Code in asyncio tasks that the handler has started also counts. Those tasks stop counting once the handler
+        returns normally. They still count after the handler fails or is interrupted.
         """
         is_over = self._has_returned and self.phase in CLOSED and self.interruption is None
         return self._record.message.kind is Kind.JOB and running_handler() is self.running and not is_over
 
     def runs_this_reminder(self) -> bool:
-        """Return whether the caller is this reminder's handler or one of its tasks."""
+        """Return True if this attempt is for a reminder and the calling code belongs to its handler.
+
+        Code in asyncio tasks that the handler has started also counts.
+        """
         return self._record.message.kind is Kind.REMINDER and running_handler() is self.running
 
     def will_continue(self) -> bool:
-        """Return whether the calling job's handler is being cancelled for a suspension, a hand-over or a shutdown.
+        """Return True if the handler is being interrupted and a later attempt will continue the job.
 
-        In those cases a later attempt continues the job. Returns False if the calling code is not part of this job.
+        That is the case for a suspension, a hand-over and a shutdown. Returns False if the calling code doesn't belong
+        to this job.
         """
         if not self.runs_this_code():
             return False
@@ -368,13 +396,20 @@ class AttemptHandler:
         return not any(map(self.view.lacks_steps, self.view.hosts(agent_type_of(self.agent))))
 
     def all_hosts_replay(self) -> bool:
-        """Return whether all hosts of the agent's type can replay failed steps and adapter data (release 0.4.0 on)."""
+        """Return True if every host of the agent's type runs zmqagents 0.4.0 or later.
+
+        Older releases can't replay failed steps, or the data that framework adapters store in a journal.
+        """
         return not any(map(self.view.lacks_replay, self.view.hosts(agent_type_of(self.agent))))
 
     # -- warnings ----------------------------------------------------------------------------------------------
 
     def warn(self, doubt: Doubt, name: str, site: Site | None = None) -> None:
-        """Add a replay warning about ``name`` to the job, and log it. ``site`` defaults to the calling line."""
+        """Add a replay warning to the job, and log the warning.
+
+        ``doubt`` is the kind of warning. ``name`` is its subject, such as a step's label. ``site`` is the source
+        location to report, by default the current line of application code.
+        """
         if (steps := self._create_steps()) is None:
             return
         journal, site = steps.journal, site or self.site()
@@ -391,15 +426,17 @@ class AttemptHandler:
     def site(self) -> Site | None:
         """Return the file and line of the application code that led to this call, for use in warnings.
 
-        Falls back to the line at which the handler is waiting, and then to None.
+        If the call stack has no application code, this returns the line at which the handler is waiting. Returns None
+        if that line is unknown too.
         """
         return Site.of(own_frames()) or Site.of(suspended_frames(self.running.task))
 
     def reason_to_halt(self) -> str | None:
-        """Return the text of a replay warning that must make the job a dead letter, or None if the job may continue.
+        """Return the reason to make the job a dead letter, or None if the job may continue.
 
-        Warnings in ``FATAL`` always stop the job. With ``strict_replay``, every warning does, until an operator
-        acknowledges it by resuming or retrying the job. A cancelled job's clean-up is never stopped.
+        The reason is the text of a replay warning. Warnings in ``FATAL`` always stop the job. With ``strict_replay``,
+        any unacknowledged warning stops the job. An operator acknowledges warnings by resuming or retrying the job. A
+        cancelled job's clean-up is never stopped.
         """
         if self.steps is None or self.steps.journal.is_cancelled:  # a clean-up can't wait for an operator
             return None
@@ -409,30 +446,34 @@ class AttemptHandler:
 
 
 def owner_of_timer(context: Context) -> object:
-    """Return the job handler that set the asyncio timer with this context, or None if it was set inside a step.
+    """Return the ``AttemptHandler`` that owns an asyncio timer, given the timer's ``context``.
 
-    A handler's pending timers can delay its job's suspension. Timers set inside steps, such as a connection pool's
-    keep-alive, must not do so.
+    A pending timer can delay the suspension of its owner's job. Returns None for a timer set inside a step, such as a
+    connection pool's keep-alive, which must not cause that delay.
     """
     return None if context.get(current_step) else context.get(timer_owner)
 
 
 def current_job_handler() -> AttemptHandler | None:
-    """Return the job's handler that the calling code belongs to, or None outside a job."""
+    """Return the ``AttemptHandler`` of the current job, or None if called outside a job."""
     attempt = current_attempt.get()
     return attempt if attempt is not None and attempt.runs_this_code() else None
 
 
 def current_steps() -> StepRunner | None:
-    """Return the step runner of the calling job, or None outside a job, as in the handler of a nested call."""
+    """Return the current job's step runner, or None if called outside a job.
+
+    When a job calls another agent, that agent's handler runs outside the job.
+    """
     attempt = current_attempt.get()
     return None if attempt is None else attempt.step_runner()
 
 
 def warn_if_step_is_repeated() -> None:
-    """Log a warning, once for each handler, if ``step`` is called while handling a reminder or durable event.
+    """Log a warning if the current ``step`` call comes from the handler of a reminder or durable event.
 
-    Only a job stores its steps, so each retry of such a handler repeats them.
+    Only jobs store their steps, so each retry of such a handler runs the step again. The warning is logged once per
+    agent type and message type.
     """
     handler = running_handler()
     if handler is None or handler.context is None:

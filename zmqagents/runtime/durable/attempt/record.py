@@ -1,4 +1,8 @@
-"""Writes an attempt's start and outcome to its message's stored record, with or without the agent's state."""
+"""Stores an attempt's start and outcome in the record of its job or reminder.
+
+``AttemptRecord.commit`` stores the outcome together with the agent's state. ``AttemptRecord.write`` stores the outcome
+alone.
+"""
 
 from __future__ import annotations
 
@@ -51,7 +55,10 @@ class AttemptServices(Struct, frozen=True):
     announcements: Announcements
     telemetry: Telemetry
     notify_home: Callable[[DurableMessage], None]
-    """A callback that makes the host which schedules a message read its record again."""
+    """A callback that tells a message's scheduler to reread that message from the store.
+
+    The scheduler runs at the home of the message's agent.
+    """
     class_of: Callable[[AgentKey], type[Any] | None]
     warnings: WarningLog
     timers: Timers
@@ -62,7 +69,8 @@ class AttemptServices(Struct, frozen=True):
 class AttemptRecord:
     """Writes one attempt's start and outcome to the store.
 
-    Each write is conditional on the version of ``message``, so an attempt that was superseded changes nothing.
+    A write succeeds only if the stored record still has the version of ``self.message``. So the attempt can't overwrite
+    a job that another process has taken over.
     """
 
     def __init__(self, services: AttemptServices, storage: MessageStore, message: DurableMessage) -> None:
@@ -71,20 +79,27 @@ class AttemptRecord:
         self.message = message
         """The message's stored record. While the handler runs, ``journal.job`` may hold a newer version."""
         self.journal: Journal | None = None
-        """The job's journal, if it has one. Its pending changes are written together with the outcome."""
+        """The job's journal, or None. Unwritten journal changes are stored together with the attempt's outcome."""
         self._has_failed_start = False
         self.may_need_cleanup = False
-        """Whether cancelling the job calls for a clean-up: it has begun a step, and is not a conversation turn."""
+        """Whether the job may have work to undo if it is cancelled.
+
+        True if the job has begun a step and is not a conversation turn.
+        """
 
     @property
     def is_withdrawn(self) -> bool:
-        """Whether this process has left the message to other hosts, because it can't reach the store."""
+        """Whether this process has stopped serving the message's agent because the store is unreachable.
+
+        Another host must then run the message.
+        """
         return has_withdrawn(self._services.view.node.record, self.message.agent)
 
     def new_journal(self, tokens: list[str]) -> Journal:
-        """Create the job's ``Journal``, without loading it.
+        """Create the job's ``Journal`` object, without reading the store.
 
-        ``tokens`` is the list to which the handler adds the deduplication tokens of the events that it publishes.
+        ``tokens`` is a list shared with the handler. The handler appends a deduplication token for each event it
+        publishes.
         """
         return Journal(
             self.storage,
@@ -97,10 +112,13 @@ class AttemptRecord:
     def write_start(
         self, queued: DurableMessage, group_size: int, *, is_exclusive: bool, is_interrupted: Callable[[], bool]
     ) -> Awaitable[Swap]:
-        """Mark the message as running in the store, and return (whether the write was applied, the latest record).
+        """Mark the message ``queued`` as running in the store.
 
-        With ``is_exclusive`` (the attempt holds its agent's lock), the write is retried during an outage, because
-        giving up would let the agent's next message run first.
+        The returned ``Swap`` says whether the write was applied, and holds the latest record. ``group_size`` is the
+        size of the group in which a crash suspect runs, or 0 for other messages.
+
+        ``is_exclusive`` means that the attempt holds its agent's lock. The write is then retried during an outage,
+        until ``is_interrupted()`` returns True. Giving up would let the agent's next message run first.
         """
         if not is_exclusive:
             return self._try_start(queued, group_size)
@@ -136,11 +154,13 @@ class AttemptRecord:
         return after
 
     def write(self, transition: Transition, *, is_last_resort: bool = False) -> Awaitable[DurableMessage | None]:
-        """Write the attempt's outcome without the agent's state, and return the message's stored record.
+        """Store the attempt's outcome, and return the message's latest record.
 
-        The write is retried during an outage, which is cheaper than running the handler again. If the store permanently
-        rejects a job's write, this raises StoreError, unless ``is_last_resort`` says to keep retrying. A reminder's
-        rejected write is always retried, because giving up would end its schedule.
+        The agent's state is not written. During an outage, the write is retried, which is cheaper than running the
+        handler again.
+
+        If the store permanently rejects a job's write, this raises StoreError. With ``is_last_resort``, the write is
+        retried instead. A reminder's write is always retried, because giving up would end the reminder's schedule.
         """
         message = self.message
         if self.is_withdrawn:
@@ -152,9 +172,10 @@ class AttemptRecord:
         )
 
     async def give_up(self, rejection: StoreError) -> DurableMessage | None:
-        """Make a started job a dead letter because the store has permanently rejected a read or write for the job.
+        """Make the started job a dead letter, and return its latest record.
 
-        Every retry would repeat the handler's side effects and then be rejected again. Returns the stored record.
+        ``rejection`` is the store's permanent refusal of one of the job's reads or writes. Another attempt would repeat
+        the handler's side effects and then get the same error.
         """
         if self.journal is not None and self.journal.job.version != self.message.version:  # as after a suspension
             self.message = self.journal.job
@@ -194,7 +215,10 @@ class AttemptRecord:
         return has_unstored_step and allows(stored, CleanupMissed) and stored.reference == self.message.reference
 
     def _report(self, after: DurableMessage | None) -> None:
-        """Add the message to this process's dead letters if it was given up."""
+        """Add the message to this process's list of dead letters if the message was given up.
+
+        ``after`` is the message's record after the attempt, or None if there is no record.
+        """
         if after is not None and after.dead:
             payload: tuple[str, bytes | None] = "", None
             with suppress(msgspec.DecodeError):

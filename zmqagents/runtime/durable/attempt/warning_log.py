@@ -24,9 +24,12 @@ class WarningLog:
         self.listener: Callable[[str, Site | None], None] | None = None
 
     def add(self, job: DurableMessage, doubt: Doubt, text: str, site: Site | None, *, is_stored: bool) -> None:
-        """Report a job's warning, logging each kind only once for each handler.
+        """Log and count a job's replay warning.
 
-        ``is_stored`` is False for a duplicate or a warning beyond the job's limit, which is not counted.
+        ``doubt`` is the kind of warning. Each kind is logged only once per agent type and message type.
+
+        ``is_stored`` says whether the job has kept the warning. A job drops duplicates, and warnings beyond its limit.
+        Only kept warnings are counted and passed to ``listener``.
         """
         agent_type = without_uuids(agent_type_of(job.agent))
         if (agent_type, job.type_name, doubt) not in self._logged:

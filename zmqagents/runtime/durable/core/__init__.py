@@ -3,11 +3,11 @@
 ``message.py``
     A durable message as it is stored, and its phase.
 ``transitions.py``, ``life_cycle.py``
-    What can happen to a message, and the table of the phases in which it may.
+    The events that change a message, and the phases that allow each event.
 ``handler_life.py``, ``endings.py``
-    The phases of a running handler, and what its end means for its attempt.
+    The phases of a running handler, and the ways in which an attempt can end.
 ``entries.py``, ``matching.py``, ``warnings.py``
-    A job's journal: which failures an attempt releases, which entry belongs to a step, and what a replay warns of.
+    A job's journal: its entries, the rules for rerunning steps and matching them to entries, and replay warnings.
 
-The layers around it gather facts, pass them in with the time, and perform the effects that they get back.
+Callers pass in the facts and the current time. The rules return decisions, which the callers carry out.
 """

@@ -1,6 +1,6 @@
 """Classifies an attempt's result from the way its handler ended.
 
-Several causes may hold at once; ``end_of`` ranks them.
+Several causes can apply at once, such as a timeout and a shutdown. ``end_of`` decides which takes precedence.
 """
 
 from __future__ import annotations
@@ -31,13 +31,19 @@ class HandlerEnd(Struct, frozen=True, gc=False):
     interruption: Interruption | None = None
     """The first interruption that was requested during the attempt, if any."""
     is_cut_off: bool = False
-    """Whether the stopping process has cancelled all its handlers."""
+    """Whether this process is shutting down and has cancelled all its handlers."""
     is_leaving: bool = False
-    """Whether the handler's exception only means that its agent is migrating or its process is stopping."""
+    """Whether the handler's exception was caused by an agent migration or a process shutdown.
+
+    Such an exception counts as an interruption, not as a failure.
+    """
 
 
 class AttemptEnd(Enum):
-    """The result of an attempt, which selects the event in ``transitions.py`` to apply to the stored message."""
+    """The ways in which an attempt can end.
+
+    The value determines which event from ``transitions.py`` is applied to the stored message.
+    """
 
     RETURNED = auto()
     CLEANED_UP = auto()
@@ -54,7 +60,7 @@ class AttemptEnd(Enum):
 def end_of(message: DurableMessage, end: HandlerEnd) -> AttemptEnd:
     """Classify an attempt by how its handler ended.
 
-    The attempt must have started, and be neither suspended nor handed over.
+    Call this only for an attempt that has started. Don't call it for a suspension or a hand-over.
     """
     if end.has_returned:
         return AttemptEnd.CLEANED_UP if message.is_cleaning_up else AttemptEnd.RETURNED

@@ -1,8 +1,10 @@
 """Defines the entries of a job's journal, and the rules for which failed steps run again.
 
 A replay normally raises a failed step's stored exception again, so that the handler takes the same branch. When an
-attempt fails, stored failures may be *released* (discarded), so that the next attempt runs those steps again. If a
-successful step or a child job followed a failure, that failure is kept, unless its exception also ended the attempt.
+attempt fails, stored failures may be *released* (discarded). The next attempt then runs those steps again.
+
+A failure is normally kept if a successful step or a child job followed it. But a failure that ended the attempt can be
+released even then.
 """
 
 from __future__ import annotations
@@ -25,22 +27,33 @@ Ending: TypeAlias = Literal["", "done", "timeout", "abandoned", "failed", "retry
 Path: TypeAlias = tuple[tuple[str, int], ...]
 """The identity of a journal entry: one (name, count) pair for each nesting level, outermost step first.
 
-The count is the number of earlier uses of the name at that level. A child job's name is its key.
+The count is the number of earlier uses of the name at that level. For a child job, the name is the child's key in the
+store. This type is unrelated to network paths.
 """
 Round: TypeAlias = tuple[EntryKind, str, int]
-"""A reference to a journal entry: its kind, its name, and the number of earlier uses of that name.
+"""A reference to a journal entry, as (kind, name, number of earlier uses of the name).
 
-A loop iteration or an asyncio task is identified across replays by such a reference to its first entry.
+A replay identifies a loop iteration (a "round") by a reference to the iteration's first entry. Asyncio tasks are
+identified in the same way.
 """
 
 
 class CallRound(Struct, frozen=True, array_like=True, gc=False):
-    """The retry state of one agent call, made by a step that has not succeeded yet."""
+    """The retry state of one call from a step to an agent.
+
+    The journal keeps this state until the step succeeds.
+    """
 
     number: int = 0
-    """A counter that is mixed into the call's message id, and raised when a retry needs a fresh response."""
+    """A counter that is used to derive the call's message id.
+
+    Incrementing the counter changes the id, so a retry gets a fresh response instead of the stored one.
+    """
     sent_ms: int = 0
-    """When the call was first sent with its current id, if the callee may have applied it; otherwise 0."""
+    """The time at which the call was first sent with its current message id.
+
+    The value is 0 unless the callee may have acted on the call.
+    """
 
 
 class Entry(Struct, omit_defaults=True, gc=False):
@@ -58,25 +71,32 @@ class Entry(Struct, omit_defaults=True, gc=False):
     deadline_ms: int = NEVER_MS
     """The deadline of a wait, or the time of a retrying step's next try."""
     signal: int | None = None
-    """For a wait that a signal has ended, that signal's index in the job's list of received signals."""
+    """The mailbox index of the signal that ended this wait; None if no signal did."""
     epoch: int = 0
-    """The time of the job's latest manual ``retry()`` when this entry was written; 0 if there had been none.
+    """The time of the last manual ``retry()`` of the job before this entry was written; 0 if none.
 
-    If the job's ``planned_ms`` differs, the job has been retried since.
+    The value is copied from the job's ``planned_ms``. If the two differ, the job has since been retried again.
     """
     index: int = 0
     """The entry's position in the journal."""
     seen: tuple[int, ...] = ()
-    """For each nesting level, the journal index of the last outcome that the job had received when this entry began.
+    """The journal indexes of the last outcomes that the job had received when this entry began.
 
-    The first item is for the handler's top level, followed by one for each enclosing step. -1 means no outcome yet.
+    There is one index per nesting level: first the handler's top level, then each enclosing step. -1 means that the
+    level had received no outcome yet.
     """
     tries: int = 0
     """The number of failed tries so far, for a step with a retry policy."""
     released: int = 0
-    """The journal's length at the moment when this outcome was discarded so that the step runs again; otherwise 0."""
+    """Nonzero if this outcome was discarded to make the step run again.
+
+    The value is the number of entries that the journal had at that moment.
+    """
     is_final: bool = False
-    """Whether the step failed because its result can't be stored. Only an operator can make it run again."""
+    """Whether this failure is exempt from automatic retries, because the step's result can't be stored.
+
+    Only an operator can make such a step run again.
+    """
     has_result: bool = False
     """Whether the entry holds a result although the step was cancelled.
 
@@ -86,17 +106,22 @@ class Entry(Struct, omit_defaults=True, gc=False):
     replaces: int | None = None
     """For a step that was run again, the journal index of the entry that holds its original, discarded outcome."""
     round: Round | None = None
-    """The loop iteration that the entry belongs to, identified by the step that began the iteration.
+    """A reference to the first step of the loop iteration that made this entry.
 
-    It is recorded only after a step has failed, so that retrying the failed item doesn't reuse a later item's results.
+    This is set only in entries that follow a failed step. It stops a retry of the failed iteration from taking a later
+    iteration's results.
     """
     origin: Round | None = None
-    """Identifies the asyncio task that made this entry, by referring to that task's first journal entry.
+    """A reference to the first journal entry of the asyncio task that made this entry.
 
-    None if this is the task's first entry, or if the task is the main one of the handler or of the enclosing step.
+    The reference identifies the task across replays. It is None in the task's first entry. It is also None for the main
+    task of the handler or of the enclosing step.
     """
     compensation: str = ""
-    """For a failed step, the label of an inner step that reacted to the failure, such as a refund."""
+    """The label of an inner step that may have undone this failed step's work; empty if none.
+
+    An example is a refund step that ran in this step's ``except`` block.
+    """
     calls: dict[str, CallRound] | None = None
     has_stale_calls: bool = False
     """Whether running the step again would get outdated responses to its agent calls.
@@ -107,35 +132,45 @@ class Entry(Struct, omit_defaults=True, gc=False):
     changed: str = ""
     """The comma-separated keys of the agent's state that the step changed without committing them."""
     site: tuple[str, int] | None = None
-    """The file and line of the application that requested the entry, recorded only with ``always_replay``."""
+    """The file and line of the application code that called this step or wait.
+
+    This is stored only if the ``always_replay`` option is on.
+    """
     token: str = ""
-    """The id generated for a submitted job or a signal to which the handler gave none."""
+    """The id that the runtime generated for a ``submit`` or ``signal`` call without an explicit id."""
     is_patched: bool = False
-    """For an entry that records a ``patched(name)`` call, its result: True if the job takes the new code path."""
+    """The stored result of a ``patched(name)`` call: True if the job takes the new code path."""
     is_in_except: bool = False
-    """For a job submission or a sent signal, whether the handler made it while handling an exception."""
+    """Whether the handler was handling an exception when it made this ``submit`` or ``signal`` call."""
     is_set_aside: bool = False
     """Whether a replay matches this ``submit`` or ``signal`` entry by message content instead of by call order.
 
-    For example, this entry records sending A, but a retry sends B at that point, so the entry is set aside. If the
-    retry sends A later, the entry is copied to that later position, and this original's ``arguments`` are cleared.
+    For example, the first attempt sends message A, but a retry sends B at the same point. A's entry is then set aside.
+    If the retry sends A later, A's entry is copied to the later position. The ``arguments`` hash of the old entry is
+    then cleared.
     """
     is_accepted: bool = False
     """For a child job, whether its submission has succeeded."""
     has_failed: bool = False
-    """For a child job, whether the handler has seen it end without success."""
+    """Whether the parent's handler has learned that this entry's child job ended unsuccessfully."""
     arguments: bytes = b""
-    """A hash of a step's arguments, or of the message passed to ``submit`` or ``signal``, which a replay compares."""
-    closure: bytes = b""
-    """A hash of the step's arguments plus its function's closure variables that were defined outside the job's code.
+    """A hash of the step's arguments, which a replay compares with those of the repeated call.
 
-    A replay uses this hash to tell apart concurrent steps with the same name. It is empty unless the step is concurrent
-    and has such variables.
+    For a ``submit`` or ``signal`` call, the hash covers the message that was sent.
+    """
+    closure: bytes = b""
+    """A hash of the step's arguments and of the variables that the step's function captures.
+
+    A replay uses the hash to distinguish concurrent steps with the same name. Only variables defined outside the job's
+    code count. The field is empty unless the step is concurrent and captures such variables.
     """
     digest: bytes = b""
     """The hash of a concurrent step's arguments in the older format of zmqagents 0.4.0."""
     is_shared: bool = False
-    """Whether several asyncio tasks use this entry's name, so that a replay matches by arguments, not call order."""
+    """Whether several asyncio tasks use the same step or wait name as this entry.
+
+    If True, a replay matches steps of that name by their arguments first, since their call order can vary.
+    """
     is_ordered: bool = True
     """Whether this outcome is delivered to the handler in journal order, relative to other steps and waits.
 
@@ -150,12 +185,12 @@ class Entry(Struct, omit_defaults=True, gc=False):
 
     @property
     def is_wait(self) -> bool:
-        """Whether the entry is a wait for a signal, or a sleep."""
+        """Whether the entry is a wait. Sleeps and waits for signals both count."""
         return self.kind in ("signal", "sleep")
 
     @property
     def has_output(self) -> bool:
-        """Whether the entry's stored body holds a result or an exception."""
+        """Whether the entry has a stored output, meaning a return value or an exception."""
         is_result = self.outcome == "done" and self.kind in ("step", "result")
         return is_result or self.has_result or self.outcome == "failed"
 
@@ -166,27 +201,39 @@ class Entry(Struct, omit_defaults=True, gc=False):
 
     @property
     def fingerprint(self) -> bytes:
-        """The hash of the step's inputs by which a replay tells it from concurrent steps; empty if none is stored."""
+        """A hash of the step's inputs; empty if no hash is stored.
+
+        A replay uses the hash to distinguish concurrent steps with the same name.
+        """
         return self.closure or self.arguments or self.digest
 
     @property
     def has_ended(self) -> bool:
-        """Whether the entry has an outcome that a replay must reproduce."""
+        """Whether the step or wait has ended with an outcome that a replay must reproduce.
+
+        False for a step that is between retries, or has been marked to run again.
+        """
         return self.outcome not in ("", "retrying") and not self.released
 
     @property
     def is_failure(self) -> bool:
-        """Whether the step or wait failed or was cancelled by the handler, and has not been marked to run again."""
+        """Whether the entry holds a failure that is still in effect.
+
+        A step or wait that the handler cancelled counts as failed. False once the step is marked to run again.
+        """
         return self.outcome in ("failed", "abandoned") and not self.released
 
     @property
     def is_effect(self) -> bool:
-        """Whether the entry is a successful step or a child job, either of which may have acted on the world."""
+        """Whether the entry counts as a side effect. Successful steps and child jobs count."""
         return self.kind == "job" or (self.kind == "step" and self.outcome == "done")
 
     @property
     def is_rerun(self) -> bool:
-        """Whether an outcome of this step was undone, so that the step will run again or already has."""
+        """Whether this step has been marked to run again.
+
+        This stays True after the step has run again.
+        """
         return self.released > 0 or self.replaces is not None
 
     @property
@@ -195,14 +242,20 @@ class Entry(Struct, omit_defaults=True, gc=False):
         return "/".join([f"{name}#{count + 1}" if count else name for name, count in self.path])
 
     def follows(self, failure: Entry) -> bool:
-        """Return whether this is a successful step or a child job that began after the job received ``failure``."""
+        """Return True if this entry may be the job's reaction to ``failure``.
+
+        The entry must be a successful step or a child job. It must also have begun after the job received ``failure``.
+        """
         level = len(failure.path) - 1
         is_beside = self.path[:level] == failure.path[:level] and self.path[: level + 1] != failure.path
         return self.is_effect and is_beside and level < len(self.seen) and self.seen[level] >= failure.index
 
 
 Names: TypeAlias = dict[tuple[EntryKind, str], dict[int, Entry]]
-"""The journal entries of one nesting level, by (kind, name) and then by the number of earlier uses of that name."""
+"""The journal entries of one nesting level, as ``{(kind, name): {count: entry}}``.
+
+``count`` is 0 for the first use of a name, 1 for the second, and so on.
+"""
 
 
 class EntryIndex:
@@ -212,9 +265,9 @@ class EntryIndex:
         self._names: dict[Path, Names] = {}
         self.count = 0
         self.operations = 0
-        """The number of entries that record a ``submit`` or ``signal`` call made without an explicit id.
+        """The number of entries for ``submit`` or ``signal`` calls that had no explicit id.
 
-        These are counted apart from ``count``, because the journal's size limit applies to each number separately.
+        ``count`` covers all other entries. The limit ``MAX_STEPS`` applies to each of the two numbers separately.
         """
         self.tokens: set[str] = set()
         """The ids generated so far for submitted jobs and signals."""
@@ -223,7 +276,10 @@ class EntryIndex:
         """The signals that waits have already consumed, as indexes into the job's list of received signals."""
 
     def add(self, entry: Entry, size_bytes: int) -> None:
-        """Index an entry whose body has ``size_bytes``, replacing any entry with the same kind and path."""
+        """Add ``entry`` to the index, replacing any entry with the same kind and path.
+
+        ``size_bytes`` is the size of the entry's stored body.
+        """
         name, count = entry.path[-1]
         entries = self._names.setdefault(entry.path[:-1], {}).setdefault((entry.kind, name), {})
         replaced = entries.get(count)
@@ -244,7 +300,7 @@ class EntryIndex:
         return self._names.get(scope, {})
 
     def directly_in(self, scope: Path) -> Iterator[Entry]:
-        """Return the entries directly inside the step with this path, without those of its inner steps."""
+        """Return the entries that are exactly one nesting level below the step at ``scope``."""
         return (entry for counts in self.names_in(scope).values() for entry in counts.values())
 
     def within(self, scope: Path) -> Iterator[Entry]:
@@ -261,7 +317,10 @@ class EntryIndex:
         return self.names_in(path[:-1]).get((kind, name), {}).get(count)
 
     def final_timeouts(self) -> list[Entry]:
-        """Return the signal waits that timed out and were followed by no other step or wait."""
+        """Return the entries of the job's last waits for signals, if those waits timed out.
+
+        A wait counts as last if the job began no step or wait after the timeout.
+        """
         entries = [entry for entry in self.within(()) if entry.kind != "note"]
         # Entries of release 0.3.0 don't say what they have seen.
         seen = max((entry.seen[0] if entry.seen else entry.index - 1 for entry in entries), default=-1)
@@ -290,10 +349,10 @@ def with_entries(
     has_cleaned_up: bool,
     has_approvals: bool,
 ) -> DurableMessage:
-    """Return a copy of the job's record with its entry count, flags and warnings updated for a journal write.
+    """Return a copy of the job's record that accounts for the new journal entries in ``appended``.
 
-    ``has_cleaned_up`` says that the job was cancelled and has begun to undo its work. ``has_approvals`` says that the
-    job has waited for an approver.
+    ``warnings`` replaces the job's warnings. ``has_cleaned_up`` means that the job was cancelled and has begun to undo
+    its work. ``has_approvals`` means that the job has waited for an approver.
     """
     # ``retry()`` cuts the journal at ``first_outcome``. After a clean-up, no step's effect can be relied on.
     first_outcome = 0 if has_cleaned_up else job.first_outcome
@@ -319,12 +378,15 @@ def with_entries(
 
 
 def is_progress(entry: Entry) -> bool:
-    """Return whether a new entry shows that the job is advancing: it succeeded, or is a wait that timed out."""
+    """Return True if a new entry shows that the job is advancing.
+
+    A successful entry counts, and so does a wait that timed out. The job's cancellation doesn't count.
+    """
     return entry.outcome in ("done", "timeout") and entry.kind != "cancel"
 
 
 def outlasts_requeueing(entry: Entry) -> bool:
-    """Return whether a journal entry that was written before a manual ``retry()`` of its job stays valid.
+    """Return True if ``entry`` stays valid after a manual ``retry()`` of its job.
 
     Finished steps, results of awaited jobs, child jobs and bookkeeping entries (kind "note") stay valid. Waits,
     unfinished steps and the job's cancellation don't.
@@ -340,11 +402,13 @@ def outlasts_requeueing(entry: Entry) -> bool:
 def released_by(
     releasing: Releasing, raised: Sequence[Entry], entries: Sequence[Entry], outages: Sequence[Entry] = ()
 ) -> list[Entry]:
-    """Return the entries whose steps must run again after the handler, or an enclosing step, has raised an exception.
+    """Return the entries of the failed steps that must run again after an exception.
 
-    ``entries`` are all journal entries of that handler or step. ``raised`` are the step failures that led to the
-    exception, and ``outages`` are the step failures caused by an unavailable store or peer. ``releasing`` selects which
-    failures are returned besides ``raised``.
+    The exception was raised by the handler, or by a step that has inner steps. ``entries`` are all journal entries
+    inside that handler or step. ``raised`` are the step failures that led to the exception. ``outages`` are the step
+    failures caused by an unavailable store or peer.
+
+    With ``Releasing.UNUSED``, the result also includes other failures that the job has not acted on.
     """
     # A task group cancels the siblings of a step that fails. Nothing would cancel them once it succeeds.
     first = min((entry.index for entry in raised if entry.outcome == "failed"), default=NEVER_MS)
@@ -358,9 +422,10 @@ def released_by(
 
 
 def unused_failures(entries: Iterable[Entry]) -> list[Entry]:
-    """Return the failed entries after which the job neither ran a successful step nor submitted a child job.
+    """Return the failed entries that the job has not acted on.
 
-    Nothing has been done in reaction to these failures, so the failed steps can safely run again.
+    The job has acted on a failure if a successful step or a child job began afterwards. The returned steps can
+    therefore safely run again.
     """
     failures: list[Entry] = []
     latest: dict[tuple[Path, int], Entry] = {}
@@ -380,9 +445,10 @@ def unused_failures(entries: Iterable[Entry]) -> list[Entry]:
 def released_by_resuming(job: DurableMessage, entries: Sequence[Entry], names: Collection[str]) -> list[int]:
     """Return the journal indexes of the failed steps that ``resume(rerun=names)`` marks to run again.
 
-    Raises JobError if a name matches no failed step. Also raises it if resuming would rerun a step that is not in
-    ``names`` although the job has reacted to that step's failure, as with a refund. That can happen because the job's
-    last attempt may already have marked other steps to run again.
+    Raises JobError if a name matches no failed step.
+
+    The job's last attempt may already have marked other steps to run again. If the job has reacted to such a step's
+    failure, for example with a refund, ``names`` must include that step. Otherwise this raises JobError too.
     """
     failures = [one for one in entries if one.outcome in ("failed", "abandoned")]
     finished = {one.path for one in entries if one.kind == "step" and one.outcome == "done" and not one.released}
@@ -414,7 +480,10 @@ def released_by_resuming(job: DurableMessage, entries: Sequence[Entry], names: C
 
 
 def rerun_name_of(failure: Entry) -> str:
-    """Return the name that selects this failure in ``resume(rerun=...)``: the step's name, or the awaited job's id."""
+    """Return the name to pass to ``resume(rerun=...)`` for this failure.
+
+    For a failed step, that is the step's name. For an awaited job that failed, it is that job's id.
+    """
     return split_key(failure.path[-1][0])[2] if failure.kind == "result" else failure.name
 
 

@@ -16,22 +16,34 @@ class HandlerPhase(IntEnum):  # every step looks the phase up in sets, and an In
     """The life-cycle phases of a job's or reminder's handler within one attempt."""
 
     NEW = auto()
-    """The attempt is reading the message, or has ended without recording a start."""
+    """The initial phase, in which the attempt reads its message.
+
+    The handler returns to this phase if the attempt ends before its start is stored.
+    """
     QUEUED = auto()
-    """The handler is waiting for its agent's lock or a concurrency slot, or is delayed as a suspect after a crash."""
+    """The handler is waiting for its agent's lock or for a concurrency slot.
+
+    A message that was running during a crash also waits for the ``Quarantine`` in this phase.
+    """
     STARTING = auto()
     """The attempt's start is being written to the store."""
     RUNNING = auto()
     DORMANT = auto()
     """The job is suspended in the store, but its handler stays in memory; see ``attempt/dormancy.py``."""
     CANCELLING = auto()
-    """The job is cancelled, but its handler gets CancelledError only after the outcomes of earlier steps."""
+    """The job is cancelled, but the handler has not received CancelledError yet.
+
+    The handler first receives the outcomes of the steps that ended before the cancellation.
+    """
     CLEANING_UP = auto()
     """The handler has received its job's cancellation, and may run steps in ``except`` and ``finally`` blocks."""
     DRAINING = auto()
-    """The handler has raised, and the steps running in its other tasks may finish."""
+    """The handler has raised an exception, and the attempt is waiting for running steps to finish."""
     DRAINING_CANCELLED = auto()
-    """The handler has ended before receiving its job's cancellation, and running steps may finish."""
+    """The attempt is waiting for a cancelled job's running steps to finish.
+
+    The handler has already ended, without receiving the cancellation.
+    """
     DRAINING_CLEANUP = auto()
     """A cancelled job's handler has ended its clean-up, and the attempt waits for steps that are still running."""
     ENDED = auto()
@@ -41,7 +53,7 @@ class HandlerPhase(IntEnum):  # every step looks the phase up in sets, and an In
     """
     DRAINED = auto()
     EVICTED = auto()
-    """The handler, which was kept in memory while its job was suspended, has ended. The job remains suspended."""
+    """The dormant handler has ended instead of resuming. The job remains suspended in the store."""
     CANCEL_MISSED = auto()
     """The handler has ended without ever receiving its job's cancellation."""
     CLEANED_UP = auto()
@@ -54,7 +66,7 @@ class HandlerEvent(IntEnum):
     ADMIT = auto()
     RUN = auto()
     ABORT = auto()
-    """The start was recorded, but the attempt was interrupted during that write."""
+    """The attempt was interrupted while storing its start. The write succeeded, but the handler won't run."""
     SLEEP = auto()
     CANCEL = auto()
     DELIVER_CANCEL = auto()
@@ -83,19 +95,28 @@ TABLE: dict[HandlerPhase, dict[HandlerEvent, HandlerPhase]] = {
 UNSTARTED = frozenset([P.NEW, P.QUEUED, P.STARTING])
 """The phases before the store has recorded the attempt's start."""
 INTERRUPTIBLE = frozenset([P.QUEUED, P.RUNNING, P.DORMANT, P.CANCELLING, P.CLEANING_UP])
-"""The phases in which the attempt's asyncio task can be cancelled without aborting a write of the message's record."""
+"""The phases in which it is safe to cancel the attempt's asyncio task.
+
+In other phases, cancelling could abort a write of the message's record.
+"""
 CANCEL_PENDING = frozenset([P.CANCELLING, P.DRAINING_CANCELLED, P.CANCEL_MISSED])
-"""The phases in which the job is cancelled but the handler doesn't know. No new step or wait begins."""
+"""The phases in which a cancelled job's handler has not received CancelledError.
+
+No new step or wait begins in these phases.
+"""
 CANCEL_DELIVERED = frozenset([P.CLEANING_UP, P.DRAINING_CLEANUP, P.CLEANED_UP])
 """The phases after the handler has received its job's cancellation. Steps may run, but the job can't suspend."""
 CANCELLED = CANCEL_PENDING | CANCEL_DELIVERED
 WINDING_DOWN = frozenset([P.DRAINING, P.DRAINING_CANCELLED, P.DRAINING_CLEANUP, P.DRAINED, P.CANCEL_MISSED])
-"""The phases in which a failed or cancelled job's handler has ended, but asyncio tasks that it started may still run.
+"""The phases after a handler has failed or been cancelled, while its asyncio tasks may still run.
 
 Those tasks may finish their running steps. They may begin new steps only to clean up after a cancellation.
 """
 CLOSED = frozenset([P.ENDED, P.DRAINED, P.EVICTED, P.CANCEL_MISSED, P.CLEANED_UP])
-"""The handler's final phases, in which any asyncio tasks that outlive it can no longer write to the journal."""
+"""The handler's final phases.
+
+In these phases, asyncio tasks that outlive the handler can't write to the journal.
+"""
 
 
 def next_phase(phase: HandlerPhase, event: HandlerEvent) -> HandlerPhase:
