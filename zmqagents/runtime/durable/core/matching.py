@@ -26,7 +26,10 @@ class Digested(Protocol):
 
     @property
     def fingerprint(self) -> bytes:
-        """The digest that tells the step from concurrent steps with the same name; empty if unknown."""
+        """A hash of the step's arguments; empty if unknown.
+
+        A replay uses the hash to distinguish concurrent steps that have the same name.
+        """
 
 
 class MatchKind(Enum):
@@ -35,11 +38,14 @@ class MatchKind(Enum):
     STORED = auto()
     NEW = auto()
     AMBIGUOUS = auto()
-    """Unmatched entries have the step's name but different arguments: the arguments changed, or the step is new."""
+    """The journal has unmatched entries with the step's name, but their arguments differ.
+
+    Either the step's arguments have changed, or the step is new.
+    """
 
 
 class Match(Struct, frozen=True, gc=False):
-    """The result of looking a step up among the stored entries with its name."""
+    """The result of searching the journal for a step's entry."""
 
     kind: MatchKind
     count: int
@@ -50,35 +56,56 @@ class Match(Struct, frozen=True, gc=False):
 
 
 class NameUse(Struct):
-    """Tracks which journal entries with one name have been matched to (*claimed* by) this attempt's steps.
+    """Tracks one attempt's use of one step name.
 
-    Steps with the same name are numbered from 0. That occurrence number is called a *count*.
+    Steps with the same name are numbered from 0. That occurrence number is called a *count*, and identifies the step's
+    journal entry. A count is *claimed* once the attempt has assigned it to a step.
     """
 
     next_count: int = 0
     """The lowest occurrence number (0 for the first step with this name) that this attempt has not assigned yet."""
     claimed: set[int] = field(default_factory=set)
-    """The occurrence numbers of this step name that were assigned out of order, and so lie above ``next_count``."""
+    """The occurrence numbers above ``next_count`` that this attempt has already assigned to steps.
+
+    Steps with the same name are numbered from 0, but concurrent steps can get their numbers out of order.
+    """
     by_digest: dict[bytes, list[int]] | None = None
-    """A cache from a hash of arguments to the occurrence numbers of the stored steps that had them, highest first."""
+    """An index of the stored steps by argument hash; None until ``find`` builds it.
+
+    Each value lists the occurrence numbers of the steps with that hash, highest first.
+    """
 
     def is_claimed(self, count: int) -> bool:
-        """Return whether a step of this attempt has taken this occurrence of the name."""
+        """Return whether this attempt has assigned the occurrence number ``count`` to a step.
+
+        Steps with the same name are numbered from 0.
+        """
         return count < self.next_count or count in self.claimed
 
     def claim(self, count: int) -> None:
-        """Mark this occurrence of the name as taken, and advance ``next_count`` to the first free one."""
+        """Mark the occurrence number ``count`` as assigned to a step of this attempt.
+
+        Steps with the same name are numbered from 0. ``next_count`` advances to the lowest unassigned number.
+        """
         self.claimed.add(count)
         while self.next_count in self.claimed:
             self.claimed.remove(self.next_count)
             self.next_count += 1
 
     def unused_count(self, stored: Mapping[int, Digested]) -> int:
-        """Return an occurrence number for a new step with this name, above all that are stored or already assigned."""
+        """Return a fresh occurrence number for a new step.
+
+        Steps with the same name are numbered from 0. The result exceeds every key of ``stored``, and every number that
+        this attempt has assigned.
+        """
         return max([self.next_count - 1, *stored, *self.claimed]) + 1
 
     def find(self, stored: Mapping[int, Digested], digest: bytes) -> int | None:
-        """Return the key of the first unmatched step in ``stored`` that has this argument hash, or None."""
+        """Find the first unmatched step in ``stored`` whose argument hash equals ``digest``.
+
+        ``stored`` holds the journal's steps with one name, keyed by occurrence number. Return that key, or None if no
+        step qualifies.
+        """
         if self.by_digest is None:
             self.by_digest = {}
             for count in sorted(stored, reverse=True):
@@ -90,9 +117,10 @@ class NameUse(Struct):
 
 
 def match_arguments(use: NameUse, stored: Mapping[int, Digested], digest: bytes) -> Match:
-    """Match a replayed step to an unmatched entry in ``stored`` whose argument hash equals ``digest``.
+    """Find a step's journal entry by the hash of the step's arguments, ``digest``.
 
-    Conversation turns use this instead of matching by call order, since each of their steps stores that hash.
+    ``stored`` holds the entries with the step's name. ``use`` tracks which entries are already matched, and those are
+    skipped. Conversation turns match this way instead of by call order, because all their steps store a hash.
     """
     if (count := use.find(stored, digest)) is not None:
         return Match(MatchKind.STORED, count)
@@ -101,10 +129,13 @@ def match_arguments(use: NameUse, stored: Mapping[int, Digested], digest: bytes)
 
 
 def match_step(use: NameUse, stored: Mapping[int, Digested], digests: Collection[bytes], *, is_shared: bool) -> Match:
-    """Match a job's step to a stored journal entry with the same name, normally the next one not matched yet.
+    """Find the journal entry for a step that a job's handler has called.
 
-    If concurrent asyncio tasks use the name (``is_shared``), an entry with equal arguments takes precedence.
-    ``digests`` holds the hashes of the step's arguments, one for each hash format that stored entries may use.
+    ``stored`` holds the entries with the step's name, keyed by occurrence number. ``use`` tracks which entries are
+    already matched. ``digests`` holds the hash of the step's arguments in each supported format.
+
+    The step normally gets the first unmatched entry. Pass ``is_shared=True`` if concurrent asyncio tasks use the name.
+    An entry with equal arguments is then preferred.
     """
     following = stored.get(use.next_count)
     if following is not None and (not following.fingerprint or following.fingerprint in digests):

@@ -97,7 +97,10 @@ class Blocked(Struct, frozen=True, array_like=True, gc=False):
     due_ms: int
     """The message's original due time, which is restored when the message is unblocked."""
     state_version: int = 0
-    """The version of the agent's stored state if no host can load that version; otherwise 0."""
+    """The state version that no host can load, if that is why the message is blocked.
+
+    The value is 0 if the message is blocked for another reason.
+    """
     needs: str = ""
     """The agent type that the handler calls, if the message is blocked because that type has no host."""
 
@@ -190,14 +193,17 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     cron: Cron | None = None
     """The reminder's cron schedule, if it has a schedule instead of a fixed period."""
     planned_ms: int = 0
-    """For a reminder, the occurrence's original due time. For a job, the time of the last manual ``retry()``.
+    """A timestamp whose meaning depends on the message's kind.
 
-    Each signal is stamped with the job's value of this field, so that the job can ignore signals from before a retry.
+    For a reminder, this is the original due time of the current occurrence.
+
+    For a job, this is the time of the last manual ``retry()``. Each signal stores a copy of the value, which lets the
+    job ignore signals from before that retry.
     """
     state: State = "queued"
     dead: bool = False
     runner: NodeId = b""
-    """The id of the process that started the latest attempt."""
+    """The node id of the process that started the latest attempt."""
     starts: int = 0
     """The number of attempts started so far. ``transitions.py`` has a table of all the message's counters."""
     attempts: int = 0
@@ -205,9 +211,10 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     crashes: int = 0
     lost_runners: tuple[NodeId, ...] = ()
     group_size: int = 0
-    """If this message is suspected of causing crashes, how many suspects ran together during its latest attempt.
+    """The number of suspects that ran together during this message's latest attempt.
 
-    Messages that were running during two crashes are retried in ever smaller groups, to find the one at fault.
+    The value matters only if this message is a suspect. After two crashes, suspects are retried in ever smaller groups,
+    to find the one at fault.
     """
     lost_commits: int = 0
     losses: int = 0
@@ -219,7 +226,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     parent: JobReference | None = None
     """The job whose handler submitted this job, if any."""
     host: str = ""
-    """The instance id of the process that started the latest attempt."""
+    """The name (``instance_id`` setting) of the process that started the latest attempt."""
     started_ms: int = 0
     """The start time of the latest attempt."""
     changed_ms: int = 0
@@ -238,20 +245,21 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
     They are kept until an attempt starts, so that unblocking and blocking again doesn't extend the deadline.
     """
     cleanup: State | None = None
-    """The scheduling state ("queued" or "running") of a cancelled job that still has to clean up; otherwise None.
+    """Marks a cancelled job that still has to clean up; None for any other message.
 
-    The stored header has ``state="cancelled"``, so that older zmqagents versions don't run the job, and keeps the real
-    state in this field. Decoding restores ``state``, so other code only checks whether this field is None.
+    In memory, only the difference from None matters. In the store, this field holds the job's real state, "queued" or
+    "running". The stored ``state`` is then "cancelled", which keeps older zmqagents versions from running the job.
+    Decoding copies the real state back to ``state``.
     """
     is_closing: bool = False
     """Whether the job has made its last check for signals and is about to commit. New signals wait for that commit."""
     has_approvals: bool = False
     """Whether the job has ever called ``wait_for_signal`` with ``approvers``."""
     has_operations: bool = False
-    """Whether the job's ``submit`` and ``signal`` calls have been recorded in its journal from the start.
+    """Whether the journal has tracked the job's ``submit`` and ``signal`` calls since the job began.
 
-    Older zmqagents versions don't record these calls. If such a version rewrites the job's record, it drops this field
-    (along with ``warnings`` and ``rerun``), which then reads as False.
+    Older zmqagents versions don't track these calls. If such a version rewrites the job's record, this field reverts to
+    False. The fields ``warnings`` and ``rerun`` are then lost too.
     """
     warnings: tuple[JobWarning, ...] = ()
     rerun: tuple[int, ...] = ()
@@ -304,7 +312,10 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def place_ms(self) -> int:
-        """The message's due time or, if it is blocked, the due time that it gets back when unblocked."""
+        """The due time that determines the message's place in its queue.
+
+        This normally equals ``due_ms``. For a blocked message, it is the due time from before the message was blocked.
+        """
         return self.blocked.due_ms if self.blocked is not None and self.is_blocked else self.due_ms
 
     @property
@@ -329,7 +340,11 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def status(self) -> JobState:
-        """The state reported to applications: "waiting" if suspended, "cancelled" during clean-up, else ``state``."""
+        """The state that applications see.
+
+        A suspended job shows as "waiting", and a job that is cleaning up shows as "cancelled". Otherwise the value
+        equals ``state``.
+        """
         if self.cleanup is not None:
             return "cancelled"
         return "waiting" if self.waits and self.state == "queued" else self.state
@@ -345,9 +360,10 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         return JobReference(self.key, self.created_us, self.starts)
 
     def is_waiting_for(self, kind: WaitKind, name: str) -> bool:
-        """Return whether the job may be waiting for ``name``, which is a signal's name or another job's key.
+        """Return whether the job may be waiting for the given signal or job.
 
-        The header lists a limited number of waits, so any name matches if that list is full.
+        ``name`` is the signal's name or the awaited job's key. The header lists at most ``MAX_LISTED_WAITS`` waits. If
+        that list is full, some waits may be unlisted, so the result is True for every name.
         """
         is_named = any(wait.kind == kind and wait.name == name for wait in self.waits)
         return self.status == "waiting" and (is_named or len(self.waits) == MAX_LISTED_WAITS)
@@ -387,10 +403,10 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def attempt_id(self) -> str:
-        """The id by which a reminder's delivery is deduplicated.
+        """The id used to detect duplicate deliveries of a reminder.
 
-        It changes after each exception, so that a retry runs the handler instead of getting the stored exception.
-        Release 0.1.0 uses the same format.
+        The id changes each time the handler raises. Otherwise a retry would count as a duplicate, and would get the
+        stored exception instead of running the handler. zmqagents 0.1.0 uses the same format.
         """
         raised = self.failures + self.raised_outages
         return f"{self.message_id} try {raised + 1}" if raised else self.message_id
@@ -419,7 +435,7 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         return not (self.was_suspended or is_backing_off or was_requeued)
 
     def was_at_most_woken_since(self, earlier: DurableMessage) -> bool:
-        """Return whether this record equals the snapshot ``earlier``, apart from the job being woken or rescheduled.
+        """Return whether the job is unchanged since the snapshot ``earlier``, ignoring wake-ups and rescheduling.
 
         The comparison ignores ``waits``, ``due_ms``, ``changed_ms``, ``version`` and ``body``.
         """
@@ -427,15 +443,20 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         return replace(woken, version=self.version, body=self.body) == self
 
     def was_lost_since(self, time_ms: int) -> bool:
-        """Return whether an attempt may have lost uncommitted agent state at or after ``time_ms``.
+        """Return whether an attempt's uncommitted state changes may have been lost since ``time_ms``.
 
-        True if a crash was recorded since then, or if any commit has failed, since failed commits have no timestamp.
+        Return True if the history shows a crash at or after ``time_ms``. Also return True if any commit has failed,
+        because the time of that failure is not stored.
         """
         return self.lost_commits > 0 or any(one.outcome == LOST and one.ended_ms >= time_ms for one in self.history)
 
     @property
     def cut_off_since_ms(self) -> int | None:
-        """The start time of the current streak of crashed or interrupted attempts; None if there is no such streak."""
+        """The time at which the current streak of cut-off attempts began.
+
+        An attempt is *cut off* if it ends in a crash or an interruption. The value is None unless the last attempt in
+        the history was cut off.
+        """
         cut_off = list(takewhile(lambda one: one.outcome in (LOST, INTERRUPTED), reversed(self.history)))
         return cut_off[-1].started_ms if cut_off else None
 
@@ -444,9 +465,10 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
         return replace(self, body=None)
 
     def reported(self) -> DurableMessage:
-        """Return the copy of the message that is sent to callers, without its body.
+        """Return a copy of the message for a status response.
 
-        A job that is cleaning up appears as plainly cancelled, because older callers don't know about clean-up.
+        The copy has no body. If a cancelled job is still cleaning up, the copy shows only the state "cancelled".
+        Callers that run older zmqagents versions don't know about clean-up.
         """
         if self.cleanup is None:
             return self.header()
@@ -454,18 +476,19 @@ class DurableMessage(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def has_setbacks(self) -> bool:
-        """Whether the message has had a crash, an outage or a failure to activate its agent since its last progress.
+        """Whether the message has had a setback since it last made progress.
 
-        Progress means that a step, a wait or a child job has finished.
+        A setback is a crash, an outage, or a failure to activate the agent. Progress means that a step, a wait or a
+        child job has finished.
         """
         return bool(self.crashes or self.lost_runners or self.outages or self.failed_activations)
 
     @property
     def max_group(self) -> float:
-        """The largest group in which this message may run next, if it is suspected of causing crashes.
+        """The maximum number of suspects that may run together during this message's next attempt.
 
-        The limit is half the previous group's size, which narrows down the culprit. It is infinite if the previous
-        attempt was not in a group.
+        Suspects are retried in ever smaller groups, to find the message that causes the crashes. The limit is half the
+        size of this message's previous group. Without a previous group, the limit is infinite.
         """
         return self.group_size // 2 if self.group_size > 1 else math.inf
 

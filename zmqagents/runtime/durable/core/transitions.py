@@ -65,16 +65,22 @@ _OUTAGES = (Cause.OUTAGE, Cause.LOST_PEER)
 
 
 class Releasing(Enum):
-    """Selects the stored step failures to discard when an attempt ends, so that those steps run again.
+    """Selects which failed steps run again in a job's next attempt.
 
-    See ``entries.released_by``.
+    To *release* a step's failure is to undo that failure in the journal. ``entries.released_by`` applies the selection.
     """
 
     NOTHING = auto()
     RAISED = auto()
-    """Discard only the step failure that ended the attempt. Used when the job is not at fault, as in an outage."""
+    """Rerun the step whose failure ended the attempt, but not unrelated failed steps.
+
+    This applies when the job is not at fault, as in an outage.
+    """
     UNUSED = auto()
-    """Discard the step failure that ended the attempt, and any failure with no later successful step or child job."""
+    """Rerun the step whose failure ended the attempt, and every step with an *unused* failure.
+
+    A failure is unused if the job neither ran a successful step nor submitted a child job afterwards.
+    """
 
 
 class LogLine(Struct, frozen=True, gc=False):
@@ -86,9 +92,10 @@ class LogLine(Struct, frozen=True, gc=False):
 
 
 class Transition(Struct, frozen=True, gc=False):
-    """The result of applying a life-cycle event: the updated message, and side effects for the caller to perform.
+    """The result of a life-cycle event: the updated message, and the side effects to perform.
 
-    Side effects, such as logging, come only from events that an attempt applies. Other callers just store ``message``.
+    Only the code that runs an attempt has to perform side effects, such as logging. The events that other code applies
+    have no side effects, so that code just stores ``message``.
     """
 
     message: DurableMessage
@@ -106,9 +113,10 @@ class JobEvent(Struct, frozen=True, gc=False):
     """The base class of life-cycle events for jobs and reminders. Some also apply to stored events."""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
-        """Return the updated message and the side effects of this event.
+        """Compute how this life-cycle event changes ``message``.
 
-        ``life_cycle.apply`` has already checked that the message's phase allows the event.
+        The result holds an updated copy and the side effects to perform. ``jitter`` is a random number from 0 to 1 that
+        lengthens a retry delay. ``life_cycle.apply`` has already checked that the message's phase allows the event.
         """
         raise NotImplementedError
 
@@ -159,7 +167,10 @@ class JournalWritten(JobEvent, frozen=True):
 
 
 class CancellationSeen(JobEvent, frozen=True):
-    """Records that a running job was cancelled, and that its handler cleans up within the current attempt."""
+    """Marks a running job as cancelled and cleaning up.
+
+    The current attempt continues, and its handler performs the clean-up.
+    """
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         return Transition(replace(message, cleanup="running"))
@@ -169,9 +180,10 @@ class CancellationSeen(JobEvent, frozen=True):
 
 
 class Succeeded(JobEvent, frozen=True):
-    """Completes a message whose handler has returned, or schedules a repeating reminder's next occurrence.
+    """Ends an attempt whose handler has returned normally.
 
-    ``body`` is the encoded ``Body`` with a job's result.
+    A repeating reminder is queued for its next occurrence. Any other message is marked as succeeded. For a job,
+    ``body`` is the encoded ``Body`` that contains the result.
     """
 
     body: bytes | None = None
@@ -192,7 +204,10 @@ class Succeeded(JobEvent, frozen=True):
 
 
 class SignalMissed(JobEvent, frozen=True):
-    """Queues a job again because a signal arrived after its last check for signals, and would otherwise go unread."""
+    """Queues a job again because a signal arrived just before the job could finish.
+
+    The handler had already stopped waiting for the signal. The next attempt can read the signal.
+    """
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         # The mailbox stays closed, or a busy sender could make the job run again for ever.
@@ -206,9 +221,10 @@ class Interrupted(JobEvent, frozen=True):
     """
 
     has_raised: bool = False
-    """Whether the handler raised an exception caused by the shutdown or migration, rather than being cancelled.
+    """Whether a shutdown or migration made the handler raise an exception.
 
-    If a step has stored that exception as its failure, the failure is discarded so that the step runs again.
+    The value is False if the handler was simply cancelled. If a step failed with that exception, the step runs again in
+    the next attempt.
     """
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
@@ -217,16 +233,20 @@ class Interrupted(JobEvent, frozen=True):
 
 
 class Crashed(JobEvent, frozen=True):
-    """Records that the process running the message was lost, and requeues the message or makes it a dead letter.
+    """Ends an attempt whose process was lost.
 
-    ``survivor`` is the process that noticed the loss. The message's ``crashes`` counts distinct lost processes other
-    than ``survivor``, because the two sides of a network partition may report each other as lost again and again. The
-    count doesn't rise if the job was only waiting, or ran together with other messages suspected of causing crashes.
+    The message is queued again, or becomes a dead letter after too many losses. ``survivor`` is the process that
+    noticed the loss.
+
+    The message's ``crashes`` counter is not incremented if the job was only waiting, or ran together with other
+    suspects.
     """
 
     survivor: NodeId
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        # Count each lost process once, and never the survivor: the two sides of a network partition may report each
+        # other as lost again and again.
         blamed = () if message.waits or message.group_size > 1 else (message.runner,)
         lost = tuple(sorted({*message.lost_runners, *blamed} - {self.survivor}))
         after = replace(
@@ -254,10 +274,13 @@ class Failed(JobEvent, frozen=True):
     body: bytes | None = None
     """The encoded ``Body`` that holds the exception.
 
-    It is stored only if the failure counts against the retry policy (an outage doesn't), and no retry follows.
+    The body is stored only for a final failure that counts against the retry policy. An outage is not such a failure.
     """
     has_raised: bool = False
-    """For a failure caused by an outage, whether the exception came from the handler rather than from the runtime."""
+    """Whether the exception came from the handler rather than from the runtime.
+
+    The value is used only if the cause is an outage.
+    """
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         after = self._decided(message, now_ms, jitter)
@@ -287,7 +310,11 @@ class Failed(JobEvent, frozen=True):
         return Transition(replace(after, body=body), releasing=Releasing.UNUSED, log=log)
 
     def _decided(self, message: DurableMessage, now_ms: int, jitter: float) -> DurableMessage:
-        """Return the message after this failure: queued to run again, failed or given up."""
+        """Decide whether to retry after this failure, and return an updated copy of ``message``.
+
+        The copy is queued to run again, is marked as failed, or is a dead letter. ``jitter`` is a random number from 0
+        to 1 that lengthens the retry delay.
+        """
         earlier, after = self._counted(message, now_ms)
         after = replace(after, error=abridged(self.summary, MAX_ERROR_CHARS))
         retry = message.retry
@@ -309,7 +336,11 @@ class Failed(JobEvent, frozen=True):
         return _dead_lettered(after, f"{decision.reason}: {self.summary}" if decision.reason else self.summary, now_ms)
 
     def _counted(self, message: DurableMessage, now_ms: int) -> tuple[int, DurableMessage]:
-        """Increment the counter for this failure's cause, and return its old value and the updated message."""
+        """Count this failure in a copy of ``message``.
+
+        ``self.cause`` selects the counter to increment, such as ``failures`` or ``outages``. Return the counter's
+        previous value and the copy. The copy's attempt has ended, so its state is "queued".
+        """
         if self.cause in _OUTAGES:
             return message.outages, replace(
                 _excused(message, self.summary, now_ms),
@@ -341,7 +372,11 @@ class GivenUp(JobEvent, frozen=True):
 
 
 class Suspended(JobEvent, frozen=True):
-    """Ends the attempt of a waiting job, and makes the job due at its earliest deadline unless ``Woken`` sooner."""
+    """Ends a job's attempt because the handler is waiting.
+
+    The job becomes due at the earliest deadline in ``waits``. A ``Woken`` event makes the job due sooner. A job that
+    awaits other jobs also becomes due early, to poll those jobs.
+    """
 
     waits: Sequence[Wait]
     has_progressed: bool = False
@@ -356,9 +391,9 @@ class Suspended(JobEvent, frozen=True):
 
 
 class StoodBack(JobEvent, frozen=True):
-    """Postpones a job by ``delay_ms``, or until it is ``Woken``, so that other jobs can run first.
+    """Postpones a job to let other jobs run first.
 
-    Applications see the job as queued.
+    The job becomes due after ``delay_ms``, or at an earlier ``Woken`` event. Applications see the job as queued.
     """
 
     delay_ms: int
@@ -368,10 +403,10 @@ class StoodBack(JobEvent, frozen=True):
 
 
 class Rechecked(JobEvent, frozen=True):
-    """Schedules the next time at which a suspended job polls the unfinished jobs that it awaits.
+    """Schedules a suspended job's next poll of the jobs that it awaits.
 
-    ``is_parent`` means that all the awaited jobs are its children. Polling can then be rare: a finishing child wakes
-    its parent, so polling is only a fallback for a wake-up lost in a crash.
+    ``is_parent`` is True if all the awaited jobs are children of the suspended job. Polls can then be rare, because a
+    finishing child wakes its parent. A poll matters only if a crash has lost that wake-up.
     """
 
     is_parent: bool
@@ -384,9 +419,10 @@ class Rechecked(JobEvent, frozen=True):
 
 
 class Woken(JobEvent, frozen=True):
-    """Makes a job due now, because a signal has arrived or a job that it awaits has finished.
+    """Makes a job due now, because a signal has arrived or an awaited job has finished.
 
-    If the job is about to commit its outcome, this write makes that commit fail, so that the signal isn't missed.
+    The job may be about to commit its outcome. Storing this transition changes the record's version, which makes that
+    commit fail. So the job can't finish without seeing the signal.
     """
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
@@ -398,9 +434,10 @@ class Woken(JobEvent, frozen=True):
 
 
 class NoCapableHost(JobEvent, frozen=True):
-    """Blocks a message that no live host can run, or makes it a dead letter once ``until_ms`` has passed.
+    """Blocks a message because no live host can run it.
 
-    With ``error``, no host can load the agent's state. Without it, no host has a handler for the message.
+    If ``until_ms`` has already passed, the message becomes a dead letter instead. ``error`` is set if no host can load
+    the agent's state. ``error`` is None if no host has a handler for the message.
     """
 
     error: StateVersionError | None
@@ -456,7 +493,7 @@ class CancelRequested(JobEvent, frozen=True):
 class CleanupMissed(JobEvent, frozen=True):
     """Queues a clean-up for a job that was cancelled during its first step.
 
-    The stored job showed no steps yet, so the cancellation assumed that there was nothing to clean up.
+    At the time of the cancellation, the job's record showed no steps yet. So ``CancelRequested`` queued no clean-up.
     """
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
@@ -506,7 +543,8 @@ class Resumed(JobEvent, frozen=True):
 class Retried(JobEvent, frozen=True):
     """Queues a failed or cancelled message again with a fresh retry budget.
 
-    Unlike with ``Resumed``, a job loses its signals, and its journal from the first outcome of a wait onwards.
+    A job's signals are discarded. Its journal is truncated just before the first entry that holds a wait's outcome. In
+    contrast, ``Resumed`` keeps the signals and the whole journal.
     """
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
@@ -526,7 +564,11 @@ class Retained(JobEvent, frozen=True):
 
 
 def _ended(message: DurableMessage, outcome: str, now_ms: int) -> DurableMessage:
-    """Return the message in the queued state. If it is a running job, add the attempt to its history."""
+    """Return a copy of ``message`` with its current attempt ended.
+
+    The copy's state is "queued". If the message is a running job, the attempt is added to the copy's history.
+    ``outcome`` says how the attempt ended, such as "suspended" or an error text.
+    """
     history = message.history
     if message.is_running and message.kind is Kind.JOB:
         attempt = EndedAttempt(message.started_ms, now_ms, message.host, abridged(outcome, MAX_OUTCOME_CHARS))
@@ -535,12 +577,19 @@ def _ended(message: DurableMessage, outcome: str, now_ms: int) -> DurableMessage
 
 
 def _excused(message: DurableMessage, outcome: str, now_ms: int) -> DurableMessage:
-    """Return the message in the queued state, without counting its running attempt in ``attempts``."""
+    """Return a copy of ``message`` with its attempt ended and not counted.
+
+    This works like ``_ended``, but also subtracts a running attempt from ``attempts``. ``outcome`` is the text for the
+    job's history, such as "interrupted".
+    """
     return replace(_ended(message, outcome, now_ms), attempts=message.attempts - message.is_running)
 
 
 def _progressed(message: DurableMessage) -> DurableMessage:
-    """Return the message with its counts of crashes, outages and failed activations reset, as after progress."""
+    """Return a copy of ``message``, updated for a job that has made progress.
+
+    The counts of crashes, outages and failed activations are reset to 0.
+    """
     return replace(message, crashes=0, lost_runners=(), outages=0, failed_activations=0)
 
 
@@ -560,7 +609,11 @@ def _awaiting_cleanup(job: DurableMessage, now_ms: int) -> DurableMessage:
 
 
 def _dead_lettered(message: DurableMessage, error: str, now_ms: int) -> DurableMessage:
-    """Return the message as a dead letter. A job that was cleaning up stays cancelled, and records the error."""
+    """Return a copy of ``message`` that is marked as a dead letter, with ``error`` as the reason.
+
+    A cancelled job that was cleaning up does not become a dead letter. Its copy has the state "cancelled", and an error
+    that describes the failed clean-up.
+    """
     after = _ended(message, error, now_ms)
     if message.is_cleaning_up:  # callers have seen it cancelled
         return replace(_cancelled(after, now_ms), error=abridged(CLEANUP_FAILED + error, MAX_ERROR_CHARS))
@@ -580,7 +633,10 @@ def _retried(message: DurableMessage, due_ms: int) -> DurableMessage:
 
 
 def _next_period(reminder: DurableMessage, now_ms: int) -> DurableMessage:
-    """Return a repeating reminder queued for its next occurrence, or a dead letter if that can't be computed."""
+    """Return a copy of a repeating reminder, queued for the next occurrence.
+
+    If the time of that occurrence can't be computed, the copy is a dead letter instead.
+    """
     try:
         return replace(_retried(reminder, reminder.next_occurrence_ms(now_ms)), attempts=0, error=None)
     except ValueError as error:  # this host lacks the time zone

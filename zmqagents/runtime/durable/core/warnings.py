@@ -113,9 +113,10 @@ Unlike other warnings, these can't be overridden by calling ``resume()``.
 
 
 def with_warning(warnings: tuple[JobWarning, ...], new: JobWarning) -> tuple[JobWarning, ...]:
-    """Return ``warnings`` with ``new`` appended, unless ``new`` is a duplicate or ``MAX_WARNINGS`` is reached.
+    """Return ``warnings`` with ``new`` appended.
 
-    The last item allowed is always a fixed notice that further warnings are in the log, appended in place of ``new``.
+    Nothing is appended if a warning has the same subject, or if there are already ``MAX_WARNINGS`` items. If only one
+    place is left, a fixed notice takes that place. The notice refers the reader to the log for further warnings.
     """
     subjects = [one.subject for one in warnings]
     if new.subject in subjects or _MORE.subject in subjects:

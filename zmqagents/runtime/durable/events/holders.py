@@ -1,11 +1,12 @@
-"""Requeues a stored event whose record names a live process that isn't delivering it (SPEC.md section 8.4.4).
+"""Detects and requeues stored events that are stuck (SPEC.md section 8.4.4).
 
-A stored event's record names the process that is delivering it: the *holder*. No other process takes the event while
-the holder is alive. But a record can name a holder that is unaware of it: the response to the holder's write may be
-lost, or a delayed write may recreate a deleted record. Such an event would be stuck.
+A stored event's record names the process that is delivering the event: the *holder*. No other process takes the event
+while the holder is alive. But a process may not know that it is the holder. The response to its write may have been
+lost, or a delayed write may have recreated a deleted record. Nobody would deliver such an event.
 
-So a scheduler that finds an event still held after a few seconds asks the holder, and requeues the event if the holder
-isn't delivering it. At worst the event is delivered twice, and persisted agents discard the duplicate by its receipt.
+So if an event is still held after a few seconds, the scheduler asks the holder about it. The scheduler requeues the
+event if the holder isn't delivering it. At worst the event is delivered twice. Persisted agents use their receipts to
+discard the duplicate.
 """
 
 from __future__ import annotations
@@ -40,9 +41,10 @@ WARN_EVERY_S = 10.0
 HELD_EVENTS = OperationSpec[list[str], dict[str, bool]](
     Operation.HELD_EVENTS, list[str], dict[str, bool], background=True, detached=True
 )
-"""The request that asks a process which of the given stored events it is delivering.
+"""The operation that asks a process which stored events it is delivering.
 
-The response maps the key of each such event to whether the event has been sent.
+The request is a list of store keys. The response has an item for each of those events that the process is delivering.
+The item's value is True if the event has been sent, and False if the process is still preparing to send it.
 """
 
 
@@ -57,12 +59,19 @@ class Holdings:
         self._claimed: set[str] = set()
 
     def handlers(self) -> list[Handler]:
-        """Return the handler for HELD_EVENTS requests. Processes without a store serve it too."""
+        """Return a list with the handler for HELD_EVENTS requests.
+
+        Even a process without a store must answer these requests.
+        """
         return [HELD_EVENTS.served_by(self._among)]
 
     @contextmanager
     def claiming(self, key: str) -> Iterator[None]:
-        """Report an event that is not in the outbox yet as being delivered here, during the ``with`` block."""
+        """Count the stored event ``key`` as held by this process during the ``with`` block.
+
+        Use this while taking over an event that is not in the outbox yet. Responses to HELD_EVENTS then include the
+        event, so the asking process doesn't requeue it.
+        """
         self._claimed.add(key)
         try:
             yield
@@ -74,9 +83,10 @@ class Holdings:
 
 
 class HolderAudit:
-    """Verifies that the process named in a stored event (its holder) is delivering it, and requeues the event if not.
+    """Finds and requeues stored events that their holders aren't delivering.
 
-    ``announce`` is called to schedule each requeued event.
+    An event's *holder* is the process that the event's record names as responsible for delivery. The callback
+    ``announce`` passes each requeued event to the scheduler.
     """
 
     def __init__(
@@ -93,16 +103,17 @@ class HolderAudit:
         self._announce = announce
         self._tasks = tasks
         self._unchecked: dict[NodeId, dict[str, DurableMessage]] = {}
-        """The events that await verification, by holding process and key.
+        """The events to ask each holder about, keyed by the holder's id and then by store key.
 
-        Each listed process has a task querying it.
+        One ``_check_all`` task runs for each holder in this dict.
         """
         self._warned_s = -math.inf
 
     def check(self, event: DurableMessage) -> None:
-        """Verify in the background that the process named in a stored event is really delivering it.
+        """Start a background check that a stored event's holder is really delivering the event.
 
-        Recent events and those of dead processes are skipped. A failed check is repeated when the event is read again.
+        The event is requeued if the holder answers no. No check is made if the holder is dead, or if the event has been
+        due for less than ``MIN_AGE_MS``. An unanswered check is repeated when the scheduler next reads the event.
         """
         holder = event.runner
         if not self._view.is_member(holder) or event.due_ms > self._store.clock.now_ms() - MIN_AGE_MS:
@@ -113,12 +124,18 @@ class HolderAudit:
         self._unchecked[holder][event.key] = event.header()
 
     async def is_sent(self, event: DurableMessage) -> bool:
-        """Ask the process that holds an event whether it has sent the event. Return False if there is no response."""
+        """Ask an event's holder whether the event has been sent to its recipient.
+
+        Return the answer, or False if the holder doesn't respond.
+        """
         held = await self._operations.try_ask(event.runner, HELD_EVENTS, [event.key], timeout_s=TIMEOUT_S)
         return not isinstance(held, NoResponse) and held.get(event.key, False)
 
     async def _check_all(self, holder: NodeId) -> None:
-        """Ask one process about all its unverified events, in batches, and requeue those that it isn't delivering."""
+        """Verify that ``holder`` is delivering the events listed in ``_unchecked[holder]``.
+
+        The events are queried in batches. Each event that ``holder`` isn't delivering is requeued.
+        """
         unchecked = self._unchecked[holder]
         try:
             while events := [unchecked.pop(key) for key in list(islice(unchecked, MAX_KEYS))]:
@@ -136,11 +153,13 @@ class HolderAudit:
             del self._unchecked[holder]
 
     async def _release_in_order(self, denied: list[DurableMessage]) -> None:
-        """Requeue, oldest first, stored events whose holder has reported that it isn't delivering them.
+        """Requeue the stored events in ``denied``, oldest first.
 
-        The holder is the process named in an event's record. All events in ``denied`` must have the same recipient and
-        holder. An event is skipped if the holder is its publisher and is still delivering earlier events to the
-        recipient, because the requeued event would overtake them.
+        All the events must have the same recipient and the same holder. That holder has answered that it isn't
+        delivering them.
+
+        An event is skipped if the holder published it and still holds earlier events for the recipient. A requeued
+        event would overtake those earlier events.
         """
         first = denied[0]
         keys = {event.key for event in denied}
@@ -155,16 +174,20 @@ class HolderAudit:
         await asyncio.gather(*map(self._release, sorted(free, key=attrgetter("rank"))))
 
     async def _release(self, event: DurableMessage) -> None:
-        """Clear an event's holder in the store and schedule the event, unless its record has changed meanwhile."""
+        """Requeue a stored event: remove the holder from its record, and notify the scheduler.
+
+        Do nothing if the record has changed since ``event`` was read.
+        """
         is_applied, released = await self._store.swap(event, replace(event, runner=b""))
         if is_applied and released is not None:
             self.report(event)
             await self._announce(released)
 
     def report(self, event: DurableMessage) -> None:
-        """Log that an event is requeued because the process that held it wasn't delivering it.
+        """Log that an event was requeued because its holder wasn't delivering it.
 
-        One outage can leave many such events, so warnings are rate-limited, and the rest are logged at debug level.
+        One outage can affect many events. So at most one line per ``WARN_EVERY_S`` is a warning, and the other lines
+        have debug level.
         """
         now_s = asyncio.get_running_loop().time()
         level = logging.WARNING if now_s - self._warned_s >= WARN_EVERY_S else logging.DEBUG

@@ -49,14 +49,17 @@ class HeldEvent:
     """
     is_finished: bool = False
     is_deferred: bool = False
-    """Whether the event is unsent, and will be handed to the scheduler once its recipient's earlier events are done."""
+    """Whether the event waits unsent behind earlier outbox events for the same recipient.
+
+    Once those events have left the outbox, the recipient's scheduler takes over this event.
+    """
     writing: asyncio.Task[None] | None = None
     ended: asyncio.Event = field(default_factory=asyncio.Event)
     is_first: asyncio.Event | None = None
-    """A flag that is set once the recipient's earlier events have been handed to the scheduler.
+    """A flag that becomes set when this event is next in line to be released.
 
-    Waiting for the flag keeps events in order. The field is None unless this event is being handed to the scheduler
-    too.
+    Releasing transfers an event to its recipient's scheduler. Waiting for the flag keeps one recipient's events in
+    order. The field is None unless this event is being released.
     """
     place: ExitStack | None = None
     """The event's place in its recipient's queue of events that are being handed to the scheduler, or None.
@@ -71,7 +74,11 @@ class HeldEvent:
 
     @property
     def is_ending(self) -> bool:
-        """Whether the event was handled or handed to the scheduler, so that only updating its record remains."""
+        """Whether the event is about to leave the outbox.
+
+        True if the event was handled. Also True if the event was transferred to the scheduler. In both cases, only the
+        stored record remains to be updated.
+        """
         return self.is_finished or self.is_released
 
 
@@ -104,7 +111,10 @@ class Outbox:
         return held is not None and not (held.is_ending or held.is_deferred)
 
     def would_be_overtaken(self, recipient: AgentKey) -> bool:
-        """Return whether the recipient has delayed events in the outbox, which a new event could overtake."""
+        """Return whether a newly stored event could overtake the recipient's events in the outbox.
+
+        This is possible while the outbox's events are delayed, for example because the recipient's host is unreachable.
+        """
         last = next(reversed(self._by_recipient.get(recipient, ())), None)
         if last is None:
             return False
@@ -113,9 +123,12 @@ class Outbox:
         return last.is_deferred or is_release_late or is_waiting
 
     def hold(self, token: str, message: DurableMessage, publisher: AgentKey | None) -> HeldEvent:
-        """Add an event to the outbox, unless it is already being delivered, and return its entry.
+        """Add an event to the outbox, and return the event's ``HeldEvent``.
 
-        The record is stored with the next state commit of ``publisher``. If that is None, the caller must store it.
+        ``token`` is the event's deduplication token. If the outbox is already delivering the event, nothing changes.
+
+        The next state commit of ``publisher`` stores the event's record. If ``publisher`` is None, the caller must
+        store the record.
         """
         held = self._held.get((token, message.agent))
         if held is None:
@@ -146,28 +159,31 @@ class Outbox:
             self._forget(held)
 
     def withdraw(self, events: Sequence[HeldEvent]) -> None:
-        """Stop delivering events because the call that published them has failed.
+        """Remove events from the outbox after their publish call has failed.
 
-        If an event's record may already be stored, the record is kept and the scheduler delivers it. Deleting the
-        record could lose an earlier, successful publication of the same event, which has the same key.
+        An event that was never written is dropped. An event that may have been written is transferred to its
+        recipient's scheduler, and so is still delivered.
         """
         for held in events:
             if held.is_written:
+                # Deleting the record could lose an earlier, successful publication of the same event, which has the
+                # same key.
                 self.release_in_order(held)
             else:
                 self._forget(held)
 
     def count_attempt(self, held: HeldEvent, crashes: int) -> asyncio.Task[None]:
-        """Store an increased crash count before the event is handled, and return the task that writes it.
+        """Increment an event's stored crash count before the next attempt begins.
 
-        The crash is counted in advance, because the handler may kill this very process.
+        The handler may kill this process, so a crash must be counted in advance. ``crashes`` is the number of crashes
+        so far, so the record gets ``crashes + 1``. Return the asyncio task that writes the record.
         """
         held.crashes = crashes
         held.message = replace(held.message, crashes=crashes + 1)
         return self._write_soon(held)
 
     def release(self, held: HeldEvent, crashes: int | None = None) -> asyncio.Task[None]:
-        """Stop delivering the event, so that its recipient's scheduler delivers it from the store instead.
+        """Transfer an event's delivery from this outbox to the recipient's scheduler.
 
         Return the asyncio task that updates the stored record. A nonzero ``crashes`` replaces the event's crash count.
         """
@@ -179,7 +195,10 @@ class Outbox:
         return self._write_soon(held)
 
     def release_in_order(self, held: HeldEvent) -> None:
-        """Hand an unsent event to the scheduler, once the outbox has no earlier event for the same recipient."""
+        """Transfer an unsent event to its recipient's scheduler, preserving the order of events.
+
+        This method returns at once. The transfer happens when the outbox has no earlier event for that recipient.
+        """
         held.is_deferred = True
         self._release_deferred(held.message.agent)
 
@@ -188,7 +207,7 @@ class Outbox:
             self.release(held)
 
     def release_all(self) -> Sequence[asyncio.Task[None]]:
-        """Stop delivering all events at shutdown, so that their recipients' schedulers deliver them from the store.
+        """Transfer all events in the outbox to their recipients' schedulers, at shutdown.
 
         Return the asyncio tasks that update the stored records. The interrupted deliveries don't count as crashes.
         """
@@ -202,7 +221,11 @@ class Outbox:
         return held.writing
 
     async def _write(self, held: HeldEvent) -> None:
-        """Write or delete the event's record, repeating until the store matches the event's latest state."""
+        """Bring the event's stored record up to date.
+
+        A finished event's record is deleted, and any other event's record is written. The operation is repeated if it
+        fails, or if ``held`` changes meanwhile.
+        """
         written = None
 
         def note_failure(_error: Exception) -> bool:
@@ -229,10 +252,10 @@ class Outbox:
             held.place = held.is_first = None
 
     async def _try_write(self, held: HeldEvent, written: EventRequest | None) -> EventRequest:
-        """Try once to bring the event's stored record up to date, and return the put or delete request that did so.
+        """Try once to bring the event's stored record up to date.
 
-        ``written`` is the last request that succeeded for this event, if any. If the event still needs exactly that
-        request, ``written`` is returned without accessing the store.
+        Return the put or delete request that the store now reflects. ``written`` is the result of the previous
+        successful call, or None. If ``written`` is still up to date, the store is not accessed.
         """
         agent = held.message.agent
         if written is not None and written == _request_for(held):  # it has changed back while a write was failing
@@ -259,7 +282,10 @@ class Outbox:
 
 
 def _write_with_state(held: HeldEvent) -> Write:
-    """Return the write that stores an event in its publisher's state commit, and mark the event as written."""
+    """Build the ``Write`` that stores an event together with its publisher's state.
+
+    This also sets ``held.is_written``, because the event's record may exist from now on.
+    """
     held.is_written = True
     return Write(held.message.key, None, record_of(versioned(held.message)))
 

@@ -61,7 +61,10 @@ FLUSH_S = 2.0  # at a stop, for each bit of progress of the last writes
 
 
 class _Parked(NamedTuple):
-    """A reference to an event that waits in the store, and that later events for its recipient must not overtake."""
+    """A reference to a *parked* event: an event that waits in the store for delivery.
+
+    Later events for the same recipient must not overtake a parked event.
+    """
 
     created_us: int
     key: str
@@ -94,15 +97,18 @@ class DurableEvents:
         self._announcements = announcements
         self.is_unhandled = announcements.is_unhandled
         self._save_subscriptions = save_subscriptions
-        """Stores this process's subscriptions and handled message classes at a stop. None without a store."""
+        """A callback that stores this process's subscriptions and the message classes that it handles.
+
+        The callback runs at shutdown. It is None if this process has no store.
+        """
         self._dead_letters = dead_letters
         self._tasks = tasks
         self._last_parked: OrderedDict[AgentKey, _Parked] = OrderedDict()
         self._last_certain: dict[AgentKey, _Parked | None] = {}
-        """Each recipient's newest event that is known to be stored for later delivery; None if there is no such event.
+        """The values to restore in ``_last_parked`` if writing a new parked event fails.
 
-        An entry exists only while a newer event is being written. If that write fails, ``_last_parked`` is rolled back
-        to the entry's value.
+        A *parked* event waits in the store for later delivery. Each value is the recipient's newest parked event whose
+        write succeeded, or None. A recipient is listed only while a newer event is being written.
         """
         self._unannounced: set[AgentKey] = set()
         """The agents whose scheduler has not been told that a new event is waiting for them in the store."""
@@ -115,15 +121,20 @@ class DurableEvents:
     # -- publishing --------------------------------------------------------------------------------------------
 
     def warn_of_absent(self, topic_type: str) -> None:
-        """Warn about the topic's subscribers that have no host, and so miss a non-durable event."""
+        """Log a warning if an agent type subscribes to ``topic_type`` but has no host.
+
+        Such a subscriber misses events that are not durable.
+        """
         self._subscribers.warn(topic_type)
 
     async def accept(self, event: Event, publisher: AgentKey | None) -> Accepted:
-        """Persist a newly published event, with one record per recipient.
+        """Store a newly published event, with one record per recipient.
 
-        The records are written with the next state commit of ``publisher``, or at once if ``publisher`` is None. The
-        result lists the recipients that a scheduler will deliver to later; the caller must send the event to all other
-        recipients. Raises StateError or MessageTooLargeError if a durable event can't be stored.
+        The records are written with the next state commit of ``publisher``. If ``publisher`` is None, they are written
+        at once.
+
+        A scheduler later delivers the event to the recipients in the result's ``parked`` field. The caller must send
+        the event to all other recipients. Raises StateError or MessageTooLargeError if a durable event can't be stored.
         """
         token = event.token or ""
         added = list[HeldEvent]()
@@ -166,7 +177,10 @@ class DurableEvents:
         return Accepted(parked, partial(self._outbox.withdraw, added))
 
     async def _absent_types(self, topic_type: str) -> list[str]:
-        """Return the subscribing agent types that have no host, asking a member if this process has no store."""
+        """Return the agent types that subscribe to ``topic_type`` but have no host.
+
+        A process without a store gets the list from a member that has the store.
+        """
         if self._records.has_store:
             return self._subscribers.stored(topic_type)
         version = self._view.version
@@ -184,7 +198,11 @@ class DurableEvents:
         await self._at_any_store(message.agent, partial(self._records.ask, message.agent, EventRequest(put=message)))
 
     async def _at_any_store(self, agent: AgentKey, ask: Callable[[NodeId], Awaitable[T]]) -> T:
-        """Return the result of ``ask`` for a process that has the store, trying another if it is unreachable."""
+        """Call ``ask`` with the id of a process that has the store.
+
+        Return the result of ``ask``. This process is preferred, and then the scheduler of ``agent``. If the chosen
+        process is unreachable, the choice and the call are repeated.
+        """
         rerouting = Rerouting(self._view.node, agent.strip("/"), asyncio.get_running_loop().time(), RETRY_S)
         while True:
             node_id = self._records.any_store(agent)
@@ -214,9 +232,10 @@ class DurableEvents:
     async def _park(
         self, token: str, message: DurableMessage, publisher: AgentKey | None, added: list[HeldEvent]
     ) -> None:
-        """Store an event for the scheduler to deliver later, after its recipient's earlier events.
+        """Store an event for later delivery, behind its recipient's earlier events.
 
-        If this raises, it may have appended an outbox entry to ``added``. The caller must pass that entry to
+        ``token`` is the event's deduplication token. ``publisher`` is the agent whose next commit can store the event,
+        or None. ``added`` is an output list of outbox entries. If this method raises, the caller must pass ``added`` to
         ``Outbox.withdraw``.
         """
         agent = message.agent
@@ -238,10 +257,13 @@ class DurableEvents:
     async def _park_behind_held(
         self, token: str, message: DurableMessage, publisher: AgentKey | None, added: list[HeldEvent]
     ) -> None:
-        """Add an event to the outbox unsent, to be handed to the scheduler after its recipient's earlier events.
+        """Queue an event in the outbox behind its recipient's earlier events, without sending it.
 
-        The event is stored with the next state commit of ``publisher``, or at once if ``publisher`` is None. If storing
-        raises, the new outbox entry is left in the list ``added``, so that the caller can clean it up.
+        The scheduler takes over the event once those earlier events have left the outbox. The next state commit of
+        ``publisher`` stores the event. If ``publisher`` is None, the event is stored at once.
+
+        ``added`` is an output list. If the write raises, ``added`` contains the new outbox entry, which the caller must
+        withdraw.
         """
         was_sent = self._outbox.is_delivering(token, message.agent)  # by an earlier publication, which then ends it
         held = self._outbox.hold(token, message, publisher)
@@ -252,7 +274,11 @@ class DurableEvents:
             self._outbox.release_in_order(added.pop())
 
     def _confirm_parked(self, agent: AgentKey, parked: _Parked) -> None:
-        """Record that an event is stored for later delivery. Concurrent writes may confirm in any order."""
+        """Note in memory that the event ``parked`` now waits in the store.
+
+        New events for ``agent`` then queue behind the newest waiting event. Calls may come in any order, because
+        concurrent writes finish in any order.
+        """
         last = self._last_parked.get(agent)
         if last is None or last < parked:
             self._parked(agent, parked)
@@ -279,7 +305,11 @@ class DurableEvents:
             self._outbox.release(self._outbox.hold(token, message, publisher))
 
     def _parked(self, agent: AgentKey, last: _Parked | None) -> None:
-        """Remember ``last`` as the agent's newest event that waits in the store, or forget the agent if it is None."""
+        """Remember ``last`` as the agent's newest parked event.
+
+        A *parked* event waits in the store for later delivery. If ``last`` is None, clear the in-memory notes about the
+        agent's parked events.
+        """
         if last is None:
             self._last_parked.pop(agent, None)
             self._last_certain.pop(agent, None)
@@ -293,23 +323,32 @@ class DurableEvents:
     # -- how deliveries end ------------------------------------------------------------------------------------
 
     async def count_attempt(self, event: Event) -> None:
-        """Increment an event's stored crash count before it is handled again, in case its handler kills this process.
+        """Increment an event's stored crash count before the next attempt begins.
 
-        Call this for an event that was being handled during an earlier crash. It does nothing unless the event is in
-        this process's outbox, and waits at most ``COUNT_S`` seconds for the store.
+        Call this before handling an event that is suspected of causing a crash. The handler may kill this process, so a
+        crash must be counted in advance.
+
+        Only events in this process's outbox are counted. The method waits at most ``COUNT_S`` seconds for the store.
         """
         found = filter(None, (self._outbox.get((event.token or "", key)) for key in event.recipients))
         if writes := [self._outbox.count_attempt(held, event.crashes or 0) for held in found]:
             await asyncio.wait(writes, timeout=COUNT_S)
 
     def finished(self, token: str, recipient: AgentKey) -> None:
-        """Delete the stored copy of an event that the recipient has handled, if this process holds that copy."""
+        """Remove an event from the outbox after ``recipient`` has handled it.
+
+        ``token`` identifies the event. The event's stored record is deleted in the background. Do nothing if the event
+        is not in this process's outbox.
+        """
         held = self._outbox.get((token, recipient))
         if held is not None and not self._closed:
             self._outbox.finish(held)
 
     def is_stored(self, event: Event) -> bool:
-        """Return whether an event with a single recipient can be kept in the store for later delivery."""
+        """Return whether the event has a stored record or can be given one.
+
+        Such an event can wait in the store for later delivery. ``event`` must have exactly one recipient.
+        """
         return self._can_have_record(event, event.recipients[0])
 
     def _can_have_record(self, event: Event, recipient: AgentKey) -> bool:
@@ -318,10 +357,10 @@ class DurableEvents:
         return self._records.has_store or self._outbox.get((event.token, recipient)) is not None
 
     def give_up(self, event: Event, reason: str, *, may_wait: bool = False) -> list[asyncio.Task[Any]]:
-        """Stop delivering an event, and return the asyncio tasks that write the result to the store.
+        """Give up this process's delivery of an event.
 
-        The event becomes a dead letter with this ``reason``. With ``may_wait``, an event that can be stored is kept in
-        the store for later delivery instead.
+        By default, the event becomes a dead letter with the given ``reason``. With ``may_wait=True``, the event is
+        instead stored for later delivery, if possible. Return the asyncio tasks that perform the store writes.
         """
         writes: list[asyncio.Task[Any]] = []
         can_store = self._can_store()
@@ -344,10 +383,13 @@ class DurableEvents:
         return writes
 
     async def must_block(self, recipient: AgentKey, type_name: str, token: str) -> bool:
-        """Return whether a stored event that has no handler in this process should wait for a host with a handler.
+        """Return whether a stored event should wait for a host that can handle it.
 
-        The event should wait if it has waited for a host before, or if a current or recent host handles ``type_name``.
-        Finding that out may need the store, and is retried during an outage.
+        Call this when this process has no handler for the message class ``type_name``. Return True if a current or
+        recent host handles that class. Also return True if the event's ``token`` shows that the event has waited for a
+        host before.
+
+        This may read the store, and keeps retrying during an outage.
         """
         if EventHistory.of(token).was_blocked:
             return True
@@ -355,7 +397,11 @@ class DurableEvents:
         return await retrying(is_expected, errors=UNAVAILABLE, essential_for=f"an event for {recipient!r}")
 
     async def block(self, event: Event, error: StateVersionError | None) -> None:
-        """Store a single-recipient event until a host can handle it, or as a dead letter if it has waited too long."""
+        """Store an event to wait for a host that can handle it.
+
+        An event that has already waited too long becomes a dead letter instead. ``event`` must have exactly one
+        recipient. ``error`` is set if the agent's state can't be loaded, and is None if a handler is missing.
+        """
         await self._records.sync_clock()
         earlier = EventHistory.of(event.token)
         history = EventHistory(earlier.first_us or self._records.next_us(), was_blocked=True)
@@ -367,7 +413,12 @@ class DurableEvents:
         await self._store_copy(event, apply(message, blocking, now_ms=now_ms).message)
 
     async def retry(self, event: Event, cause: Cause, reason: str, error: BaseException) -> None:
-        """Store a failed single-recipient event for another attempt, or as a dead letter if no attempts remain."""
+        """Store a failed event for another attempt.
+
+        If no attempts remain, the event becomes a dead letter instead. ``event`` must have exactly one recipient.
+        ``cause`` selects the retry rule, and ``reason`` is the error text to store. ``error`` is examined to detect an
+        outage, which uses no attempt.
+        """
         await self._records.sync_clock()
         now_us = self._records.next_us()
         earlier = EventHistory.of(event.token)
@@ -430,9 +481,11 @@ class DurableEvents:
         await self._store(event, apply(message, GivenUp(reason), now_ms=self._records.now_us() // 1_000).message)
 
     async def _store(self, event: Event, message: DurableMessage) -> None:
-        """Store ``message``, the retry copy or dead letter of ``event``, and then mark ``event`` as finished.
+        """Store the retry copy or the dead letter of a failed event.
 
-        Failed writes are retried. If the retries are given up, a warning is logged and ``event`` is not marked.
+        ``message`` is that copy or dead letter. After a successful write, the original ``event`` is removed from the
+        outbox. Failed writes are retried. If the write is finally given up, a warning is logged and the outbox is
+        unchanged.
         """
         key = message.agent
         tries = 0
@@ -464,7 +517,11 @@ class DurableEvents:
     # -- the cluster and this process --------------------------------------------------------------------------
 
     def member_changed(self, change: MemberChange) -> None:
-        """Record which message classes a changed member handles and, if the member is departing, its subscriptions."""
+        """Update what this process knows about subscribers after a membership change.
+
+        This process notes which message classes the member handles. If the member is leaving or gone, this process also
+        remembers the member's subscriptions.
+        """
         record = change.previous or change.record
         is_gone = change.change in (MemberEvent.LEFT, MemberEvent.DIED)
         has_store = self._records.has_our_store(record)
@@ -489,7 +546,11 @@ class DurableEvents:
                 break
 
     async def close(self) -> None:
-        """Store any dead letters that leaving the cluster has caused, then cancel the remaining writes."""
+        """Finish storing events, after this process has left the cluster.
+
+        Leaving can turn undelivered events into dead letters. A process with a store first waits for those writes, as
+        in ``flush``. Any remaining writes are then cancelled.
+        """
         if self._records.has_store and self._tasks:
             await self.flush()
         self._closed = True

@@ -1,4 +1,7 @@
-"""Converts events to stored messages, and accesses them in the local store or through a member that has one."""
+"""Reads and writes stored events, and converts between events and their stored form.
+
+A process without a store sends its reads and writes to a member that has the store.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,10 @@ class EventRequest(Struct, omit_defaults=True):
     delete: str | None = None
     is_parked: str | None = None
     rescan: bool = False
-    """Whether the receiver must reread the agent type's stored queue, to find events that it wasn't told of."""
+    """Whether the scheduler must reread the stored queue of the recipient's agent type.
+
+    Set this with ``put`` if earlier events were stored without notifying the scheduler.
+    """
 
 
 STORE_EVENT = OperationSpec[EventRequest, bool](Operation.STORE_EVENT, EventRequest, bool, background=True)
@@ -92,14 +98,18 @@ class EventRecords:
         return bool(self._view.hosts(agent_type_of(agent)) or self._view.pinned_at(agent))
 
     def is_cut_off(self, agent: AgentKey) -> bool:
-        """Return whether the connection to the agent's host is down, so that the agent's events wait here."""
+        """Return whether the connection to the agent's host is down.
+
+        While the connection is down, events for the agent wait in this process.
+        """
         node = self._view.node
         return node.is_cut_off(node.agents.event_target(agent) or b"")
 
     def scheduler_of(self, agent: AgentKey) -> NodeId | None:
-        """Return the process that delivers the agent's stored events, or None if no member has the store.
+        """Return the id of the process that delivers the agent's stored events.
 
-        This is the agent's home or, if the home lacks the store, the member with the lowest id that has it.
+        That process is the agent's home, if the home has the store. Otherwise it is the member with the lowest id among
+        those with the store. Return None if no member has the store.
         """
         home = self._view.home(agent)
         members = self.members()
@@ -125,11 +135,11 @@ class EventRecords:
         return min(filterfalse(is_cut_off, self.members()), default=node_id) if is_cut_off(node_id) else node_id
 
     async def ask(self, agent: AgentKey, request: EventRequest, at: NodeId | None = None) -> bool:
-        """Send a request to store, delete or query an event for ``agent``, and return the response.
+        """Send a request to store, delete or query one of ``agent``'s events.
 
-        The request goes to the process ``at``, by default to any process with the store. The response to a write is
-        True. The response to a query is whether the event is waiting in the store with no process delivering it. Raises
-        ZmqAgentsError or UndeliverableException on failure.
+        ``at`` is the process to ask, and defaults to any process with the store. A put or a delete always returns True.
+        A query returns True if the event is pending in the store and has no holder. Raises ZmqAgentsError or
+        UndeliverableException on failure.
         """
         node_id = at or self.any_store(agent)
         limit = limit_bytes(self._max_message_bytes, self._view.member(node_id)) // 2  # it travels in JSON
@@ -140,9 +150,10 @@ class EventRecords:
         return await self._operations.ask(node_id, STORE_EVENT, request)
 
     async def sync_clock(self) -> None:
-        """Learn the store's time from a member if this process has no store.
+        """Measure the offset between the local clock and the store's clock.
 
-        Call this before ``now_us`` and ``message_of``.
+        A process without a store asks a member for the store's time, unless the last measurement is recent. A process
+        with a store does nothing. Call this before ``now_us`` and ``message_of``.
         """
         if self.has_store:
             return
@@ -164,12 +175,19 @@ class EventRecords:
         return self._clock.now_us() + self._offset_us
 
     def next_us(self) -> int:
-        """Return a strictly increasing timestamp on the store's clock, which orders this process's events."""
+        """Return a timestamp for a new event, in microseconds on the store's clock.
+
+        Each result is greater than the previous one, which keeps this process's events in order.
+        """
         self._created_us = max(self.now_us(), self._created_us + 1)
         return self._created_us
 
     def message_of(self, event: Event, recipient: AgentKey, record_id: str) -> DurableMessage:
-        """Convert an event to a storable message for one recipient, ordered after this process's earlier events."""
+        """Build the ``DurableMessage`` that stores an event for one recipient.
+
+        ``record_id`` becomes the message's id. Each message gets a later timestamp than the previous one, which keeps
+        this process's events in order.
+        """
         created_us = self.next_us()
         payload = bytes(event.payload)
         header = EventHeader(event.topic_type, event.topic_source, event.message_id, event.token or record_id)
@@ -181,7 +199,7 @@ class EventRecords:
 
 
 class EventServer:
-    """Serves the requests of ``EventRecords`` clients from this process's store."""
+    """Answers requests from ``EventRecords`` clients, using this process's store."""
 
     def __init__(self, scheduler: Scheduler, subscribers: Subscribers) -> None:
         self._store = scheduler.storage
@@ -189,7 +207,10 @@ class EventServer:
         self._subscribers = subscribers
 
     def handlers(self) -> list[Handler]:
-        """Return the handlers of requests to store events, list absent subscribers and read the store's clock."""
+        """Return this server's request handlers.
+
+        They store events, list the subscribers that have no host, and read the store's clock.
+        """
         return [
             STORE_EVENT.served_by(self._perform),
             ABSENT_SUBSCRIBERS.served_by(self._absent),
@@ -222,7 +243,11 @@ class EventServer:
         return True
 
     async def _add_dead_letter(self, letter: DurableMessage) -> None:
-        """Store a dead letter under its event's message id, adding a suffix if another event already has that id."""
+        """Store an event's dead letter without overwriting another dead letter.
+
+        ``letter.id`` is the event's message id. If that id is taken, the letter is stored with a suffix added to its
+        id.
+        """
         _, stored = await self._store.insert(letter)
         if stored is None or stored.created_us != letter.created_us:
             await self._store.put(replace(letter, id=f"{letter.id}~{letter.created_us:x}"))

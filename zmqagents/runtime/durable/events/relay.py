@@ -40,7 +40,10 @@ from zmqagents.runtime.serialization.tagged.compiler import simplified
 
 
 class EventRelay:
-    """Delivers the stored events that no live process is delivering."""
+    """Delivers events from the store on behalf of the scheduler.
+
+    The relay takes over events that have no holder, or whose holder has died.
+    """
 
     def __init__(
         self,
@@ -77,11 +80,11 @@ class EventRelay:
         return self._view.is_member(message.runner)
 
     def is_ours(self, message: DurableMessage) -> bool:
-        """Return whether this process's scheduler is responsible for delivering the stored event.
+        """Return whether this process should schedule the stored event.
 
-        The result is normally False while a cluster member is already delivering the event. But a member that is
-        stopping, has lost store access, or was the previous scheduler may never finish the delivery. Its events are
-        scheduled here anyway, so that later events don't overtake them.
+        This process must be the recipient's scheduler, and the recipient must have a host. An event with a live holder
+        is normally excluded. The exception is a holder that may never finish: one that is stopping, has lost the store,
+        or was the previous scheduler. Scheduling that holder's events keeps later events from overtaking them.
         """
         agent = message.agent
         records = self._records
@@ -93,24 +96,29 @@ class EventRelay:
         return is_free and records.has_host(agent) and records.scheduler_of(agent) == self._view.own
 
     def _has_former_scheduler(self, message: DurableMessage) -> bool:
-        """Return whether the event's delivery was started by another process's scheduler, not by the publisher."""
+        """Return whether a scheduler in another process has taken the event for delivery.
+
+        The result is False for an event that its publisher is delivering.
+        """
         # A scheduler sets ``started_ms`` when it takes an event. A publisher doesn't.
         return message.started_ms > 0 and message.runner != self._view.own
 
     def passed_over(self, message: DurableMessage) -> None:
-        """Start a background check that the process named in a skipped event's record is really delivering the event.
+        """Check the holder of a stored event that the scheduler has skipped.
 
-        Do nothing unless this process is either the named process or the recipient's scheduler.
+        A background task asks the holder whether it is really delivering the event, and requeues the event if not. The
+        check runs only if this process is the holder or the recipient's scheduler.
         """
         own = self._view.own
         if message.runner and own in (message.runner, self._records.scheduler_of(message.agent)):
             self._audit.check(message)
 
     async def deliver(self, message: DurableMessage) -> DurableMessage | None:
-        """Send a stored event after its recipient's earlier events, and wait until this process is done with it.
+        """Send a stored event to its recipient, and wait for the delivery to end.
 
-        Return None if the event was handled or its record is gone. Otherwise return the latest record: the event may
-        have been requeued, dead-lettered, or taken by another process.
+        The recipient's earlier events are sent first. Return None if the event was handled or its record is gone.
+        Otherwise return the latest record: the event may have been requeued, dead-lettered, or taken by another
+        process.
         """
         with ExitStack() as reservation:
             with self._holdings.claiming(message.key), self._order.enter(message.agent) as is_first:
@@ -137,20 +145,24 @@ class EventRelay:
     def _let_claimed_pass(self, agent: AgentKey, place: asyncio.Event) -> None:
         """Let the agent's later events overtake an event that another process is still delivering.
 
-        ``place`` is the overtaken event's entry in the agent's queue of deliveries. A later event overtakes only if
-        this process has already reserved the agent for it and is ready to send it. The other process may be waiting for
-        that reservation to end, so keeping the order could deadlock.
+        ``place`` identifies the overtaken event in the agent's queue of deliveries. A later event overtakes only if it
+        is *claimed*: this process is its holder, and is ready to send it.
         """
+        # A claimed event has reserved the agent. The other process may be waiting for that reservation to end, so
+        # keeping the order could deadlock.
         for later in dropwhile(lambda other: other is not place, self._order.busy[agent]):
             if later in self._claimed:
                 later.set()
 
     async def _claim_patiently(self, message: DurableMessage, is_first: asyncio.Event, reservation: ExitStack) -> Swap:
-        """Mark a stored event as being delivered by this process; return (whether that was written, its latest record).
+        """Make this process the holder of a stored event, retrying as needed.
 
-        This retries during store outages, and while another process is working on the event or its recipient.
-        ``is_first`` is a flag that signals when the recipient's earlier events have been sent. On success, processes
-        across a network split leave the recipient alone until ``reservation`` is closed.
+        Retries continue during a store outage, and while another process is working on the event or its recipient. The
+        returned ``Swap`` says whether the write was applied, and holds the event's latest record.
+
+        ``is_first`` becomes set once the recipient's earlier events have been sent. On success, the recipient stays
+        reserved until the caller closes ``reservation``. Processes across a network split don't run a reserved agent's
+        work.
         """
 
         async def try_claim() -> Swap | None:
@@ -171,11 +183,14 @@ class EventRelay:
         return swap
 
     async def _try_claim(self, key: str, place: asyncio.Event, reservation: ExitStack) -> Swap | None:
-        """Try once to mark the stored event ``key`` as being delivered by this process.
+        """Try once to make this process the holder of the stored event ``key``.
 
-        Return (whether the write was applied, the event's latest record), or None if the caller should retry later.
-        ``place`` is this delivery's entry in the recipient's queue of deliveries. On success, processes across a
-        network split leave the recipient alone until ``reservation`` is closed.
+        Return None if the caller should retry later. Otherwise the returned ``Swap`` says whether the write was
+        applied, and holds the event's latest record.
+
+        ``place`` identifies this delivery in the recipient's queue of deliveries. On success, the recipient stays
+        reserved until the caller closes ``reservation``. Processes across a network split don't run a reserved agent's
+        work.
         """
         latest = await self._store.get(key)
         if latest is None or not latest.is_pending or not self.is_ours(latest):
@@ -204,11 +219,14 @@ class EventRelay:
             return swap
 
     async def _claim(self, message: DurableMessage, *, is_orphan: bool) -> Swap:
-        """Mark a stored event as being delivered by this process, and return the result of that compare-and-set.
+        """Write this process into a stored event's record as the event's holder.
 
-        An event that is unreadable or has caused too many crashes becomes a dead letter instead, or is deleted if it
-        was already handled. ``is_orphan`` means that the last process to deliver the event crashed, which raises the
-        event's failure count.
+        Pass ``is_orphan=True`` if the previous holder crashed. The event's failure count is then incremented.
+
+        An unreadable event becomes a dead letter instead. So does an event with too many crashes, unless a receipt
+        shows that the event was handled. In that case the record is deleted.
+
+        The returned ``Swap`` says whether the write was applied, and holds the record that is now stored.
         """
         try:
             event = event_of(message)
@@ -241,7 +259,10 @@ class EventRelay:
         return swap
 
     def _readable(self, event: Event) -> Event:
-        """Return the event, re-encoded if its recipient's host can't read the content type in which it was stored."""
+        """Return the event in a content type that the recipient's host can read.
+
+        The payload is re-encoded only if necessary.
+        """
         host = self._view.member(self._view.home(event.recipients[0]) or b"")
         if host is None or event.content_type in (read_as(host.readable, event.type_name) or [event.content_type]):
             return event
