@@ -3,9 +3,9 @@
 =====================  ===========================  ===============================================================
 Chore                  Interval                     Who is responsible
 =====================  ===========================  ===============================================================
-sweep                  ``sweep_s``                  Every host. A type's leader purges; others after ``OVERDUE_MS``.
-upkeep                 ``UPKEEP_S``, or a change    Every process with records, for its own types.
-overdue blocked work   ``EVENT_EXPIRY_S``           The type's leader, or anyone if that lacks the store.
+sweep                  ``sweep_s``                  Every host. Non-leaders delay purging by ``OVERDUE_MS``.
+upkeep                 ``UPKEEP_S``, or a change    Every process with store access, for its own agent types.
+overdue blocked work   ``EVENT_EXPIRY_S``           The type's leader, or a substitute if the leader has no store.
 event expiry           ``EVENT_EXPIRY_S``           The member with the lowest id among those that have the store.
 agent expiry           a tenth of ``expire_s``      Every host for its instances, and an agent's home for its state.
 usage scan             a tenth of ``expire_s``      The type's leader.
@@ -85,7 +85,11 @@ class Chore(NamedTuple):
 
 
 class Housekeeper:
-    """Runs periodic chores, each in its own task so that none delays another. Store errors are passed to ``warn``."""
+    """Runs periodic maintenance functions, called *chores*.
+
+    Each chore has its own asyncio task, so no chore delays another. If a chore raises StoreError, the error is passed
+    to the ``warn`` callback.
+    """
 
     def __init__(self, tasks: Tasks, warn: Callable[[Exception], None]) -> None:
         self._tasks = tasks
@@ -103,7 +107,10 @@ class Housekeeper:
             self._tasks.spawn(self._repeat(chore, self._woken[chore.name]), self._tasks.context)
 
     def wake(self, name: str) -> None:
-        """Run the named chore without waiting for its interval to end. If it is running, it runs again afterwards."""
+        """Run the named chore now, without waiting for its interval to end.
+
+        If the chore is already running, it runs once more afterwards.
+        """
         if name in self._woken:
             self._woken[name].set()
 
@@ -148,7 +155,10 @@ COUNTED_PER_MS = 5  # records; paces the counting of long queues, which takes th
 
 
 class _Depth(NamedTuple):
-    """A cached measurement of how many messages of one agent type are due in the whole cluster, and since when."""
+    """A cached count of one agent type's due messages in the whole cluster.
+
+    It also holds the due time of the oldest such message.
+    """
 
     length: int = 0
     oldest_due_ms: int | None = None
@@ -181,7 +191,11 @@ class Sweeper:
         self._housekeeper.add(Chore("sweep", self._limits.sweep_s, self._sweep))
 
     async def _sweep(self) -> None:
-        """Read the earliest due time of every queue in one query, and start any needed scans, counts and purges."""
+        """Poll the store once for due messages, operators' changes and expired records.
+
+        One query reads the earliest due time of every stored queue. Those times decide whether this method starts
+        loading messages, counting messages or deleting expired records.
+        """
         queues = self._scheduler.queues()
         now_ms = self._records.clock.now_ms()
         horizon_ms = now_ms + self._limits.lookahead_ms
@@ -215,24 +229,31 @@ class Sweeper:
             self._depths[agent_type] = _Depth()
 
     def _must_purge(self, oldest_ms: dict[str, int | None], now_ms: int) -> bool:
-        """Return whether there are expired records that this process should delete now.
+        """Return True if this process should delete expired records now.
 
-        ``oldest_ms`` has the earliest due time of each queue. So that hosts don't compete, only one host per agent type
-        (its leader) deletes promptly. The others wait ``OVERDUE_MS`` longer, and cover for a leader that is stuck.
+        ``oldest_ms`` maps each queue's name to its earliest due time. Each agent type has one designated host, its
+        *leader*. Leaders delete records promptly. Other hosts wait ``OVERDUE_MS`` longer, so they step in only if the
+        leaders are stuck.
         """
         is_leader = any(map(self._scheduler.is_leader, self._types))
+        # The delay keeps hosts from competing for the same records.
         until_ms = now_ms if is_leader else now_ms - OVERDUE_MS
         heads = ((queue, oldest_ms[queue.name]) for queue in self._purged)
         return any(due_ms is not None and due_ms + queue.grace_ms <= until_ms for queue, due_ms in heads)
 
     async def _purge(self, now_ms: int) -> None:
-        """Delete expired records. Jobs go first, because the records that a job owns are kept while the job exists."""
+        """Delete expired records from the store."""
+        # Jobs go first, because the records that a job owns are kept while the job exists.
         first = [queue for queue in self._purged if queue.expiry is Expiry.WHEN_DUE]
         for queues in (first, [queue for queue in self._purged if queue not in first]):
             await gather_all(purge(self._records.store, queue, now_ms) for queue in queues)
 
     async def _read_notices(self, queues: list[DueQueue]) -> None:
-        """Apply the changes that an external tool, such as the command line, has made to stored messages."""
+        """Read the store's change notices, and bring this process's schedule up to date.
+
+        An external tool, such as the command line, writes a *notice* when it changes a stored message. This method
+        cancels any outdated attempt at that message, and makes the affected ``queues`` reread the store.
+        """
         changed_ms: dict[str, int] = {}
         async for page in self._records.in_queue(NOTICES.name):
             for outdated in page:
@@ -246,10 +267,13 @@ class Sweeper:
                 queue.reader.scan()
 
     async def _inspect(self, queue: DueQueue, backlogs: Backlogs | None) -> None:
-        """Count an agent type's due messages, and tell the type's ``queue`` about its agents' stored backlogs.
+        """Update the cached count of an agent type's due messages, and discover its backlogs.
 
-        A backlog is a separate queue for one agent's unstarted jobs. ``backlogs`` is None if the type has none. If some
-        host is too old to read backlogs, their jobs are moved back into the type's queue instead.
+        ``queue`` is the type's in-memory schedule. A backlog is a separate stored queue of one agent's unstarted jobs.
+        ``backlogs`` reads those stored queues, and is None if the type has none.
+
+        Normally each backlog is registered with ``queue``. If some host is too old to read backlogs, the jobs are
+        instead moved back to the type's main queue in the store.
         """
         agent_type = queue.agent_type
         names = [queue_of(agent_type)]
@@ -276,7 +300,11 @@ class Sweeper:
         self._count_blocked_at_ms = self._records.clock.now_ms() + pause_ms
 
     def backlogs(self) -> list[Backlog]:
-        """Return the last measured numbers of due and blocked messages for each agent type hosted here."""
+        """Return queue statistics for each agent type that this process hosts.
+
+        Each ``Backlog`` has the latest counts of a whole type's due messages and blocked messages. A message is
+        *blocked* if no current host can handle it.
+        """
         found: dict[str, Backlog] = {}
         for agent_type in self._types:
             backlog = found.setdefault(without_uuids(agent_type), Backlog(without_uuids(agent_type)))
@@ -299,9 +327,12 @@ EVENT_EXPIRY_S = 60.0  # also the delay after a start, so that recovered events 
 class EventUpkeep:
     """Runs the periodic maintenance of stored events and of messages that wait for a host (SPEC.md section 8.5).
 
-    The maintenance stores each member's subscriptions and handled message types, recovers the events that lost members
-    were delivering, requeues messages once a host can handle them, and expires old events. Members without a store
-    can't do this themselves, so the member with the lowest id among those with a store does it for them.
+    The maintenance has four duties. It stores each member's subscriptions and handled message classes. It recovers
+    events that lost members were delivering. It requeues waiting messages once a host can handle them. It expires old
+    events.
+
+    One member also does this work on behalf of all members without store access. That member has the lowest id among
+    the members with store access.
     """
 
     def __init__(
@@ -328,9 +359,9 @@ class EventUpkeep:
         self._has_lost_member = False
 
     async def start(self) -> None:
-        """Load the stored subscriptions and start the periodic tasks.
+        """Load the stored subscriptions, and start the periodic maintenance of stored events.
 
-        Call this before publishing. Raises StoreError.
+        Call this before this process publishes any event. Raises StoreError.
         """
         await self._subscribers.load(self._records.store)
         expiry_s = max(min(EVENT_EXPIRY_S, self._retention_ms / 1_000), UPKEEP_S)
@@ -342,15 +373,19 @@ class EventUpkeep:
             self._housekeeper.add(chore)
 
     async def save(self) -> None:
-        """Store this process's subscriptions and handled message classes one last time, ignoring store errors."""
+        """Write this process's subscriptions and handled message classes to the store.
+
+        Call this when the process stops. Store errors are ignored.
+        """
         with suppress(StoreError):
             await self._subscribers.save(self._records.store)
             await self._announcements.save(self._records.store, [self._view.node.record])
 
     def wake(self, *, has_lost_member: bool = False) -> None:
-        """Run the maintenance soon, because hosts or subscriptions have changed.
+        """Run the maintenance of stored events soon, without waiting for its interval to end.
 
-        With ``has_lost_member``, that run also looks for events that a departed member was delivering.
+        Call this when hosts or subscriptions have changed. If ``has_lost_member`` is True, the run also looks for
+        events that a departed member was delivering.
         """
         self._has_lost_member |= has_lost_member
         self._housekeeper.wake("upkeep")
@@ -360,18 +395,20 @@ class EventUpkeep:
         return min(self._events.members(), default=None) == self._view.own
 
     def _represented(self) -> list[Record]:
-        """Return the members for which this process does the event maintenance, because they have no store.
+        """Return the members that rely on this process to maintain their stored events.
 
-        The list is empty unless this process has the lowest id among the members that have the store.
+        Those members have no store access. Among the members with store access, the one with the lowest id acts for all
+        of them. In every other process, the list is empty.
         """
         with_store = self._events.members()
         return [one for one in self._view.members() if one.node_id not in with_store] if self._is_first() else []
 
     def _own_types(self) -> set[str]:
-        """Return the agent types whose blocked messages this process must requeue once a host can handle them.
+        """Return the agent types whose blocked messages this process is responsible for.
 
-        Each type has one designated host, its leader. These are the types that this process leads, and those for which
-        it substitutes for a leader without a store.
+        A *blocked* message waits for a host that can handle it, and must then be requeued. One designated host per
+        type, the *leader*, does that. The result has the types that this process leads. It also has the types for which
+        this process stands in for a leader without store access.
         """
         others = self._events.members() - {self._view.own}
         hosts = [self._view.node.record, *self._represented()]
@@ -422,7 +459,11 @@ class EventUpkeep:
                 await store.transact([Transaction([Write(record.key, record.version, None)])])
 
     async def _expire_events(self, agent_type: str) -> bool:
-        """Dead-letter the type's events that have waited too long for a host, and return whether no event is left."""
+        """Turn the agent type's expired events into dead letters.
+
+        An event expires after waiting ``event_retention_s`` for a host. Return True if the type has no stored events
+        left.
+        """
         reason = f"no process has hosted its type within event_retention_s={self._retention_ms / 1_000:g}"
         async for page in self._records.in_queue(queue_of(agent_type)):
             for header in page:
@@ -452,9 +493,11 @@ MIN_USAGE_SCAN_MS = 3_600_000
 class AgentExpiry:
     """Deletes the agents that have been unused for their class's ``expire_s``.
 
-    Each host closes its own unused instances by calling ``drop``. An agent's home deletes the stored state, provided
-    that the record of the agent's last use (``activations/persistence.py``) is unchanged. So a concurrent use anywhere
-    in the cluster prevents the deletion.
+    Each host closes its own unused agent instances through the ``drop`` callback. The agent's home deletes the stored
+    state.
+
+    The store has a record of each agent's last use (see ``activations/persistence.py``). The deletion fails if that
+    record changes concurrently, so a use anywhere in the cluster keeps the agent.
     """
 
     def __init__(
@@ -470,7 +513,10 @@ class AgentExpiry:
         self._types: set[str] = set()
 
     def poll(self) -> None:
-        """Start the periodic expiry tasks for agent types that were newly registered with ``expire_s``."""
+        """Start the periodic expiry task for each agent type that doesn't have one yet.
+
+        Only types with ``expire_s`` get such a task. Call this repeatedly to pick up newly registered types.
+        """
         if len(self._types) == len(self._usage.expire_ms) or not self._view.is_active:
             return
         for agent_type in self._usage.expire_ms.keys() - self._types:
@@ -537,10 +583,11 @@ class AgentExpiry:
                 deleted.set()
 
     async def _unrecorded_use_ms(self, store: GroupCommit, agent: AgentKey) -> int:
-        """Estimate when the agent was last used, without relying on its last-use record.
+        """Estimate the time of the agent's last use from its stored messages and state.
 
-        Some processes don't update that record. The estimate is the current time if the agent has a pending message.
-        Otherwise it is the time when the agent's state was last loaded, or 0 if there is no state.
+        This detects uses by processes that don't update the agent's last-use record. If the agent has a pending
+        message, return the current time. Otherwise return the time at which its state was last loaded, or 0 if it has
+        no state.
         """
         # A row's version is the time of its last load, also by a process that records no usage.
         rows = await store.raw_rows(agent, "", 1)
@@ -551,9 +598,10 @@ class AgentExpiry:
         return loaded_ms
 
     async def _scan_usage(self, store: GroupCommit, agent_type: str) -> None:
-        """Create the missing last-use records of an agent type, unless that was done recently.
+        """Create a last-use record for each stored agent of this type that lacks one.
 
-        States that were imported, or written without ``expire_s``, have no such record and would never expire.
+        Without that record, an agent would never expire. The record is missing if the agent's state was imported, or
+        was written without ``expire_s``. This method does nothing if the type was scanned recently.
         """
         key = USAGE_SCAN.prefix + agent_type
         [last] = await store.get_records([key])
@@ -567,9 +615,10 @@ class AgentExpiry:
 
 
 def _first_usage(row: Row, now_ms: int) -> Transaction:
-    """Return a transaction that creates an agent's last-use record if it is missing.
+    """Build a transaction that stores ``now_ms`` as the time of an agent's last use.
 
-    The transaction fails if another host has deleted or loaded the agent's row since it was read.
+    ``row`` is the agent's stored state. The transaction fails if the agent already has a last-use record. It also fails
+    if another host has deleted or loaded the state since ``row`` was read.
     """
     record = usage_record(row.key, now_ms)
     return Transaction([Write(record.key, ABSENT, record)], [Change(row.key, row.version, None)])

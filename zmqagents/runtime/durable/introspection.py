@@ -22,7 +22,10 @@ from typing import Any, NamedTuple, TypeAlias
 from weakref import WeakKeyDictionary, WeakSet
 
 Stack: TypeAlias = tuple[tuple[CodeType, int], ...]
-"""The code and the current line of each of the application's frames, innermost first."""
+"""A call stack as (code object, line number) pairs, innermost first.
+
+It contains only frames of application code.
+"""
 
 SCAN_S = 0.05  # for which one scan of a loop's timers serves all jobs; a job is suspended after 0.1 s of idleness
 
@@ -51,7 +54,7 @@ def suspended_frames(task: asyncio.Task[Any] | None) -> list[FrameType]:
 
 
 def _calls_of(task: asyncio.Task[Any] | None) -> Iterator[CoroutineType[Any, Any, Any]]:
-    """Yield the chain of coroutines that a task is awaiting, outermost first."""
+    """Yield the nested coroutines on an asyncio task's await stack, outermost first."""
     call: object = None if task is None else task.get_coro()
     while call is not None:
         if isinstance(call, CoroutineType) and call.cr_frame is not None:
@@ -64,7 +67,11 @@ def _is_application(frame: FrameType) -> bool:
 
 
 def stack_of(task: asyncio.Task[Any] | None) -> Stack:
-    """Return the application's frames in the current task, followed by those in ``task`` if that is another task."""
+    """Return the current call stack, extended by the call stack of ``task``.
+
+    The result contains only frames of application code, innermost first. Nothing is appended if ``task`` is None or is
+    the current asyncio task.
+    """
     frames = [*own_frames(), *(() if task is asyncio.current_task() else suspended_frames(task))]
     return tuple((frame.f_code, frame.f_lineno) for frame in frames)
 
@@ -90,7 +97,10 @@ class Site(NamedTuple):
 
 
 def share_a_loop(one: Stack, other: Stack) -> bool | None:
-    """Return whether two stacks are inside the same source loop, or None if the source needed to tell is missing."""
+    """Return True if both call stacks are inside the same ``for``, ``while`` or comprehension.
+
+    Return None if the answer is unknown because source code is unavailable.
+    """
     verdict: bool | None = False
     for (code, line), (other_code, other_line) in zip(reversed(one), reversed(other), strict=False):
         if code is not other_code:
@@ -107,9 +117,10 @@ def share_a_loop(one: Stack, other: Stack) -> bool | None:
 
 @lru_cache(maxsize=256)
 def _loops_in(file: str, function: str, first_line: int) -> list[range] | None:
-    """Return the line range of each loop in the file from ``first_line`` on, without its ``else`` clause.
+    """Return the line ranges of the loops in ``file`` that start at or after ``first_line``.
 
-    Returns None if the file can't be parsed, or the function no longer begins at that line.
+    A range excludes the loop's ``else`` clause. ``function`` is the name of the function that should start at
+    ``first_line``. Return None if that function is no longer there, or if the file can't be parsed.
     """
     try:
         tree = ast.parse("".join(linecache.getlines(file)))
@@ -139,10 +150,10 @@ def closure_of(function: FunctionType) -> Iterator[tuple[str, Any]]:
 
 
 def job_variables(function: FunctionType, owner: asyncio.Task[Any] | None) -> set[str] | None:
-    """Return the names of the running job's local variables that the closure ``function`` could have captured.
+    """Return the names of the job's local variables that ``function`` could have captured.
 
-    The job's functions are those on the stacks of the current asyncio task and of the task ``owner``. Returns None if
-    ``function`` was not defined inside any of those functions.
+    The job's code is found on two call stacks: that of the current asyncio task, and that of the task ``owner``. Return
+    None if ``function`` was not defined inside any function on those stacks.
     """
     running = [frame.f_code for frame in (*own_frames(), *suspended_frames(owner))]
     nesting = next(filter(None, (_nesting(code, function.__code__) for code in running)), None)
@@ -150,7 +161,10 @@ def job_variables(function: FunctionType, owner: asyncio.Task[Any] | None) -> se
 
 
 def _nesting(outer: CodeType, inner: CodeType) -> list[CodeType]:
-    """Return the chain of code objects from ``outer`` down to the one that defines ``inner``; empty if none does."""
+    """Return the code objects of the functions that enclose ``inner``, starting with ``outer``.
+
+    Return an empty list if ``inner`` is not defined inside ``outer``.
+    """
     for code in outer.co_consts:
         if code is inner:
             return [outer]
@@ -173,9 +187,10 @@ def existing_tasks(loop: asyncio.AbstractEventLoop) -> WeakSet[asyncio.Task[Any]
 
 
 def outermost_frame(task: asyncio.Task[Any] | None) -> FrameType | None:
-    """Return the frame of the task's top-level coroutine, or None if it has ended.
+    """Return the stack frame of the task's top-level coroutine.
 
-    An exception that has passed through the task has this frame in its traceback.
+    Return None if ``task`` is None or has ended. If an exception propagates out of the task, the exception's traceback
+    contains this frame.
     """
     return next((call.cr_frame for call in _calls_of(task)), None)
 
@@ -194,7 +209,10 @@ class TimedWait(NamedTuple):
 
     @classmethod
     def of(cls, task: asyncio.Task[Any] | None) -> TimedWait | None:
-        """Return the ``asyncio.wait`` or ``wait_for`` call with a timeout that the task is blocked in, or None."""
+        """Find the ``asyncio.wait`` or ``asyncio.wait_for`` call in which the task is blocked.
+
+        Only calls with a timeout count. Return None if there is no such call.
+        """
         for call in _calls_of(task):
             frame = call.cr_frame if call.cr_code in _TIMED_WAITS else None
             if frame is not None and (timeout_s := frame.f_locals.get("timeout")) is not None:
@@ -215,9 +233,10 @@ class TimedWait(NamedTuple):
 
 
 def acting_task(owner: asyncio.Task[Any] | None) -> asyncio.Task[Any] | None:
-    """Return ``owner`` if it is awaiting the current asyncio task through ``wait_for``, or else the current task.
+    """Return the asyncio task that the running code logically belongs to.
 
-    Before Python 3.12, ``asyncio.wait_for`` runs its coroutine in a helper task, which should count as its caller.
+    That is normally the current task. But before Python 3.12, ``asyncio.wait_for`` runs its coroutine in a helper task.
+    If the current task is such a helper for the task ``owner``, return ``owner``.
     """
     task = asyncio.current_task()
     is_wrapped = task is not owner and (wait := TimedWait.of(owner)) is not None and wait.wraps(task)
@@ -233,9 +252,10 @@ class Timer(NamedTuple):
 
 
 class Timers:
-    """Finds the pending event loop timers of each owner, such as a handler, by the context that set them.
+    """Finds the event loop's pending timers and groups them by owner, such as a handler.
 
-    Only asyncio's own loop exposes its timers; on any other, none are found.
+    ``owner_of`` maps a timer's ``contextvars.Context`` to the timer's owner. Only asyncio's own event loop exposes its
+    timers. On other loops, such as uvloop, this class finds nothing.
     """
 
     def __init__(self, owner_of: Callable[[Context], object]) -> None:
@@ -244,7 +264,10 @@ class Timers:
         self._by_owner: WeakKeyDictionary[Any, list[tuple[float, bool]]] = WeakKeyDictionary()
 
     def of(self, owner: object) -> list[Timer]:
-        """Return the owner's pending timers, from a scan that is at most ``SCAN_S`` old."""
+        """Return the pending event loop timers that ``owner``, such as a handler, has set.
+
+        The list comes from a cache, and may be up to ``SCAN_S`` seconds out of date.
+        """
         loop = asyncio.get_running_loop()
         if loop.time() - self._scanned_s >= SCAN_S:
             self._scan(getattr(loop, "_scheduled", ()))

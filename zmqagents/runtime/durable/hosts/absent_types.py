@@ -1,8 +1,10 @@
-"""Remembers agent types that currently have no host, and classifies errors as outages or as a handler's own.
+"""Remembers agent types that currently have no host.
 
 The hosts of an agent type periodically store which message classes the type handles and which topics it subscribes to
 (SPEC.md section 8.5). Those records are kept for ``event_retention_s`` after the last host has gone, so that durable
 messages can wait for the type to return.
+
+This module also tells outages, such as a temporarily missing host, from a handler's own errors.
 """
 
 from __future__ import annotations
@@ -39,7 +41,10 @@ ValueT = TypeVar("ValueT")
 
 
 class RenewedRecords(Generic[ValueT]):
-    """Keeps named records of one kind from expiring in the store, by rewriting them once per renewal period."""
+    """Rewrites a set of stored records periodically, to keep them from expiring.
+
+    All the records are of the given ``kind``. Each record holds one value, which ``header_of`` encodes.
+    """
 
     def __init__(self, kind: RecordKind, header_of: Callable[[ValueT], bytes], clock: Clock, retention_ms: int) -> None:
         self._kind = kind
@@ -52,7 +57,10 @@ class RenewedRecords(Generic[ValueT]):
         """The values written in the current renewal period, by record name."""
 
     def begin_period_if_due(self) -> bool:
-        """Mark all records as needing a rewrite if their renewal interval has passed, and return whether it has."""
+        """Start a new renewal period if the current period has ended.
+
+        Return True if a new period started. In a new period, ``write`` stores each value again even if it is unchanged.
+        """
         now_ms = self._clock.now_ms()
         if abs(now_ms - self._period_started_ms) < self.period_ms:  # the store's clock may also be set back
             return False
@@ -61,7 +69,11 @@ class RenewedRecords(Generic[ValueT]):
         return True
 
     async def write(self, store: RecordStore, values: Mapping[str, ValueT], *, only_if_absent: bool = False) -> None:
-        """Store the values that are new, changed, or not yet renewed in the current period. Raises StoreError."""
+        """Write one record to the store for each name in ``values``.
+
+        A value is skipped if the same value was already written in the current renewal period. If ``only_if_absent`` is
+        True, existing records are not overwritten. Raises StoreError.
+        """
         unsaved = {name: value for name, value in values.items() if name not in self.saved or self.saved[name] != value}
         if not unsaved:
             return
@@ -79,7 +91,7 @@ class RenewedRecords(Generic[ValueT]):
 
 
 class _Warnings:
-    """Logs each warning about an agent type once."""
+    """Logs warnings about agent types, and suppresses duplicates."""
 
     def __init__(self) -> None:
         self._logged: set[tuple[str, ...]] = set()
@@ -91,7 +103,10 @@ class _Warnings:
             logger.warning(text, agent_type, *arguments)
 
     def reset(self, has_recovered: Callable[[str], bool]) -> None:
-        """Allow warnings to be logged again for the agent types for which ``has_recovered`` is true."""
+        """Forget the logged warnings of recovered agent types, so the warnings can be logged again.
+
+        ``has_recovered(agent_type)`` returns True for each type to forget.
+        """
         self._logged = {warning for warning in self._logged if not has_recovered(warning[0])}
 
 
@@ -107,11 +122,11 @@ IS_ANNOUNCED = OperationSpec[_Class, bool](Operation.IS_ANNOUNCED, _Class, bool,
 
 
 class Announcements:
-    """Remembers which message classes each agent type has had handlers for within the last ``event_retention_s``.
+    """Remembers which message classes each agent type has recently had handlers for.
 
-    This decides whether a durable message without a handler should wait. If its class recently had a handler, as before
-    a rollback, the next deploy may bring the handler back. Any other class is ignored on purpose or was sent by
-    mistake, so waiting is pointless.
+    "Recently" means within ``event_retention_s``. A durable message without a handler waits only if its class recently
+    had a handler. For example, a rollback may have removed the handler, and the next deploy may restore it. A message
+    of any other class is ignored on purpose or was sent by mistake.
 
     Each (agent type, class) pair has its own record, so hosts of different versions don't overwrite each other's
     classes. If ``store`` is None, lookups go to a cluster member that has a store.
@@ -126,25 +141,35 @@ class Announcements:
         self._clock = clock_of(None) if store is None else store.clock
         self.retention_ms = retention_ms
         self._unsaved: set[_Class] = set()
-        """The (agent type, message class) pairs that members have said they handle, and that are yet to be stored."""
+        """The (agent type, message class) pairs that have not been written to the store yet.
+
+        Each pair means that a host of the type has a handler for the class.
+        """
         self._records = RenewedRecords[None](ANNOUNCEMENT, lambda _: b"", self._clock, retention_ms)
         self._cache: dict[_Class, tuple[bool, int]] = {}
-        """Recent lookups by (agent type, message class): whether a host announced a handler, and the lookup's time."""
+        """A cache of whether an agent type is known to handle a message class.
+
+        It maps ``(agent type, class name)`` to ``(answer, time of caching in milliseconds)``.
+        """
         self._lookups = asyncio.Lock()  # messages pass in their order of arrival
         self._warnings = _Warnings()
 
     def handlers(self) -> list[Handler]:
-        """Return the handler with which processes without a store look up announced message classes."""
+        """Return the request handler for the IS_ANNOUNCED operation, in a list.
+
+        A process without store access uses that operation to ask whether an agent type handles a message class.
+        """
         return [IS_ANNOUNCED.served_by(self._is_announced)]
 
     def is_unhandled(self, agent: AgentKey, type_name: str) -> bool:
-        """Return whether this process has no handler for the message class in the agent's type."""
+        """Return True if, in this process, the agent has no handler for the message class ``type_name``."""
         return not self._view.handles(agent_type_of(agent), type_name, self._view.own)
 
     async def is_expected(self, agent: AgentKey, type_name: str) -> bool:
-        """Return whether any current or recent host of the agent's type has a handler for the class ``type_name``.
+        """Return True if the agent's type is known to handle the message class ``type_name``.
 
-        If so, a message of that class is worth keeping even though this process can't handle it. Raises StoreError.
+        Both current and recent hosts of the type count. True means that such a message should wait for a suitable host.
+        Raises StoreError.
         """
         name = agent_type_of(agent), type_name
         async with self._lookups:
@@ -154,23 +179,27 @@ class Announcements:
         return is_announced
 
     def warn_of_blocking(self, message: DurableMessage, error: StateVersionError | None) -> None:
-        """Warn that messages like ``message`` wait in the store because no host can handle them.
+        """Log a warning that a durable message must wait because no host can handle it.
 
-        ``error`` is set if the agent's state can't be loaded, and None if a handler is missing. Each warning is logged
-        once per agent type and message class.
+        ``error`` gives the reason why the agent's state can't be loaded. None means that the message has no handler
+        instead. Each warning is logged once per agent type and message class.
         """
         obstacle = "has a handler for them" if error is None else "can load their agents' states"
         text = f"durable messages for %r of class %.100r wait in the store until a host {obstacle}"
         self._warnings.warn(text, agent_type_of(message.agent), message.type_name)
 
     async def is_known_type(self, agent_type: str) -> bool:
-        """Return whether the agent type has a host, or had one within the retention time. Raises StoreError."""
+        """Return True if the agent type has had a host within the last ``event_retention_s``.
+
+        A current host counts too. Raises StoreError.
+        """
         return self._view.is_hosted(agent_type) or await self._is_announced((agent_type, THE_TYPE))
 
     async def absent_until_ms(self, agent_type: str) -> int:
-        """Return the time at which the store will forget an agent type that has no host.
+        """Return the time until which an agent type without a host is expected to come back.
 
-        Return 0 if the type has a host, or if nothing is stored about it. Raises StoreError.
+        At that time, the store's record of the type expires. Return 0 if the type has a host, or if the store has no
+        such record. Raises StoreError.
         """
         if self._store is None or self._view.is_hosted(agent_type):
             return 0
@@ -180,14 +209,21 @@ class Announcements:
         return 0 if record is None else record.due_ms
 
     def member_changed(self, record: Record) -> None:
-        """Remember the message classes of a cluster member that has joined, changed or left."""
+        """Remember which message classes a cluster member's agent types handle.
+
+        Call this when the member joins, changes or leaves. The next ``save`` writes new classes to the store.
+        """
         for name in _classes_of([record]):
             self._remember(name, is_announced=True)
             if self._store is not None and _name_of(name) not in self._records.saved:
                 self._unsaved.add(name)
 
     async def save(self, store: RecordStore, hosts: Iterable[Record]) -> None:
-        """Store newly announced message classes, and renew those of ``hosts`` when due. Raises StoreError."""
+        """Write to the store which message classes each agent type handles.
+
+        Newly seen classes are written at once. The classes that ``hosts`` handle are also rewritten once per renewal
+        period, to keep their records from expiring. Raises StoreError.
+        """
         self._records.begin_period_if_due()
         classes = self._unsaved | set(_classes_of(hosts))
         await self._records.write(store, dict.fromkeys(map(_name_of, classes)))
@@ -220,10 +256,10 @@ class Announcements:
 
 
 def _classes_of(hosts: Iterable[Record]) -> Iterator[_Class]:
-    """Yield each (agent type, message class) pair that the hosts say they handle.
+    """Yield an (agent type, message class name) pair for each class that the hosts handle.
 
-    Each agent type is also yielded with an empty class name, to record that the type had a host. Types with a UUID in
-    their name are skipped, because they never come back.
+    Each agent type also gets one pair with an empty class name. That pair means only that the type had a host. Types
+    with a UUID in their name are skipped, because such types are temporary.
     """
     for host in hosts:
         for agent_type, hosted in host.types.items():
@@ -268,7 +304,7 @@ class Subscribers:
         self._clock = clock
         self._retention_ms = retention_ms
         self.known: dict[str, _Known] = {}
-        """The last known subscriptions of each agent type, with their expiry time."""
+        """The last known subscriptions of each agent type, and the time at which to forget them."""
         self._records = RenewedRecords[Entries](SUBSCRIPTIONS, _encode, clock, retention_ms)
         self._saved_version = -1
         self.recipients: set[str] = set()
@@ -283,15 +319,19 @@ class Subscribers:
         self._warnings = _Warnings()
 
     def stored(self, topic_type: str) -> list[str]:
-        """Return the subscribing agent types that have no host, and whose events on this topic must be stored."""
+        """Return the agent types for which this topic's durable events must wait in the store.
+
+        These types subscribe to the topic but currently have no host.
+        """
         return [name for name in self._absent(topic_type) if self.known[name].is_stored]
 
     def stored_for_peer(self, topic_type: str) -> list[str]:
-        """Return the agent types that subscribe to the topic but have no host, so that a peer can store their events.
+        """Return the agent types for which a publishing peer must store this topic's events.
 
-        Unlike ``stored``, this includes types whose last host has only just left. This process's routing table still
-        lists those types, but the peer may have joined too late to learn of them.
+        These types subscribe to the topic but have no host. Unlike the ``stored`` method, this method includes types
+        whose last host has only just left. The peer may have joined too late to learn of those types.
         """
+        # This process's routing table still lists a type for a while after its last host has left.
         lingering = [
             name
             for name in self._view.subscribers(topic_type)
@@ -300,7 +340,11 @@ class Subscribers:
         return [*self.stored(topic_type), *lingering]
 
     def warn(self, topic_type: str) -> None:
-        """Warn that the topic's subscribers without a host miss non-durable events, once per type and absence."""
+        """Log a warning for each agent type that subscribes to the topic but has no host.
+
+        Such a type misses all non-durable events. The warning for a type is not repeated until the type has had a host
+        again.
+        """
         for name in self._absent(topic_type):
             self._warnings.warn(
                 "agent type %r has no host and misses the events that are published now,"
@@ -309,7 +353,10 @@ class Subscribers:
             )
 
     def warn_of_waiting(self, agent_type: str) -> None:
-        """Warn that an agent type has no host and that its events wait in the store, once per absence."""
+        """Log a warning that events are waiting in the store because ``agent_type`` has no host.
+
+        The warning is not repeated until the type has had a host again.
+        """
         self._warnings.warn(
             "agent type %r has no host and its durable events, and those of persisted agents, wait in the store",
             agent_type,
@@ -337,8 +384,8 @@ class Subscribers:
     def left(self, record: Record, *, is_stored: bool) -> None:
         """Remember the subscriptions of a member that is leaving or gone.
 
-        ``is_stored`` says whether the member used this process's store. Only then are events stored for its agent
-        types.
+        ``is_stored`` is True if the member used the same store as this process. Only in that case will events be stored
+        for the member's agent types.
         """
         self.known = {name: known for name, known in self.known.items() if known.until_ms > self._clock.now_ms()}
         for name, entries in _subscriptions(record, [record]).items():
@@ -349,7 +396,10 @@ class Subscribers:
         self._matches.clear()
 
     async def load(self, store: RecordStore) -> dict[str, StoredRecord]:
-        """Load the stored subscriptions, and return their records by agent type. Raises StoreError."""
+        """Read the stored subscriptions into ``self.known``.
+
+        Return the raw store records, keyed by agent type. Raises StoreError.
+        """
         found: dict[str, StoredRecord] = {}
         async for page in by_prefix(store.list_records, SUBSCRIPTIONS.prefix, ends_at_short_page=True):
             found.update((record.key.removeprefix(SUBSCRIPTIONS.prefix), record) for record in page)
@@ -361,7 +411,11 @@ class Subscribers:
         return found
 
     async def save(self, store: RecordStore) -> None:
-        """Store the subscriptions of the types hosted here, if they have changed or need renewal. Raises StoreError."""
+        """Store the subscriptions of the agent types that this process hosts.
+
+        Unchanged subscriptions are rewritten only once per renewal period, to keep their records from expiring. Raises
+        StoreError.
+        """
         if self._records.begin_period_if_due():
             self._saved_version = -1
         version = self._view.version
@@ -374,10 +428,10 @@ class Subscribers:
         self.recipients -= self._records.saved.keys()
 
     def _own_subscriptions(self) -> dict[str, Entries]:
-        """Return the subscriptions to store for each agent type hosted here.
+        """Return the subscriptions to store for each agent type that this process hosts.
 
-        A type without subscriptions is omitted, unless it had a record before. Such a type maps to an empty set, which
-        overwrites the outdated record.
+        A type without subscriptions is normally omitted. But if subscriptions were stored for the type earlier, the
+        type maps to an empty set, which overwrites them.
         """
         own = self._view.node.record
         current = _subscriptions(own, [own, *self._view.members()])
@@ -386,17 +440,23 @@ class Subscribers:
 
 
 def has_store(record: Record) -> bool:
-    """Return whether a cluster member announces a store that supports records."""
+    """Return True if the member described by ``record`` has a store for durable messages."""
     return any(feature.startswith(STORES_EVENTS) for feature in record.features)
 
 
 def hosted_types(record: Record) -> set[str]:
-    """Return the agent types that a cluster member hosts, including those of its registered instances."""
+    """Return the agent types that a cluster member hosts.
+
+    This includes the types of agents that the member registered as individual instances.
+    """
     return {*record.types, *map(agent_type_of, record.pinned)}
 
 
 def _subscriptions(host: Record, members: Iterable[Record]) -> dict[str, Entries]:
-    """Map each agent type that ``host`` hosts to the subscriptions that any of ``members`` declares for that type."""
+    """Return the subscriptions of each agent type on ``host``.
+
+    The subscriptions are collected from all ``members``, because any member can add a subscription for any type.
+    """
     names = () if host.guest else hosted_types(host)
     # A type with a UUID in its name, as in AgentChat's teams, never comes back, so nothing should wait for it.
     found: dict[str, set[SubscriptionEntry]] = {name: set() for name in names if without_uuids(name) == name}
@@ -416,10 +476,13 @@ def _is_match(entry: SubscriptionEntry, topic_type: str) -> bool:
 
 
 def unavailable_in(error: BaseException) -> str | None:
-    """Return the name of the unavailable dependency that caused an error, or None if the error has another cause.
+    """Return the name of the unavailable dependency that caused ``error``.
 
-    The name is ``THE_STORE``, ``A_PEER`` (unreachable), ``LOST_PEER`` (ended during the call), or an agent type that
-    has no host. If a handler catches such an error and raises its own exception instead, the result is None.
+    The name is ``THE_STORE``, ``A_PEER`` (a peer was unreachable), ``LOST_PEER`` (a peer ended during the call), or an
+    agent type that has no host.
+
+    Return None if the error has another cause. Also return None if a handler has wrapped the original error in an
+    exception of its own.
     """
     if isinstance(error, StateError) and isinstance(error.__cause__, (StoreError, *UNREACHABLE)):
         return unavailable_in(error.__cause__)
@@ -459,10 +522,10 @@ async def outage_in(error: BaseException, announcements: Announcements) -> Cause
 
 
 def as_final(error: BaseException) -> BaseException:
-    """Mark an exception so that it is never classified as a temporary outage, and return it.
+    """Mark an exception as a permanent failure rather than an outage, and return it.
 
-    Use this when re-raising a failed job's stored exception in a handler that awaits that job. An outage would make the
-    runtime retry the handler, which would only get the same stored exception again.
+    Use this before raising a failed job's stored exception in a handler that awaits that job. Without the mark, the
+    runtime might retry the waiting handler, which would only get the same exception again.
     """
     if unavailable_in(error) is not None:
         vars(error)[UNAVAILABLE] = None

@@ -40,7 +40,11 @@ logger = logging.getLogger("zmqagents")
 STARTUP_S = LEASE_S  # a process that has recorded its start has written a heartbeat or joined by then
 
 Scan: TypeAlias = Callable[[Position], Awaitable[Position | None]]
-"""A function that indexes the page after a position, and returns the page's end, or None after the last page."""
+"""A function that adds one page of stored data to an index.
+
+The page starts after the given position. The function returns the position for the next call, or None after the last
+page.
+"""
 
 
 class _Progress(Struct, frozen=True, array_like=True):
@@ -52,9 +56,9 @@ class _Progress(Struct, frozen=True, array_like=True):
 
 
 class Backfiller:
-    """Adds the data that earlier releases wrote to the per-user indexes, in the background.
+    """Fills the per-user indexes with existing data, in the background.
 
-    Every coroutine raises StoreError if the store fails.
+    Older zmqagents versions write data without indexing it. Store failures raise StoreError.
     """
 
     def __init__(self, view: ClusterView, store: GroupCommit, tasks: Tasks) -> None:
@@ -64,10 +68,12 @@ class Backfiller:
         self._running: set[str] = set()
 
     async def complete_epoch(self, index: str, scans: Sequence[Scan]) -> str | None:
-        """Return the index's generation id (epoch) if the index covers all stored data, else None.
+        """Return the index's epoch if the index covers all stored data, or else None.
 
-        If the index is incomplete, also start filling it in the background with ``scans``, when that is safe. The epoch
-        changes whenever the store is used by an older zmqagents version that doesn't maintain the index.
+        The *epoch* is an id that changes whenever a process starts that is too old to maintain the index.
+
+        If the index is incomplete, this method also starts a background backfill, unless such an old process may be
+        running. ``scans`` are the functions that add the existing data to the index.
         """
         store = self._store
         if self._view.is_ceded:
@@ -97,9 +103,13 @@ class Backfiller:
     async def _backfill(
         self, index: str, scans: Sequence[Scan], progress: _Progress, stored: StoredRecord | None
     ) -> None:
-        """Add existing data to the index by running ``scans`` from ``progress`` on, with a checkpoint after each page.
+        """Add the store's existing data to the index, one page at a time.
 
-        ``stored`` is the record of the last checkpoint, if any. The work stops if another process writes that record.
+        ``scans`` are the functions that index the pages. ``progress`` says where to start. ``stored`` is the store's
+        current checkpoint record, or None.
+
+        A new checkpoint is stored after each page. The backfill stops if another process writes a checkpoint for the
+        same index.
         """
         key = BACKFILL.prefix + index
         expected = ABSENT if stored is None else stored.version
@@ -123,26 +133,31 @@ class Backfiller:
 
 
 class Total(NamedTuple):
-    """A stored upper bound on the bytes that a user has in the store, not counting recent writes.
+    """A stored estimate of how many bytes a user's data occupies, for quota checks.
 
-    Writers don't update the total: a user's concurrent transactions would conflict on it, and older zmqagents versions
-    would not maintain it. Instead, each write leaves a small change record. A reader later adds the change records to
-    the total and deletes them, in one transaction.
+    The total may lag behind recent writes. Each write only leaves a small change record. A later reader adds those
+    changes to the total and deletes the change records, in one transaction. Writers don't update the total directly,
+    because concurrent transactions would conflict and older zmqagents versions would not do it.
 
-    Deleted data is never subtracted. A reader therefore recounts the data before it refuses a request as over quota.
+    The total may also be too high, because deleted data is never subtracted. A reader therefore recounts the data
+    before it refuses a request as over quota.
     """
 
     key: str
-    """The store key of the total. It is hashed so as not to name the user, since the record outlives a deleted user."""
+    """The key of the total's record in the store.
+
+    The key is a hash that hides the user's name, because the record remains after the user is deleted.
+    """
     version: int
     size_bytes: int | None
-    """An upper bound on the bytes that the user has in the store; None if they have not been counted yet."""
+    """An upper bound on the size of the user's stored data, or None if not counted yet."""
 
     @classmethod
     async def read(cls, store: GroupCommit, *identity: str) -> Total:
-        """Read a user's total of stored bytes.
+        """Read from the store how many bytes a user's data occupies.
 
-        ``identity`` is the index's name, the index's generation, and the id prefix of the user's agents.
+        ``identity`` is three strings that select the total: the name of a per-user index, that index's epoch (from
+        ``Backfiller.complete_epoch``), and the id prefix of the user's agents.
         """
         key = TOTAL.prefix + _digest_of(identity)
         [record] = await store.get_records([key])
@@ -151,13 +166,17 @@ class Total(NamedTuple):
         return cls(key, record.version, msgspec.msgpack.decode(record.header, type=int | None))
 
     async def add(self, store: GroupCommit, size_bytes: int, writes: Sequence[Write]) -> bool:
-        """Add ``size_bytes`` to the stored total, atomically with ``writes``, and return whether that succeeded."""
+        """Add ``size_bytes`` to the stored total, and apply ``writes`` in the same transaction.
+
+        Return True if the transaction succeeded.
+        """
         return await self.replace(store, None if self.size_bytes is None else self.size_bytes + size_bytes, writes)
 
     async def replace(self, store: GroupCommit, size_bytes: int | None, writes: Sequence[Write] = ()) -> bool:
-        """Set the stored total to ``size_bytes``, atomically with ``writes``, and return whether that succeeded.
+        """Set the stored total to ``size_bytes``, and apply ``writes`` in the same transaction.
 
-        It fails if any of the records has changed since it was read, or on a store error such as a full disk.
+        A size of None means "not counted yet". Return True on success. Return False if the total or a record in
+        ``writes`` has changed since it was read. Also return False on a store error, such as a full disk.
         """
         record = StoredRecord(
             self.key, new_version(), TOTALS.name, store.now_ms() + TOTAL_RETENTION_MS, encode(size_bytes)

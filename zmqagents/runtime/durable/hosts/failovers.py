@@ -30,21 +30,28 @@ class SessionChecks:
         self._feature = REPAIRS_STORE + identity
 
     def handlers(self) -> list[Handler]:
-        """Return the handler for a peer's request to check the store for lost writes."""
+        """Return the request handler for the CHECK_SESSION operation, in a list.
+
+        A peer uses that operation to make this process check for writes lost in a database failover.
+        """
         return [CHECK_SESSION.served_by(self._check)]
 
     async def _check(self, _: None) -> None:
         await self._store.check_session()
 
     def member_changed(self, change: MemberChange) -> None:
-        """Tell the store's recovery when a peer has left or died, since that peer can no longer check its writes."""
+        """Notify the ``Recovery`` object if a peer that shares the store has left or died.
+
+        Such a peer can no longer check whether a database failover has lost its writes.
+        """
         if change.change in (MemberEvent.LEFT, MemberEvent.DIED) and self._feature in change.record.features:
             self._recovery.peer_ended(change.record.instance_id)
 
     async def ask_peers(self) -> bool:
-        """Ask every peer that shares the store to check for lost writes, and return whether all live peers did.
+        """Ask every peer that shares the store to check for writes lost in a database failover.
 
-        After this process has stopped, it has no peers, and the result is True.
+        Return True if every peer has either completed the check or left the cluster. If this process has stopped,
+        return True without asking.
         """
         if self._operations.is_closed:
             return True

@@ -72,7 +72,7 @@ _OnLapse: TypeAlias = Callable[[], Coroutine[Any, Any, None]]
 
 
 class RunnerStatus(Enum):
-    """The state of the process that is recorded as running a message."""
+    """The liveness of the process that started a durable message's latest attempt."""
 
     ALIVE = auto()
     WITHDRAWN = auto()  # it has lost the store, or was killed during its drain: no fault of the message
@@ -95,13 +95,17 @@ class StoreHeartbeat(Struct, frozen=True, omit_defaults=True):
     """The agents for which the process is running durable messages; always empty outside a network split."""
     stopping: bool = False
     types: dict[str, int] = {}
-    """The agent types whose durable messages the process's cluster runs, each mapped to a priority timestamp.
+    """The agent types that the process's cluster runs durable messages for.
 
-    If two clusters share a type, processes of release 0.4.0 defer to the cluster with the lower timestamp. The
-    timestamp is the time of the process's first heartbeat, or 0 if its cluster owns the store.
+    Each type maps to a priority, which matters only to zmqagents 0.4.0. If two clusters host the same type, that
+    version leaves the type to the cluster with the lower number. The number is 0 if the cluster owns the store.
+    Otherwise it is the time of the process's first heartbeat.
     """
     has_user_indexes: bool = False
-    """Whether the process maintains the per-user indexes, as releases from 0.5.0 on do."""
+    """True if the process updates the store's indexes of each user's data.
+
+    All processes of zmqagents 0.5.0 or later do so.
+    """
 
 
 class _NonMember(Struct):
@@ -112,11 +116,16 @@ class _NonMember(Struct):
     has_renewed: bool = False
     probe_at_s: float = 0.0
     refused_ms: int | None = None
-    """The time at which the process's port refused a connection or was found reused; None if neither happened."""
-    running: set[AgentKey] = field(default_factory=set)
-    """The agents that the non-member is working on, according to message records read since its last heartbeat.
+    """The time at which a check of the process's port suggested that the process is dead.
 
-    This supplements ``heartbeat.agents``, which may be out of date.
+    Either the port refused a connection, or a cluster member now uses the same address. The value is None if neither
+    has happened.
+    """
+    running: set[AgentKey] = field(default_factory=set)
+    """The agents for which this non-member process is known to be running a durable message.
+
+    An agent is added when one of its stored messages names the process as the runner. The set supplements
+    ``heartbeat.agents``, which may be out of date. Each new heartbeat clears the set.
     """
 
     @property
@@ -133,15 +142,19 @@ class _NonMember(Struct):
 
 
 class Liveness:
-    """Writes this process's heartbeat to the store, and reads the others' to tell crashes from network splits.
+    """Tracks which processes are alive, using heartbeats in the store.
 
-    Without ``store``, only cluster members count as alive.
+    This class writes this process's heartbeat and reads those of other processes. The heartbeats distinguish a crashed
+    process from an unreachable one. If ``store`` is None, only cluster members count as alive.
     """
 
     def __init__(
         self, view: ClusterView, store: GroupCommit | None, refuses: Callable[[str], Awaitable[bool]], tasks: Tasks
     ) -> None:
-        """Initialize the state. ``refuses`` tests whether an endpoint refuses connections."""
+        """Create the heartbeat tracker without accessing the store.
+
+        ``refuses(endpoint)`` must return True if a connection to that endpoint is refused.
+        """
         self._view = view
         self._node = view.node
         self._refuses = refuses
@@ -162,7 +175,10 @@ class Liveness:
         self._outage_started_ms = 0
         """The time of this process's last heartbeat before its most recent store outage."""
         self._outage_noticed_ms = 0
-        """The end of the grace period in which other processes may renew their heartbeats after a store outage."""
+        """The time at which the grace period after the latest store outage ends.
+
+        Until then, heartbeats that expired during the outage still count as valid.
+        """
         self._doubts_expiry_until_ms = 0.0
         """The time until which processes with expired heartbeats still count as alive; normally 0.
 
@@ -182,9 +198,10 @@ class Liveness:
         A process reserves an agent by being the first to list the agent in its heartbeat.
         """
         self._legacy_waits_s: dict[int, float] = {}
-        """The event-loop deadlines for messages that may be running in an old process that writes no heartbeats.
+        """The deadlines for messages that may be running in a process too old to write heartbeats.
 
-        Until a message's deadline, its process is assumed to be alive. The key is the version of the message's record.
+        Each key is the version of a message's stored record. Each value is an event-loop time. Until that time, the
+        process running the message is assumed to be alive.
         """
         self._cluster = view.node.record.cluster
         self.ownership = StoreOwnership(view)
@@ -196,32 +213,38 @@ class Liveness:
         """
         self._on_change: Callable[[], None] = lambda: None
         self.split_from: list[str] = []
-        """The labels of this cluster's live processes that use the same store but can't be reached from here."""
+        """The display names of the processes on the other side of a network split.
+
+        They are alive, belong to this cluster and use the same store, but this process can't reach them.
+        """
 
     # -- queries -----------------------------------------------------------------------------------------------
 
     def is_reachable(self, message: DurableMessage) -> bool:
-        """Return whether the process recorded as running the message is a cluster member that can still run it.
+        """Return True if the message's runner is a cluster member that can still run the message.
 
-        A member can't if it has lost access to the store and has left the agent's durable work to other hosts.
+        The *runner* is the process that started the message's latest attempt. Return False for a member that has given
+        up the agent's durable messages after losing store access.
         """
         record = self._view.member(message.runner)
         return record is not None and not has_withdrawn(record, message.agent)
 
     def is_beyond_split(self, node_id: NodeId) -> bool:
-        """Return whether a process is alive but unreachable: it has renewed its heartbeat while not a member.
+        """Return True if the process is alive on the other side of a network split.
 
-        An unexpired heartbeat alone is no proof, since it outlasts a dead process for a while.
+        The process must have renewed its heartbeat in the store while it was not a cluster member. An unexpired
+        heartbeat alone is no proof, because a heartbeat stays valid for a while after its process dies.
         """
         other = self._non_members.get(node_id)
         return other is not None and other.has_renewed
 
     async def status_of(self, message: DurableMessage) -> RunnerStatus:
-        """Return the status of the process that is recorded as running the message.
+        """Return the status of the process that started the message's latest attempt.
 
-        ALIVE means that the process may still be running the message. WITHDRAWN means that it lost store access or was
-        killed during shutdown, and LOST that it is presumed to have crashed. Heartbeats are read from the store only if
-        the process is not a cluster member. Raises StoreError.
+        ALIVE means that the process may still be running the message. WITHDRAWN means that the process lost store
+        access or was killed during shutdown. LOST means that the process has presumably crashed.
+
+        The store is read only if the process is not a cluster member. Raises StoreError.
         """
         runner = message.runner
         if self._view.member(runner) is not None:
@@ -243,14 +266,18 @@ class Liveness:
         return RunnerStatus.WITHDRAWN if runner in self._stopping else RunnerStatus.LOST
 
     def _may_be_unwritten(self) -> bool:
-        """Return whether a live process might have no heartbeat yet, because a store outage has only just ended."""
+        """Return True during the grace period after a store outage.
+
+        In that period, a live process may not have been able to write its first heartbeat yet.
+        """
         return self._store is not None and self._store.now_ms() < self._outage_noticed_ms
 
     def _may_be_legacy(self, message: DurableMessage) -> bool:
-        """Return whether the message may be running in a live process of release 0.2.0, which writes no heartbeats.
+        """Return True if a live process of zmqagents 0.2.0 may be running the message.
 
-        The evidence is a record that wrongly lists the current process as dead: a process across a network split must
-        have taken the message over. That other process is then assumed to be alive for a limited time.
+        That version writes no heartbeats, so this method guesses. If the stored message wrongly lists this process as
+        crashed, another process must have taken the message over during a network split. The other process is assumed
+        to be alive for a limited time.
         """
         if self._view.own not in message.lost_runners:
             return False
@@ -258,9 +285,11 @@ class Liveness:
         return self._now_s() < until_s
 
     def try_reserve(self, agent: AgentKey) -> bool:
-        """Reserve the agent for a durable message without accessing the store, and return whether that was possible.
+        """Try to reserve the agent for a durable message, without accessing the store.
 
-        After True, call ``release`` when the work ends. After False, which occurs only in a split, use ``reserve``.
+        A reservation tells processes across a network split to leave the agent alone. Return True on success; the
+        caller must call ``release`` when the work ends. Return False if a split makes store access necessary; the
+        caller should then use ``reserve``.
         """
         may_be_contested = self._non_members and self._is_split and agent not in self._reserved
         if may_be_contested and not self._view.is_keyless(agent):
@@ -269,7 +298,9 @@ class Liveness:
         return True
 
     async def reserve(self, agent: AgentKey) -> bool:
-        """Reserve the agent for a durable message, so that processes across a network split leave the agent alone.
+        """Reserve the agent before running one of its durable messages.
+
+        During a network split, processes on the other side leave a reserved agent alone.
 
         Return True on success; the caller must call ``release`` when the work ends. Return False if a process across
         the split is already working on the agent. Raises StoreError.
@@ -293,15 +324,21 @@ class Liveness:
         return is_reserved
 
     def release(self, agent: AgentKey) -> None:
-        """Release one reservation of the agent, after the work for which it was made has ended."""
+        """Undo one successful ``reserve`` or ``try_reserve`` of the agent.
+
+        Call this when the work on the durable message has ended.
+        """
         self._busy[agent] -= 1
         if not self._busy[agent]:
             self._busy.pop(agent)
 
     async def wait_until_free(self, agent: AgentKey) -> None:
-        """Wait until no process across a network split is working on the agent.
+        """Wait until no process on the other side of a network split is working on the agent.
 
-        Activating the agent earlier would make that process's commit fail. Raises StateError or StoreError.
+        Activating the agent earlier would make the other process's commit fail.
+
+        Raises StateError after ``CALL_WAIT_S`` seconds, unless this process has a durable message in progress for the
+        agent. Raises StoreError if the store fails.
         """
         until_s = self._now_s() + CALL_WAIT_S
         while self._is_split and (rival := await self._rival(agent)) is not None:
@@ -319,13 +356,16 @@ class Liveness:
         return any(other.is_alive and not is_member(node_id) for node_id, other in self._non_members.items())
 
     async def _rival(self, agent: AgentKey) -> StoreHeartbeat | None:
-        """Return the heartbeat of a live process across a network split that is working on the agent, or None."""
+        """Find a live process on the other side of a network split that is working on the agent.
+
+        Return that process's heartbeat, or None if there is no such process.
+        """
         await self._scan(max_age_s=0)
         others = (other for _, other in sorted(self._non_members.items()) if other.is_alive)
         return next((one.heartbeat for one in others if agent in one.heartbeat.agents or agent in one.running), None)
 
     def member_changed(self, change: MemberChange) -> None:
-        """Re-evaluate whether the network is split after a change of membership.
+        """Check again for a network split, because a cluster member has joined, changed or left.
 
         A member that was declared dead may be alive but unreachable, and a member that joins may end a split.
         """
@@ -340,7 +380,10 @@ class Liveness:
             await self._scan(max_age_s=0)
 
     def _publish_split(self) -> None:
-        """Recompute whether the network is split, and if that has changed, update the cluster view and report it."""
+        """Update ``ClusterView.is_split``, which says whether the network is split.
+
+        If the value changes, call the ``on_change`` callback that was passed to ``start``.
+        """
         view = self._view
         cluster = self._cluster
         alive = (key for key, one in self._non_members.items() if one.is_alive and one.heartbeat.cluster == cluster)
@@ -352,7 +395,10 @@ class Liveness:
     # -- other clusters ----------------------------------------------------------------------------------------
 
     async def require_own(self) -> None:
-        """Raise StateError if another cluster has claimed the store. Call this before changing stored work."""
+        """Raise StateError if another cluster owns the store.
+
+        Call this before changing a durable message in the store.
+        """
         if self._view.is_ceded:
             await self._scan(max_age_s=0)  # the claim may just have been moved here
         if self._view.is_ceded:
@@ -360,7 +406,11 @@ class Liveness:
             raise mark_unavailable(StateError(self.ownership.refusal, executed=False), THE_STORE)
 
     def hosts_changed(self) -> None:
-        """Write a heartbeat at once if this cluster hosts new agent types, so that other clusters see them."""
+        """Refresh the set of agent types that this cluster hosts.
+
+        If a type is new, write a heartbeat at once. Other clusters on the same store learn of the type from that
+        heartbeat.
+        """
         if self._store is None or self._hosts_version == self._view.version:
             return
         self._hosts_version = self._view.version
@@ -370,17 +420,20 @@ class Liveness:
             self._tasks.spawn(self._exchange(), self._tasks.context)
 
     def _is_rival_live(self, other: _NonMember) -> bool:
-        """Return whether a process of another cluster, whose heartbeat has not expired, counts as alive.
+        """Return True if ``other``, a process of another cluster, counts as alive.
 
-        The process counts as dead only if it ran on this machine and its port refuses connections. A refusal from
-        another machine proves nothing, because it may come from a firewall.
+        The process's heartbeat has not expired. So the process counts as dead only if it ran on this machine and its
+        port refuses connections. A refusal from another machine proves nothing, because it may come from a firewall.
         """
         return other.is_alive or other.heartbeat.machine != self._machine
 
     # -- this process's heartbeat ------------------------------------------------------------------------------
 
     async def open(self) -> None:
-        """Write the first heartbeat and read the others. Call this before the process joins and can be given work."""
+        """Write this process's first heartbeat, and read the other processes' heartbeats.
+
+        Call this before joining the cluster, because a member can be given work at once.
+        """
         self.ownership.hosts_changed()
         await self._exchange()
 
@@ -397,11 +450,15 @@ class Liveness:
             await self._write(max_age_s=0)
 
     def start(self, on_change: Callable[[], None], on_lapse: _OnLapse) -> None:
-        """Start renewing this process's heartbeat and reading the others. Call this after joining the cluster.
+        """Start the background task that writes and reads heartbeats.
 
-        ``on_change`` is called when a network split starts or ends, or another cluster gains or loses ownership of the
-        store. ``on_lapse`` is called a few times after this process has missed heartbeats, so that the caller can check
-        whether other processes have taken over its jobs.
+        Call this after joining the cluster.
+
+        ``on_change`` is called when a network split starts or ends. It is also called when another cluster gains or
+        loses ownership of the store.
+
+        ``on_lapse`` is called a few times after this process has failed to renew its heartbeat on time. That callback
+        should check whether other processes have taken over this process's jobs.
         """
         self._on_change = on_change
         self._scanned_s = -math.inf  # a scan before the join can't show a split
@@ -427,21 +484,26 @@ class Liveness:
 
     @property
     def _is_unsettled(self) -> bool:
-        """Whether some process of this cluster has a heartbeat but is not a member, which may mean a network split."""
+        """True if there are signs of a network split.
+
+        The sign is an unexpired heartbeat that carries this cluster's name but belongs to no known member.
+        """
         return any(one.heartbeat.cluster == self._cluster for one in self._non_members.values())
 
     def announce_stop(self) -> None:
-        """Record in the heartbeat that this process is shutting down, if it has durable work in progress.
+        """Start writing a heartbeat that says that this process is shutting down.
 
-        Supervisors often end a shutdown with SIGKILL, which must not count as a crash of the running jobs.
+        Supervisors often end a shutdown with SIGKILL. This heartbeat keeps the kill from counting as a crash of the
+        running jobs. Nothing is written if no durable message is in progress.
         """
         if self._store is not None and self._busy:
             self._tasks.spawn(self._renew(), self._tasks.context)
 
     def close(self) -> None:
-        """Start a write that marks this process as stopped, by expiring or deleting its heartbeat record.
+        """Start a store write that marks this process as stopped.
 
-        Closing the store waits for the write. If the write fails, the heartbeat times out as usual.
+        The write expires or deletes this process's heartbeat. This method returns at once, but the store finishes the
+        write before it closes. If the write fails, the heartbeat times out as usual.
         """
         if self._store is None:
             return
@@ -471,7 +533,10 @@ class Liveness:
         )
 
     async def _write(self, *, max_age_s: float) -> None:
-        """Renew the heartbeat, unless a write that started within ``max_age_s`` has succeeded."""
+        """Write this process's heartbeat to the store.
+
+        Skip the write if the last successful write started less than ``max_age_s`` seconds ago.
+        """
         asked_s = self._now_s()
         async with self._writing:
             if (store := self._store) is None or self._written_s > asked_s - max_age_s:
@@ -495,9 +560,10 @@ class Liveness:
             self._written_ms = now_ms
 
     def _detect_outage(self, now_ms: int) -> None:
-        """Start a grace period for other processes' heartbeats if this process has missed two of its own.
+        """Assume a store outage if this process has written no heartbeat for two intervals.
 
-        The store may have been down for everyone, in which case an expired heartbeat proves nothing.
+        An outage may have kept the other processes from writing too. So this method starts a grace period, in which
+        heartbeats that expired during the outage still count as valid.
         """
         if self._written_ms and now_ms - self._written_ms > 2_000 * BEAT_S:
             self._outage_started_ms = self._written_ms
@@ -506,7 +572,11 @@ class Liveness:
     # -- the others' heartbeats --------------------------------------------------------------------------------
 
     async def _scan(self, *, max_age_s: float) -> None:
-        """Read all heartbeats, unless a read has started within ``max_age_s``. Concurrent callers share one read."""
+        """Read all heartbeats from the store, and update which processes count as alive.
+
+        Skip the read if the last successful read started less than ``max_age_s`` seconds ago. Concurrent callers can
+        thus share one read.
+        """
         asked_s = self._now_s()
         async with self._scanning:
             if (store := self._store) is None or self._scanned_s > asked_s - max_age_s:
@@ -545,10 +615,10 @@ class Liveness:
         await store.transact([Transaction([Write(one.key, one.version, None)]) for one in obsolete])
 
     async def _update(self, store: GroupCommit, records: list[StoredRecord], expired_ms: int) -> None:
-        """Rebuild this process's knowledge of the other processes from their heartbeat ``records``.
+        """Update the in-memory view of the other processes from their heartbeat ``records``.
 
-        Heartbeats whose expiry time is before ``expired_ms`` count as expired. For each newly seen process that isn't a
-        cluster member, this first tries its port, so that a killed process isn't taken for alive.
+        A heartbeat counts as expired if its expiry time is before ``expired_ms``. This method also tries to connect to
+        each newly seen process that is not a cluster member. A refused connection indicates that the process is dead.
         """
         heartbeats = list(_heartbeats_in(records))
         non_members = {}
@@ -575,7 +645,11 @@ class Liveness:
         self._non_members = non_members
 
     async def _probe(self, other: _NonMember, store: GroupCommit) -> None:
-        """Set ``other.refused_ms`` to now if the process's port refuses connections or was reused by a member."""
+        """Check the port of the process ``other`` for signs that the process is dead.
+
+        There are two signs: the port refuses connections, or a cluster member now uses the same address. In either
+        case, set ``other.refused_ms`` to the store's current time.
+        """
         is_local = other.heartbeat.machine == self._machine
         # Another machine's loopback address would lead to this machine, and a refusal here would prove nothing.
         endpoint = next((one for one in other.heartbeat.endpoints if is_local or _is_routable(one)), None)
@@ -585,7 +659,10 @@ class Liveness:
         other.probe_at_s = self._now_s() + POLL_S
 
     def _report(self) -> None:
-        """Update ``split_from``, and log when a network split starts or ends."""
+        """Log the start or end of a network split.
+
+        Also update ``split_from``, the list of live processes that this process can't reach.
+        """
         before = self.split_from
         # Only a renewal proves that a non-member is alive, and gossip about a new member needs time to arrive.
         self.split_from = sorted(
@@ -612,9 +689,10 @@ async def live_clusters(store: GroupCommit) -> list[str]:
 
 
 async def announce_stop_of(store: GroupCommit, cluster: str, instance_id: str) -> None:
-    """Mark a killed worker's heartbeat as shutting down, so that the kill doesn't count as a crash of its jobs.
+    """Set the ``stopping`` flag in a killed worker's stored heartbeat.
 
-    A supervisor calls this for a worker that could not do so itself, because its event loop was blocked.
+    With that flag, the kill doesn't count as a crash of the worker's jobs. A worker normally sets the flag itself. Its
+    supervisor calls this function if the worker's event loop was blocked.
     """
     for record, heartbeat in _heartbeats_in(await _read_records(store)):
         has_ended = heartbeat.stopping or record.due_ms < heartbeat.written_ms
@@ -624,9 +702,10 @@ async def announce_stop_of(store: GroupCommit, cluster: str, instance_id: str) -
 
 
 async def may_have_unindexed_writers(store: GroupCommit) -> bool:
-    """Return whether a process of a release before 0.5.0, which maintains no per-user indexes, may still be running.
+    """Return True if a process older than zmqagents 0.5.0 may still be running.
 
-    A process whose heartbeat expired recently may only be frozen, so it counts as running unless it shut down cleanly.
+    Such a process writes data without updating the per-user indexes. A process whose heartbeat expired recently may
+    only be frozen, so it counts as running unless it shut down cleanly.
     """
     for record, heartbeat in _heartbeats_in(await _read_records(store)):
         has_ended = record.due_ms < heartbeat.written_ms or record.due_ms < store.now_ms() - RETENTION_MS
@@ -636,7 +715,10 @@ async def may_have_unindexed_writers(store: GroupCommit) -> bool:
 
 
 async def _read_records(store: GroupCommit) -> list[StoredRecord]:
-    """Read all heartbeat records, and the ownership claim that is stored among them. Raises StoreError."""
+    """Read all heartbeat records from the store.
+
+    The result also includes the record that names the store's owner, if there is one. Raises StoreError.
+    """
     pages = by_prefix(store.list_records, HEARTBEAT.prefix, _PAGE, ends_at_short_page=True)
     return [record async for page in pages for record in page]
 

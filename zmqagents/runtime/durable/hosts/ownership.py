@@ -28,20 +28,26 @@ CLAIM_KEY = HEARTBEAT.prefix + "owner"
 
 
 def owner_in(records: Iterable[StoredRecord | None]) -> str | None:
-    """Return the name of the cluster that has claimed the store, or None if these records contain no claim."""
+    """Return the name of the cluster that owns the store.
+
+    Return None if ``records`` doesn't include the ownership record.
+    """
     claim = next((record for record in records if record is not None and record.key == CLAIM_KEY), None)
     return None if claim is None else msgspec.msgpack.decode(claim.header, type=str)
 
 
 async def set_owner(store: RecordStore, cluster: str | None) -> None:
-    """Record ``cluster`` as the owner of the store. Pass None to leave the store without an owner."""
+    """Write to the store that ``cluster`` is the store's owner.
+
+    Pass None to leave the store without an owner.
+    """
     # The claim is stored among the heartbeats. The maximal due time keeps every version from deleting it as expired.
     claim = StoredRecord(CLAIM_KEY, 1, HEARTBEATS.name, MAX_NUMBER, msgspec.msgpack.encode(cluster))
     await store.transact([Transaction([Write(CLAIM_KEY, None, None if cluster is None else claim)])])
 
 
 async def require_unclaimed(store: RecordStore, cluster: str) -> None:
-    """Raise ConfigError if a different cluster has claimed the store.
+    """Raise ConfigError if a cluster other than ``cluster`` owns the store.
 
     Call this before a runtime's first write. Raises StoreError if the store can't be read.
     """
@@ -70,36 +76,45 @@ class StoreOwnership:
         self._owner: str | None = None
         self._others: Mapping[str, str] = {}
         self.hosted: frozenset[str] = frozenset()
-        """The agent types that this cluster hosts, except names with a UUID, which no other cluster can share."""
+        """The agent types that this cluster hosts.
+
+        Types with a UUID in their name are omitted, because no other cluster can host the same type.
+        """
         self.shares_with: dict[str, str] = {}
         """The agent types that another live cluster also hosts on this store, mapped to that cluster's name.
 
-        It is empty if some cluster owns the store.
+        The dictionary is empty if the store has an owner, because only the owner then runs durable messages.
         """
 
     @property
     def is_owner(self) -> bool:
-        """Whether this cluster has claimed the store."""
+        """Whether an operator has named this cluster as the store's owner."""
         return self._owner == self._cluster
 
     @property
     def yields_to(self) -> dict[str, str]:
-        """A map from each agent type of this cluster to the name of the other cluster that owns the store.
+        """The agent types whose durable messages this cluster leaves to another cluster.
 
-        The owner runs the durable messages in this cluster's place. The map is empty if no other cluster owns the
-        store.
+        If another cluster owns the store, every type that this cluster hosts maps to the owner's name. Otherwise the
+        dictionary is empty.
         """
         return dict.fromkeys(sorted(self.hosted), self._owner) if self._owner and self._view.is_ceded else {}
 
     @property
     def refusal(self) -> str:
-        """The error message that explains that another cluster has claimed the store, and how to fix that."""
+        """The error text to show when another cluster owns the store.
+
+        The text names the owner and suggests a fix.
+        """
         return _refusal(self._owner, self._cluster)
 
     def observe(self, owner: str | None, others: Mapping[str, str]) -> None:
-        """Record the store's current owner, and log when this cluster loses or regains the right to run stored work.
+        """Update this object with the ownership information just read from the store.
 
-        ``others`` maps agent types to another live cluster that hosts them.
+        ``owner`` is the name of the cluster that owns the store, or None. ``others`` maps each agent type of another
+        live cluster to that cluster's name.
+
+        A log message reports when this cluster loses or regains the right to run durable messages.
         """
         was_ceded = self._view.is_ceded
         self._owner = owner
@@ -112,7 +127,11 @@ class StoreOwnership:
         self.hosts_changed()
 
     def hosts_changed(self) -> None:
-        """Recompute which agent types this cluster shares with other clusters on the store, and log new conflicts."""
+        """Recompute which agent types both this cluster and another cluster host on the same store.
+
+        If the store has no owner, such clusters may run each other's jobs. An error is then logged for each newly
+        conflicting cluster.
+        """
         self.hosted = frozenset(name for name in self._view.hosted_types() if without_uuids(name) == name)
         self._view.foreign_types = self._others.keys() - self.hosted
         reported = set(self.shares_with.values())

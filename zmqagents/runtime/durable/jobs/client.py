@@ -1,4 +1,7 @@
-"""Sends job requests to their agents' homes. All requests are idempotent, and are resent if the home changes."""
+"""The client that submits, queries and controls jobs.
+
+Each request goes to the home of the job's agent. All requests are idempotent, and are resent if the home changes.
+"""
 
 from __future__ import annotations
 
@@ -85,9 +88,12 @@ class Retry:
     on: type[BaseException] | tuple[type[BaseException], ...] = Exception
     """The exceptions to retry, including their subclasses."""
     backoff_s: float = 1.0
-    """The initial backoff. It doubles with each retry, with up to 25% jitter."""
+    """The delay before the first retry, in seconds.
+
+    The delay doubles with each further retry. Random jitter adds up to 25%.
+    """
     max_backoff_s: float = 300.0
-    """The backoff stops doubling at this value."""
+    """The delay between retries stops doubling at this number of seconds."""
 
     def __post_init__(self) -> None:
         policy_of(self)
@@ -123,7 +129,10 @@ class JobOptions(NamedTuple):
     def of(
         cls, *, in_s: float, retry: Retry | None, retention_s: float, attempt_timeout_s: float | None = None
     ) -> JobOptions:
-        """Validate the options of ``submit`` and convert them to stored units. Raises TypeError or ValueError."""
+        """Validate the options of ``submit``, and convert their durations to milliseconds.
+
+        ``in_s`` is the delay before the job starts. Raises TypeError or ValueError.
+        """
         if isinstance(attempt_timeout_s, (int, float)) and attempt_timeout_s <= 0:
             raise ValueError(f"attempt_timeout_s={attempt_timeout_s}: write more than 0 seconds, or leave it out")
         return cls(
@@ -148,7 +157,11 @@ _NEED_REPLAY = {Operation.RESUME_JOB: "resume()", Operation.JOB_CHILDREN: "cance
 
 
 def until(deadline_s: float | None, waiting: Awaitable[T]) -> Awaitable[T]:
-    """Wrap ``waiting`` so that it raises ``asyncio.TimeoutError`` at the event loop time ``deadline_s``, if given."""
+    """Add a deadline to the awaitable ``waiting``.
+
+    The returned awaitable raises ``asyncio.TimeoutError`` at the event-loop time ``deadline_s``. None means no
+    deadline.
+    """
     return waiting if deadline_s is None else _until(deadline_s, waiting)
 
 
@@ -174,9 +187,11 @@ async def _ready(value: T) -> T:
 
 
 class JobClient:
-    """Submits jobs and sends requests about them to their agents' homes.
+    """Submits, queries and controls jobs.
 
-    With ``has_store``, this process can serve a request itself if the home is missing, unresponsive or too old.
+    Each request goes to the home of the job's agent. ``has_store`` says whether this process can access the store. If
+    so, this process can serve a request itself when the home is missing, is unresponsive or runs an older zmqagents
+    version.
     """
 
     def __init__(
@@ -220,7 +235,11 @@ class JobClient:
         options: JobOptions,
         user: User | None,
     ) -> str:
-        """Submit a job, and return its id once it is stored. Inside another job, journal the submission as a child."""
+        """Submit a job, and return its id once the job is stored.
+
+        If ``job_id`` is None, an id is generated. If the caller is itself a job, the new job is entered in the caller's
+        journal as a child.
+        """
         steps = current_steps()
         if steps is None:
             job_id = job_id or new_id()
@@ -239,7 +258,10 @@ class JobClient:
         return await JobOperations(steps).submit(str(recipient), job_id, digest, request)
 
     def digest_of(self, message: Any) -> bytes:
-        """Return a hash of a message that is the same for equal messages in every process."""
+        """Return a hash of the message's content.
+
+        Equal messages have the same hash in every process.
+        """
         try:
             return digest_of_message(message, self.codec.encode)
         except (SerializationError, MessageTooLargeError):  # the request reports it, unless an intervention replaces it
@@ -273,9 +295,10 @@ class JobClient:
             self._latest.accepted(agent, job_id, await self.ask(SUBMIT_JOB, submission))
 
     def _may_hold(self) -> bool:
-        """Return whether the home may briefly delay its response to a submission, in order to include the job's result.
+        """Return True if the agent's home may briefly delay its response to a job submission.
 
-        This is False if the caller's deadline is too near, or its message size limit is too small for the result.
+        The delay lets the home include a fast job's result in the response. Return False if the caller's deadline is
+        too near, or if this process's message size limit is too small for a result.
         """
         now_s = self._now_s()
         deadline_s = current_deadline_s(None, self._timeout_s, now_s)
@@ -283,7 +306,11 @@ class JobClient:
         return has_time and self.codec.max_bytes >= MIN_PAYLOAD_BYTES
 
     def _check_hosts(self, agent: AgentKey, options: JobOptions) -> None:
-        """Raise if a host of the agent's type is too old for this job, and warn once if the type has no host."""
+        """Check that every host of the agent's type can run a job with these options.
+
+        Raise an error if a host's zmqagents version is too old. If the type has no host, only log a warning, once per
+        type.
+        """
         agent_type = agent_type_of(agent)
         hosts = self.view.hosts(agent_type)
         # During a rolling upgrade the agent may move to any host, so checking only its home is not enough.
@@ -298,7 +325,10 @@ class JobClient:
             logger.warning("no process hosts agent type %r: its jobs wait in the store until one does", agent_type)
 
     async def ask(self, operation: OperationSpec[JobRequestT, T], request: JobRequestT) -> T:
-        """Perform an operation at the job's home. Raises StateError if the store fails."""
+        """Send a request to the home of the job's agent, and return the response.
+
+        Raises StateError if the store fails.
+        """
         try:
             return await self.at_home(request.agent, operation, request)
         except StoreError as error:
@@ -311,9 +341,11 @@ class JobClient:
             ) from error
 
     async def ask_any_store(self, operation: OperationSpec[RequestT, T], request: RequestT) -> T:
-        """Perform an approval operation at any process that has the store, preferring this process.
+        """Send a request to any process with store access, and return the response.
 
-        The operation must be idempotent, because it is resent to another process if the first is unreachable.
+        This method is used to list and decide approvals. If this process has store access, it serves the request
+        itself. The operation must be idempotent, because the request is resent to another process if the first is
+        unreachable.
         """
         view = self.view
         if self._has_store:
@@ -335,7 +367,9 @@ class JobClient:
         raise failure
 
     def follow(self, request: JobRequest) -> Awaitable[JobReport]:
-        """Fetch a job's status report, retrying while its agent type has no host or the store is down.
+        """Fetch one status report of a job, retrying through outages.
+
+        The request is retried while the job's agent type has no host or the store is down.
 
         Raises UndeliverableException if the agent's home has been unreachable for ``send_timeout_s``, and no other
         process can read the job from the store.
@@ -362,9 +396,10 @@ class JobClient:
         return self._ask(request.agent, JOB_STATUS, request, awaits_connection=False)
 
     async def _ask_stand_in_first(self, stand_in: NodeId, request: JobRequest) -> JobReport:
-        """Fetch a job's report from the process ``stand_in``, because the agent's home is unresponsive.
+        """Fetch a job's status report, asking ``stand_in`` before the agent's home.
 
-        If the job turns out to be unfinished, send the request to the home anyway.
+        ``stand_in`` is a process with store access that substitutes for the unresponsive home. Its report is used only
+        if the job has finished. For an unfinished job, the request goes to the home after all.
         """
         report = await self.operations.ask(stand_in, JOB_STATUS, replace(request, wait=False))
         if not report.job.is_pending:
@@ -372,7 +407,10 @@ class JobClient:
         return await self._ask(request.agent, JOB_STATUS, request, awaits_connection=False)
 
     def _check_connection(self, home: NodeId, request: JobRequest, began_s: float) -> None:
-        """Raise UndeliverableException if the job's home has been unreachable for too long."""
+        """Raise UndeliverableException if the request has waited too long for a connection to ``home``.
+
+        ``began_s`` is the event-loop time at which the wait began.
+        """
         node = self._node
         if node.is_out_of_patience(home, began_s, self._now_s()):
             outcome = f"Job {request.id!r} is not affected, and may be running"
@@ -381,8 +419,8 @@ class JobClient:
     async def locate(self, request: JobRequest, seen: DurableMessage | None) -> tuple[DurableMessage, NodeId]:
         """Return the job's current header and the id of the process that buffers its streamed parts.
 
-        ``seen`` is the header from the previous call, if any. The request long-polls until the job differs from
-        ``seen`` or is dispatched to a host.
+        ``seen`` is the header that the previous call returned, or None. The call long-polls until the header differs
+        from ``seen`` or the job is dispatched to a host.
         """
         home = self.view.known_home(request.agent)
         if home is not None and self.view.lacks_long_polls(home):
@@ -393,16 +431,20 @@ class JobClient:
         return report.job, report.host if is_queued else report.job.runner
 
     def at_home(self, agent: AgentKey, operation: OperationSpec[RequestT, T], request: RequestT) -> Awaitable[T]:
-        """Perform an operation at an agent's home, within the deadline that a call would have."""
+        """Send a request to the agent's home, and return the response.
+
+        The request has the same default timeout as a call to an agent. An enclosing deadline applies if it is earlier.
+        """
         deadline_s = current_deadline_s(None, self._timeout_s, self._now_s())
         asking = (self._ask_anyone if operation.code in _WITHOUT_HOME else self._ask)(agent, operation, request)
         return asking if deadline_s is None else _within_deadline(deadline_s, agent, asking)
 
     async def _ask_anyone(self, agent: AgentKey, operation: OperationSpec[RequestT, T], request: RequestT) -> T:
-        """Perform an operation at the agent's home or, if the home is unresponsive, at another process with the store.
+        """Send a request to the agent's home, falling back to another process with store access.
 
-        A job can thus be inspected and cancelled even if the home's event loop is blocked forever. Don't use this for
-        submissions, because bypassing the home could reorder jobs.
+        The fallback is used if the home is unresponsive. A job can thus be inspected and cancelled even if the home's
+        event loop is blocked forever. Don't use this method to submit jobs, because bypassing the home could reorder
+        them.
         """
         asking = create_task(self._ask(agent, operation, request))
         try:
@@ -415,9 +457,10 @@ class JobClient:
                 asking.exception()  # else asyncio would report it as never retrieved
 
     def _stand_in(self, agent: AgentKey) -> NodeId | None:
-        """Return a process with the store that can answer for the agent's unresponsive home.
+        """Choose a process to answer job requests in place of the agent's unresponsive home.
 
-        Return None if there is no such process, or no unresponsive home to replace.
+        The chosen process has access to the store. Return None if no process qualifies. Also return None if the home is
+        responsive, or if the agent has no home.
         """
         node, now_s = self._node, self._now_s()
         home = self.view.home(agent)
@@ -441,9 +484,10 @@ class JobClient:
         *,
         awaits_connection: bool = True,
     ) -> T:
-        """Perform an operation at the agent's home, resending it if the home is lost.
+        """Send a request to the agent's home, and return the response.
 
-        With ``awaits_connection=False``, raise instead of waiting for a disconnected home to reconnect.
+        If the home is lost, resend the request to the new home. If the home is only disconnected, wait for it to
+        reconnect. Pass ``awaits_connection=False`` to raise the connection error instead of waiting.
         """
         began_s, rerouting = self._now_s(), None
         while True:
@@ -472,10 +516,11 @@ class JobClient:
                 await rerouting.failed(home, error)
 
     def _newer_host(self, home: NodeId, agent: AgentKey, wanted: str, feature: str, release: str) -> NodeId:
-        """Return a process that supports ``feature``, to serve a request in place of the agent's outdated ``home``.
+        """Choose a process that supports ``feature``, because the agent's ``home`` is too old.
 
-        Raises StateError if there is no such process. ``wanted`` and ``release`` are for the error message: the
-        caller's action, such as ``"resume()"``, and the first release that supports it.
+        Raises StateError if there is no such process. Two arguments appear only in that error's text. ``wanted`` names
+        the caller's action, such as ``"resume()"``. ``release`` is the first zmqagents version that supports the
+        action.
         """
         hosts = (host for host in self.view.hosts(agent_type_of(agent)) if not self.view.lacks(host, feature))
         newer = self._node.node_id if self._has_store else next(hosts, None)
@@ -486,9 +531,10 @@ class JobClient:
     async def _ask_older_home(
         self, home: NodeId, agent: AgentKey, operation: OperationSpec[RequestT, T], request: RequestT
     ) -> T:
-        """Perform an operation for an agent whose home runs release 0.2.0, using a newer process where necessary.
+        """Send a request about an agent whose home runs zmqagents 0.2.0.
 
-        That release lacks some operations, and can't read a job that has steps.
+        That version lacks some operations, and can't read a job that has steps. In those cases, the request goes to a
+        newer process instead of the home. Return the response.
         """
         hosts = self.view.hosts(agent_type_of(agent))
         own = self._node.node_id if self._has_store else None
@@ -531,12 +577,19 @@ class JobClient:
         )
 
     def _current_home(self, agent: AgentKey) -> NodeId | None:
-        """Return the agent's home if it is known and runs release 0.4.0 or later; otherwise return None."""
+        """Return the agent's home, provided that the home runs zmqagents 0.4.0 or later.
+
+        Return None if the home is unknown or runs an older version.
+        """
         home = self.view.known_home(agent)
         return None if home is None or self.view.lacks_replay(home) else home
 
     async def _home_of(self, agent: AgentKey) -> NodeId:
-        """Return the agent's home or, if none is known and this process has the store, this process."""
+        """Return the process that should serve requests about the agent's jobs.
+
+        That is normally the agent's home. If no home is known and this process has store access, return this process's
+        id.
+        """
         home = self.view.known_home(agent)
         if home is None and self._has_store:
             return self._node.node_id

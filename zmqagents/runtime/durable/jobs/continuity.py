@@ -19,19 +19,29 @@ MAX_TYPES = 10_000  # then the one that was first used is forgotten; AgentChat's
 
 
 class _Accepted(Struct, eq=False):
-    """Tracks where this process's latest jobs for one agent type were accepted."""
+    """What this process remembers from submitting jobs to one agent type.
+
+    ``Continuity`` uses this to decide whether a home must reread the store to find those jobs.
+    """
 
     placement: Hashable
-    """A digest of the type's hosts when the latest job was accepted; None if they changed during that submission."""
-    informed: set[NodeId] | None = None
-    """The homes that know all of this process's earlier jobs, having reread the store since the hosts last changed.
+    """A fingerprint of the agent type's hosts, taken when the latest job was stored.
 
-    None means that no home needs to reread the store, as long as the agent type's hosts still match ``placement``.
+    It is None if the hosts changed while that job was being submitted.
+    """
+    informed: set[NodeId] | None = None
+    """The homes that have reread the store since the agent type's hosts last changed.
+
+    These homes know about all jobs that this process submitted earlier. None means that no home needs to reread the
+    store while the hosts still match ``placement``.
     """
 
 
 class SubmissionMark(Struct, frozen=True, gc=False):
-    """A snapshot of an agent's home and hosts when a job is submitted, to detect changes while the request runs."""
+    """A snapshot of an agent's home and its type's hosts, taken before submitting a job.
+
+    ``Continuity.accepted`` uses the snapshot to detect whether the hosts changed during the submission.
+    """
 
     agent: AgentKey
     home: NodeId
@@ -41,7 +51,7 @@ class SubmissionMark(Struct, frozen=True, gc=False):
 
 
 class Continuity:
-    """Keeps the jobs that this process submits in order when their agent's home changes.
+    """Preserves the order of this process's job submissions when an agent's home changes.
 
     A new home may not know about jobs that went to the previous home. This class detects when a submission must tell
     the new home to reread the jobs in the store.
@@ -52,10 +62,10 @@ class Continuity:
         self._by_type: dict[str, _Accepted] = {}
 
     def begin(self, agent: AgentKey, home: NodeId) -> SubmissionMark:
-        """Snapshot the hosts of the agent's type before a job is submitted to ``home``, and return the snapshot.
+        """Return a snapshot of the agent type's hosts, before submitting a job to ``home``.
 
-        The snapshot's ``must_rescan`` is True if ``home`` has to reread the store to find jobs that this process
-        submitted to other homes. Pass the snapshot to ``accepted`` once the job is stored.
+        The snapshot's ``must_rescan`` is True if ``home`` may not know about this process's earlier jobs. The home must
+        then reread the store. Pass the snapshot to ``accepted`` once the job is stored.
         """
         placement = self._placement_of(agent)
         earlier = self._by_type.get(agent_type_of(agent))
@@ -65,7 +75,11 @@ class Continuity:
         return SubmissionMark(agent, home, placement, earlier, not is_informed and self._view.home(agent) is not None)
 
     def accepted(self, mark: SubmissionMark) -> None:
-        """Record that a submission was stored, and update which homes know about this process's earlier jobs."""
+        """Note in memory that a home has stored a submitted job.
+
+        ``mark`` is what ``begin`` returned for that submission. Later calls of ``begin`` use the note to decide whether
+        a home must reread the store.
+        """
         agent_type = agent_type_of(mark.agent)
         latest = self._by_type.get(agent_type)
         # The hosts changed during the request, so the new home may have read the queue before the job was stored.
@@ -84,8 +98,10 @@ class Continuity:
                 latest.informed.add(mark.home)
 
     def _placement_of(self, agent: AgentKey) -> Hashable:
-        """Return a value that changes when the hosts of the agent's type change, or the agent gains or loses a home.
+        """Return a fingerprint of where the agent can run.
 
-        The hosts alone don't suffice: an agent registered as an instance has a home although its type has no hosts.
+        The fingerprint changes when the hosts of the agent's type change. It also changes when the agent gains or loses
+        a home.
         """
+        # The hosts alone don't suffice: an agent registered as an instance has a home although its type has no hosts.
         return self._view.hosts_digest(agent_type_of(agent)), self._view.home(agent) is None

@@ -16,18 +16,21 @@ from zmqagents.runtime.durable.replay.scopes import CallInStep
 
 
 def refuse_while_suspending() -> None:
-    """Raise CancelledError if the current job's handler is being unwound but will run again, as in a suspension.
+    """Raise CancelledError if the current job is being suspended.
 
-    This prevents side effects from clean-up code that mistakes the suspension for a cancellation of the job.
+    Also raise if the job is being interrupted for a hand-over or a shutdown. In all three cases the handler is
+    cancelled, but the job continues later. Call this before a side effect, to stop clean-up code from acting as if the
+    job itself had been cancelled.
     """
     if (attempt := current_attempt.get()) is not None and attempt.will_continue():
         raise asyncio.CancelledError
 
 
 def warn_if_repeated(what: str) -> None:
-    """Note a side effect that the job's journal doesn't record, and warn if a replay is repeating it.
+    """Add a warning to the current job if a replay is repeating a side effect.
 
-    ``what`` describes the effect in the warning. Outside a job, this does nothing.
+    Call this for effects that the journal doesn't store. ``what`` describes the effect in the warning. Even without a
+    warning, the job's ``StepRunner`` is told about the effect. Outside a job, this function does nothing.
     """
     attempt = current_attempt.get()
     if attempt is None or attempt.steps is None or not attempt.runs_this_code():
@@ -38,10 +41,12 @@ def warn_if_repeated(what: str) -> None:
 
 
 def as_call_of_job(call: Call, work: Coroutine[Any, Any, Any], *, needs_id: bool) -> Coroutine[Any, Any, Any]:
-    """Register an outgoing call with the current job, if any, and return the coroutine to await for the response.
+    """Register an outgoing agent call with the current job, if there is one.
 
-    ``work`` sends the call. Inside a step and with ``needs_id``, the call gets a reproducible message id, so that the
-    recipient can deduplicate it if the step runs again; see ``replay/scopes.py``.
+    ``work`` is the coroutine that sends the call. Await the returned coroutine in its place.
+
+    If ``needs_id`` is True, a call inside a step gets a reproducible message id. The recipient can then deduplicate the
+    call if the step runs again; see ``replay/scopes.py``.
     """
     attempt = current_attempt.get()
     if attempt is None or attempt.steps is None or not attempt.runs_this_code():
@@ -74,7 +79,11 @@ def as_call_of_job(call: Call, work: Coroutine[Any, Any, Any], *, needs_id: bool
 
 
 async def _tracked(call: Call, work: Coroutine[Any, Any, Any], step_call: CallInStep, now_ms: int) -> Any:
-    """Await a call made inside a step, and record in ``step_call`` when it was sent and how it ended."""
+    """Await the response to an agent call that a step has made, and return the response.
+
+    ``work`` is the coroutine that sends ``call``. The in-memory object ``step_call`` is updated with the send time
+    (``now_ms``) and with how the call ended.
+    """
     earlier = step_call.round
     step_call.round = replace(earlier, sent_ms=earlier.sent_ms or now_ms)
     try:

@@ -71,7 +71,10 @@ _Update: TypeAlias = tuple[int, PartsBatch, bool]
 """One item on a feed: a subscription's id, a batch of parts, and whether this is the subscription's last batch."""
 
 PARTS_FEED = OperationSpec[str, list[_Update]](Operation.PARTS_FEED, str, list[_Update], background=True, detached=True)
-"""The operation that opens a feed: it streams lists of subscription updates until the caller cancels it."""
+"""The operation that opens a feed.
+
+The request is the feed's name. The response streams batches of job parts until the caller cancels the request.
+"""
 SUBSCRIBE_PARTS = OperationSpec[SubscribeRequest, None](
     Operation.SUBSCRIBE_PARTS, SubscribeRequest, NoneType, background=True
 )
@@ -113,10 +116,10 @@ class _OutgoingFeed:
             subscriber.buffer.forget_reader(subscriber.wake)
 
     def take(self, max_bytes: int) -> list[_Update]:
-        """Return the batches of parts that are ready to send, up to about ``max_bytes`` in total.
+        """Take the batches of parts that are ready to send to the peer.
 
-        Each subscription's cursor moves past its batch, and finished subscriptions are removed. The total can exceed
-        ``max_bytes`` by at most one part.
+        The next call continues after the returned parts. A subscription is removed once its last batch has been taken.
+        The batches' total size exceeds ``max_bytes`` by at most one part.
         """
         updates: list[_Update] = []
         while self.due and max_bytes > 0:
@@ -142,7 +145,10 @@ class _OutgoingFeed:
 
 
 class FeedServer:
-    """Streams the parts of this process's jobs to subscribed peers. ``max_bytes`` is the size limit of a part."""
+    """Streams the parts of this process's jobs to subscribed peers.
+
+    ``max_bytes`` is the size limit of one part.
+    """
 
     def __init__(self, buffers: PartBuffers, driver: Driver, max_bytes: int) -> None:
         self._buffers = buffers
@@ -155,7 +161,10 @@ class FeedServer:
         return [PARTS_FEED.streamed_by(self._stream), SUBSCRIBE_PARTS.started_by(self._subscribe)]
 
     async def _stream(self, name: str, sender: PartSender) -> list[_Update]:
-        """Send batches of parts to a peer, until the peer cancels the feed or is lost."""
+        """Serve the feed ``name`` by sending batches of job parts to the subscribing peer.
+
+        This coroutine never returns a value. It is cancelled when the peer closes the feed or is lost.
+        """
         feed = self._feeds[name] = _OutgoingFeed()
         try:
             while True:
@@ -185,7 +194,10 @@ class FeedServer:
 
 
 class Subscription:
-    """A queue of the batches of a job's parts that a feed has delivered for one reader."""
+    """One reader's subscription to a job's streamed parts.
+
+    It queues the batches that arrive over a feed until the reader takes them.
+    """
 
     def __init__(self, operations: Operations) -> None:
         self._operations = operations
@@ -206,7 +218,10 @@ class Subscription:
         return self._batches.popleft() if self._batches else None
 
     def add(self, batch: PartsBatch) -> None:
-        """Queue a batch of parts for the reader. A batch that continues the last unread batch is merged with it."""
+        """Queue a batch of parts for the reader.
+
+        If the new parts directly follow the last unread batch, they are appended to that batch.
+        """
         unread = self._batches[-1] if self._batches else None
         if unread is not None and batch.first == unread.first + len(unread.parts):
             unread.parts += batch.parts
@@ -222,9 +237,10 @@ class Subscription:
 
 
 class _IncomingFeed(PartQueue):
-    """The receiving side of a feed, which routes the batches from one peer to this process's subscriptions.
+    """The receiving side of a feed from one peer.
 
-    It subclasses ``PartQueue`` only to receive the streamed frames, and never queues them.
+    It passes each arriving batch of parts to the matching ``Subscription``. It subclasses ``PartQueue`` only for that
+    class's interface, and queues nothing itself.
     """
 
     def __init__(self, peer: Record, operations: Operations, tasks: Tasks) -> None:
@@ -257,7 +273,10 @@ class _IncomingFeed(PartQueue):
 
 
 class Feeds:
-    """Subscribes this process to the parts of jobs that run elsewhere, sharing one streaming request per peer."""
+    """Subscribes to the streamed parts of jobs that run in other processes.
+
+    All subscriptions at one peer share a single feed.
+    """
 
     def __init__(self, view: ClusterView, operations: Operations, long_polls: LongPolls, tasks: Tasks) -> None:
         self._view = view
@@ -269,9 +288,12 @@ class Feeds:
 
     @contextmanager
     def subscription(self, node_id: NodeId, wanted: PartsRequest) -> Iterator[Subscription]:
-        """Subscribe to a job's parts at the process ``node_id`` for the duration of the ``with`` block.
+        """Subscribe to a job's parts for the duration of the ``with`` block.
 
-        If that is this process, or a peer without feeds, the subscription is already ended and the reader must poll.
+        ``node_id`` is the process that runs the job. ``wanted`` names the job and the last part already received.
+
+        If ``node_id`` is this process or doesn't support feeds, the yielded subscription has already ended. The caller
+        must then poll for parts.
         """
         subscription = Subscription(self._operations)
         peer = None if node_id == self._view.own else self._view.member(node_id)

@@ -1,4 +1,7 @@
-"""The public API for a submitted job: the ``Job`` handle, its status types, and waiting for and listing jobs."""
+"""The public API for submitted jobs.
+
+This module defines the ``Job`` handle, its status types, ``wait_for_job`` and ``list_jobs``.
+"""
 
 from __future__ import annotations
 
@@ -79,12 +82,15 @@ T = TypeVar("T")
 
 @dataclass(frozen=True, slots=True)
 class JobWait:
-    """A signal, a sleep or another job that a job is waiting for."""
+    """One thing that a job is waiting for: a signal, the end of a sleep, or another job."""
 
     kind: WaitKind
     """The kind of wait: ``"signal"``, ``"sleep"`` or ``"job"``."""
     name: str
-    """The name of the signal or the sleep; for an awaited job, its agent and its id, separated by a space."""
+    """The name of the signal, sleep or job that is awaited.
+
+    A job's name has the form ``"<agent id> <job id>"``.
+    """
     since: datetime
     deadline: datetime | None
 
@@ -101,7 +107,11 @@ class JobStatus:
     """Why the latest unsuccessful attempt ended."""
     submitted: datetime
     due: datetime | None
-    """The earliest time at which a queued job starts or is retried, or the first deadline of a waiting job."""
+    """The time at which the job is next scheduled to run, or None if there is no such time.
+
+    For a queued job, this is the earliest time of its start or retry. For a waiting job, this is the earliest deadline
+    of its waits.
+    """
     started: datetime | None = None
     """The start of the latest attempt."""
     finished: datetime | None = None
@@ -112,7 +122,7 @@ class JobStatus:
     waiting_for: tuple[JobWait, ...] = ()
     """Up to 16 signals, sleeps or jobs that the job is waiting for.
 
-    A job in the state ``"running"`` can have entries too, if its handler is doing nothing but awaiting other jobs.
+    The tuple can also be non-empty in the state ``"running"``, if the handler is only awaiting other jobs.
     """
     warnings: tuple[str, ...] = ()
     """Warnings that a replay of the job may have been incorrect. Each says what is affected and how to fix the code."""
@@ -123,11 +133,18 @@ class JobStep:
     """A finished step of a job."""
 
     name: str
-    """The step's name, with its enclosing steps' names and a number if it was repeated: ``"plan/model#2"``."""
+    """The step's full name, such as ``"plan/model#2"``.
+
+    The names of enclosing steps come first, separated by slashes. A suffix such as ``#2`` distinguishes steps that have
+    the same name.
+    """
     started: datetime
     finished: datetime
     result: Any
-    """The value that the step returned, or an ``UnknownPayload`` if this process doesn't know its class."""
+    """The value that the step returned.
+
+    It is an ``UnknownPayload`` if this process doesn't know the value's class.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,7 +161,10 @@ class JobPart:
     restarted: bool
     """Whether a new attempt has restarted the stream since the previous part. If True, discard all earlier parts."""
     missed: int
-    """The number of parts directly before this part that were dropped from the buffer before they could be read."""
+    """The number of parts that the reader missed directly before this part.
+
+    The job's host dropped those parts from its buffer before the reader fetched them.
+    """
 
 
 def status_of(job: DurableMessage) -> JobStatus:
@@ -191,9 +211,10 @@ FIRST_LISTED = 100  # each request for a listing reads all headers of the agent,
 
 
 class Job:
-    """A handle to a job, from ``runtime.submit``, ``job`` or ``jobs``. Dropping it doesn't affect the job.
+    """A handle for inspecting and controlling a job.
 
-    Its methods raise JobNotFoundError if the agent has no job with this id.
+    Get a handle from ``runtime.submit``, ``runtime.job`` or ``runtime.jobs``. Discarding the handle doesn't affect the
+    job. The methods raise JobNotFoundError if the job doesn't exist.
     """
 
     def __init__(
@@ -214,7 +235,10 @@ class Job:
         self.agent = agent
         self.id = check_text("the job id", job_id)
         self.listed_status = None if listed is None else status_of(listed)
-        """The status when ``runtime.jobs`` listed the job; None for other handles."""
+        """The job's status at the time when ``runtime.jobs`` listed it.
+
+        It is None if this handle didn't come from ``runtime.jobs``.
+        """
         self.cursor = None if listed is None else f"{listed.created_us}-{listed.id}"
         """The pagination cursor at this job; None unless the handle came from ``runtime.jobs``.
 
@@ -226,9 +250,10 @@ class Job:
         return f"Job({self._key!r}, {self.id!r})"
 
     def raw(self) -> Job:
-        """Return a handle to this job that leaves its result and parts serialized, as ``UnknownPayload`` objects.
+        """Return a new handle to this job that skips deserialization.
 
-        Use this in a process that doesn't have the message classes.
+        The new handle returns the job's result and parts as ``UnknownPayload`` objects. Use it in a process that
+        doesn't have the message classes.
         """
         return Job(self._connect, self.agent, self.id, raw=True)
 
@@ -237,7 +262,10 @@ class Job:
         return status_of((await self._ask(JOB_STATUS)).job)
 
     async def message(self) -> Any:
-        """Return the message that was submitted; an ``UnknownPayload`` if this process doesn't know its class."""
+        """Return the message that was submitted as this job.
+
+        Return an ``UnknownPayload`` if this process doesn't know the message's class.
+        """
         client = await self._connect()
         return client.codec.decode_or_unknown(await client.ask(JOB_MESSAGE, DetailsRequest(self._key, self.id)))
 
@@ -263,14 +291,17 @@ class Job:
     async def signal(
         self, name: str, value: Any = None, *, signal_id: str | None = None, user: User | str | None = None
     ) -> None:
-        """Send the job a signal. The signal is stored, so the job may call ``wait_for_signal`` before or afterwards.
+        """Send a signal to the job.
+
+        The signal is stored, so it may be sent before the job calls ``wait_for_signal``.
 
         Args:
             name: The name that the job waits for. Signals with the same name are consumed in order of arrival.
             value: What ``wait_for_signal`` returns. It must be serializable as a message.
             signal_id: An idempotency key: later signals with this id are ignored, even after the job has finished. A
                 sender that is itself a job needs no id, because its replays don't send the signal again.
-            user: The sender, who is checked if the job waits with ``approvers``; by default ``current_user()``.
+            user: The sender; by default ``current_user()``. If the job passed ``approvers`` to ``wait_for_signal``,
+                the sender must be one of those approvers.
 
         Raises:
             JobFinishedError: The job has succeeded, failed or been cancelled.
@@ -324,7 +355,11 @@ class Job:
         return is_cancelled
 
     async def _cancel_as_child(self) -> list[Job]:
-        """Cancel this job and return its children, or an empty list if the job no longer exists."""
+        """Cancel this job as part of cancelling an ancestor job.
+
+        Return this job's own children, which the caller cancels next. Return an empty list if this job no longer
+        exists.
+        """
         try:
             await self._ask(CANCEL_JOB)
             return await self._children()
@@ -336,18 +371,23 @@ class Job:
         return [Job(self._connect, agent_id(agent), job_id) for agent, _, job_id in map(split_key, keys)]
 
     async def retry(self) -> bool:
-        """Queue a failed or cancelled job again, and reset its retry count. Return False for a job in any other state.
+        """Queue a failed or cancelled job again, and reset its retry count.
 
-        The job loses its signals, the outcomes of its waits, and all steps stored after its first wait ended. Earlier
-        steps are kept. For a cancelled job, this call first waits for the handler's clean-up code to finish. If the
-        clean-up ran any steps, the job loses all of its steps.
+        Return True if the job was queued, or False if it is neither failed nor cancelled.
+
+        The job loses its signals and the outcomes of its waits. It also loses all steps that were stored after its
+        first wait ended. Earlier steps are kept.
+
+        For a cancelled job, this call first waits for the handler's clean-up code to finish. If the clean-up ran any
+        steps, the job loses all of its steps.
         """
         return await self._ask(RETRY_JOB)
 
     async def resume(self, *, rerun: Collection[str] = ()) -> bool:
-        """Continue a failed job or a dead letter from where it failed, keeping its stored steps, signals and waits.
+        """Continue a failed job or a dead letter from the point of failure.
 
-        Resuming acknowledges the job's existing warnings, so ``strict_replay`` doesn't stop the job for them again.
+        The job keeps its stored steps, signals and waits. Its existing replay warnings count as acknowledged, so the
+        ``strict_replay`` setting won't stop the job for those warnings again.
 
         Args:
             rerun: The names of failed steps to run again even though the handler went on to other steps afterwards.
@@ -373,8 +413,8 @@ class Job:
         """Wait for the job to finish and return its result. The wait survives restarts of hosts and of the store.
 
         Args:
-            timeout_s: How long to wait. Pass 0 to poll. Even with a shorter timeout, the call may take two seconds to
-                check whether the job has finished, plus the time to fetch a finished job's result.
+            timeout_s: How long to wait. Pass 0 to poll. However short the timeout is, checking whether the job has
+                finished may take up to two seconds. Fetching a finished job's result takes additional time.
 
         Returns:
             What the handler returned.
@@ -395,10 +435,10 @@ class Job:
         )
 
     async def _fetch(self, client: JobClient, deadline_s: float | None = None, *, is_poll: bool = False) -> Payload:
-        """Wait for the job until the event-loop time ``deadline_s``, and return its serialized result.
+        """Wait for the job to finish, and return its serialized result.
 
-        With ``is_poll``, a finished job's result is returned even after the deadline. Raises the same exceptions as
-        ``result``.
+        ``deadline_s`` is the event-loop time at which the wait times out. If ``is_poll`` is True, the job is checked
+        once even if the deadline has passed. Raises the same exceptions as ``Job.result``.
         """
         try:
             report = await self._poll(client) if is_poll else None
@@ -410,21 +450,23 @@ class Job:
         return self._result_in(client, report)
 
     async def _poll(self, client: JobClient) -> JobReport:
-        """Fetch the job's report, with the outcome if it has finished, without waiting for it to finish.
+        """Fetch the job's status report without waiting for the job to finish.
 
-        ``LOOKUP_S`` limits only the status check, so that a slow download doesn't make a finished job look unfinished.
+        If the job has finished, the report includes the job's result or exception.
         """
         now_s = asyncio.get_running_loop().time()
         request = JobRequest(self._key, self.id, nested=running_handler() is not None)
+        # LOOKUP_S limits only the status check, or a slow download would make a finished job look unfinished.
         report = await until(current_deadline_s(LOOKUP_S, None, now_s), client.follow(request))
         if report.job.is_pending:
             return report
         return await until(current_deadline_s(None, None, now_s), client.follow(replace(request, wait=True)))
 
     async def _outcome(self) -> tuple[JobStatus, Any]:
-        """Return ``(status, outcome)``, where the outcome is the job's result or exception, or None while unfinished.
+        """Return the job's ``(status, outcome)`` without waiting for the job to finish.
 
-        The job's own exception is returned, never raised. The lookup can time out or fail just like ``status()``.
+        The outcome is the job's result or exception, or None if the job is unfinished. The job's own exception is never
+        raised. The lookup itself can raise the same errors as ``status()``.
         """
         client = await self._connect()
         report = await client.ask(JOB_STATUS, JobRequest(self._key, self.id))
@@ -439,7 +481,10 @@ class Job:
             return status, error
 
     def _result_in(self, client: JobClient, report: JobReport) -> Payload:
-        """Return the serialized result in a finished job's report, or raise the error with which the job ended."""
+        """Extract the serialized result from a finished job's report.
+
+        If the job failed or was cancelled, raise the corresponding exception instead.
+        """
         if (steps := current_steps()) is not None:
             JobOperations(steps).child_finished(self._record_key, has_failed=report.job.phase is not JobPhase.SUCCEEDED)
         if report.job.phase is JobPhase.CANCELLED:
@@ -451,7 +496,11 @@ class Job:
         raise JobFailedError(f"{report.job.label} is a dead letter: {report.job.error}")
 
     async def _wait_suspended(self, timeout_s: float | None) -> Any:
-        """Implement ``wait_for_job``: wait for this job's result. If the caller is another job, suspend the caller."""
+        """Wait for this job to finish, and return its result.
+
+        This method implements ``wait_for_job``. If the caller is another job, the calling job is suspended during the
+        wait.
+        """
         client = await self._connect()
         timeout = TimeoutError(f"job {self.id!r} of {self._key!r} did not finish within timeout_s={timeout_s}")
 
@@ -493,7 +542,7 @@ class Job:
             with_status: Also yield a ``JobStatus`` whenever the job starts to wait, or is due for a retry.
 
         Raises:
-            Exception: As ``result`` does, after the last part.
+            Exception: Whatever ``Job.result`` raises for an unsuccessful job. It is raised after the last part.
         """
         async with aclosing(self._batches(after, with_status=with_status)) as batches:
             async for batch in batches:
@@ -501,7 +550,11 @@ class Job:
                     yield item
 
     async def _batches(self, after: int, *, with_status: bool) -> AsyncGenerator[Iterator[JobPart] | JobStatus, None]:
-        """Yield the job's streamed parts in the batches in which they arrive, and status updates if requested."""
+        """Yield the job's streamed parts in batches.
+
+        The stream starts after part number ``after``. If ``with_status`` is True, also yield a ``JobStatus`` whenever
+        the job starts to wait or is queued for a retry.
+        """
         validation.check("after", after, int, "the number of the last part that you have, or 0")
         if after < 0:
             raise ValueError(f"after={after}: write the number of the last part that you have, or 0")
@@ -536,10 +589,11 @@ class Job:
                     has_attempt_ended = pushed.ended and pushed.first + len(pushed.parts) == after + 1
 
     def _as_reader(self, client: JobClient, read: Callable[[], Awaitable[T]]) -> Awaitable[T]:
-        """Return an awaitable for ``read()``, which waits for this job's next streamed parts.
+        """Wrap ``read()`` so that the runtime knows that the caller is waiting for this job.
 
-        A calling handler frees its concurrency slot meanwhile. If that handler belongs to another job, the other job is
-        marked as waiting for this job.
+        ``read`` is a function that waits for this job's next streamed parts. If the caller is a handler, the handler
+        frees its concurrency slot during the wait. If the caller is a job, that job is also marked as waiting for this
+        job.
         """
         steps = current_steps()
         return self._as_child(client, read) if steps is None else self._read_in_job(client, steps, read)
@@ -572,8 +626,8 @@ class Job:
 
         Returns:
             The ``runner`` for the next call, and either a batch of parts or the job's header. An empty batch means that
-            the job has succeeded and all parts were read. A header means that the job has failed or was cancelled, or
-            is a status update: a further attempt has ended, and the job is waiting or queued.
+            the job has succeeded and all parts were read. The header is returned if the job has failed or was
+            cancelled. It is also returned as a status update, when an attempt has left the job waiting or queued.
         """
         request = JobRequest(self._key, self.id, nested=running_handler() is not None)
         wanted, pause_s = PartsRequest(request.key, after), 0.0
@@ -622,17 +676,19 @@ class Job:
 
 @must_be_awaited
 async def wait_for_job(job: Job, timeout_s: float | None = None) -> Any:
-    """Wait for another job and return its result, suspending the calling job, which later replays from the top.
+    """Wait for another job to finish, and return its result.
 
-    Outside a job, it only waits.
+    The calling job is suspended during the wait, and its handler later replays from the top. If the caller is not a
+    job, this function simply waits.
 
     Args:
         job: The job to wait for, usually a child of the calling job.
-        timeout_s: Counts from when the calling job first reached this wait. The other job is not cancelled.
+        timeout_s: How long to wait, counted from when the calling job first reached this wait. A timeout doesn't
+            cancel ``job``.
 
     Raises:
         TimeoutError: The job did not finish in time.
-        RuntimeError: It was called inside a step.
+        RuntimeError: This function was called inside a step.
     """
     validation.check("job", job, Job, "what `await runtime.submit(...)` or `runtime.job(...)` returns")
     return await job._wait_suspended(timeout_s)  # noqa: SLF001
@@ -646,7 +702,11 @@ async def list_jobs(
     *,
     prefix: bool,
 ) -> AsyncIterator[Job]:
-    """Yield handles to an agent's jobs, newest first, fetching them in pages. Implements ``ZmqAgentRuntime.jobs``."""
+    """Yield handles to an agent's jobs, newest first. Implements ``ZmqAgentRuntime.jobs``.
+
+    ``state`` filters the jobs by state. ``after`` is the ``Job.cursor`` of the last job already seen. If ``prefix`` is
+    True, the listing covers all agents of the type whose keys start with this agent's key.
+    """
     key = check_text("the agent id", agent_key(agent))
     request = JobsRequest(key, FIRST_LISTED, _states_of(state), None if after is None else _rank_of(after), prefix)
     client = await connect()
