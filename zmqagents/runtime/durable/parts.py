@@ -37,7 +37,10 @@ READER_GRACE_S = 5.0  # an expired job's parts outlast its end and each read by 
 
 
 class PartsRequest(Struct):
-    """A request (JOB_PARTS) for the streamed parts of the job ``key`` that follow the part numbered ``after``."""
+    """A request (JOB_PARTS) for the next streamed parts of a job.
+
+    ``key`` identifies the job. Only parts whose numbers are greater than ``after`` are returned.
+    """
 
     key: str
     after: int
@@ -54,9 +57,10 @@ class PartsBatch(Struct):
 
     @property
     def is_worth_a_request(self) -> bool:
-        """Whether this batch is large, which means that the reader is catching up or the job is streaming in bulk.
+        """Whether this batch is so large that the reader should fetch the next batch with a separate request.
 
-        After a large batch, the reader requests the next one. After a small batch, it subscribes to have parts pushed.
+        A large batch means that the reader is catching up or the job is streaming in bulk. After a small batch, the
+        reader gets further parts through a feed instead.
         """
         return sum(map(size_of, self.parts)) >= LINGER_BYTES
 
@@ -88,15 +92,20 @@ class PartBuffer:
         return deque()
 
     async def send(self, part: Any) -> None:
-        """Encode and buffer a part for ``send_part``, then yield to the event loop."""
+        """Encode a part, add it to the buffer, and yield to the event loop.
+
+        This method implements the public ``send_part`` function for jobs.
+        """
         self.add(self._encode(part))
         await asyncio.sleep(0)  # lets readers and cancellation in
 
     async def pace(self) -> None:
-        """Yield to the event loop if a reader has parts to fetch, or if the job has been streaming without a pause.
+        """Yield to the event loop when needed, to keep a streaming job from starving other tasks.
 
-        Call this after adding a part, and only inside a job's step. Whether it yields depends on timing, so outside a
-        step it could make the job's asyncio tasks run in a different order during a replay.
+        This method yields if a reader has parts to fetch, or if the job has sent a long burst of parts.
+
+        Call this after adding a part, and only inside a step. The yields depend on timing, so outside a step they could
+        reorder the job's asyncio tasks in a replay.
         """
         now_s = asyncio.get_running_loop().time()
         self._burst_parts += 1
@@ -139,7 +148,11 @@ class PartBuffer:
         self._ended = False
 
     async def read(self, after: int, max_bytes: int) -> PartsBatch:
-        """Wait until a batch is ready or the attempt ends, and return the parts that follow the number ``after``."""
+        """Wait for parts whose numbers are greater than ``after``, and return them as a batch.
+
+        ``max_bytes`` limits the batch's size, as in ``take``. If the job's attempt ends, the wait ends too, and the
+        batch may be empty.
+        """
         due = asyncio.Event()
         self.call_when_due(after, due.set)
         try:
@@ -149,7 +162,11 @@ class PartBuffer:
         return self.take(after, max_bytes)
 
     def call_when_due(self, after: int, wake: Callable[[], None]) -> None:
-        """Call ``wake`` once, possibly right away, when a batch after the part numbered ``after`` is ready."""
+        """Register ``wake`` as a one-time callback that runs when a reader's next batch is ready.
+
+        ``after`` is the number of the last part that the reader has received. The end of the stream also triggers the
+        call. ``wake`` may be called before this method returns.
+        """
         has_parts = self._index_after(after) < len(self._parts)
         must_catch_up = has_parts and after < self._first
         if self._ended or must_catch_up:
@@ -164,9 +181,10 @@ class PartBuffer:
         self._readers.pop(wake, None)
 
     def take(self, after: int, max_bytes: int) -> PartsBatch:
-        """Return up to ``max_bytes`` of the parts that follow the number ``after``, without waiting or removing them.
+        """Return a batch of the buffered parts whose numbers are greater than ``after``.
 
-        The batch may be empty. Its first part is included even if it exceeds the limit.
+        The parts stay in the buffer. This method doesn't wait, so the batch may be empty. The batch is limited to
+        ``max_bytes``, except that its first part may be of any size.
         """
         start = self._index_after(after)
         unread = list(islice(reversed(self._parts), len(self._parts) - start))  # most readers are near the end
@@ -181,9 +199,9 @@ class PartBuffer:
         return min(max(after + 1 - self._first, 0), len(self._parts))
 
     def _wake_after_linger(self) -> None:
-        """Wake the readers ``LINGER_S`` seconds after the previous batch, so that rapid parts share one batch.
+        """Wake the waiting readers once ``LINGER_S`` seconds have passed since the previous batch.
 
-        The readers are woken at once if that time has passed, or if at least ``LINGER_BYTES`` are unread.
+        The delay lets several parts collect into one batch. There is no delay if at least ``LINGER_BYTES`` are unread.
         """
         loop = asyncio.get_running_loop()
         if self._unread_bytes >= LINGER_BYTES or loop.time() >= self._linger_until_s:
@@ -221,7 +239,10 @@ class PartBuffers:
         """An empty context for expiry timers. Inheriting an attempt's context would keep its handler in memory."""
 
     def expect(self, key: str) -> None:
-        """Note that the job is about to start here, so that readers of its parts can wait for it instead of polling."""
+        """Mark the job ``key`` as about to start in this process.
+
+        ``read`` then waits for the job's buffer to be opened, so readers don't have to poll.
+        """
         self._queued[key] = None
 
     def _wake(self, key: str) -> None:
@@ -229,10 +250,10 @@ class PartBuffers:
             readers.set()
 
     def open(self, key: str, start: int, earlier: PartBuffer | None = None) -> PartBuffer:
-        """Register and return the part buffer for the job's attempt number ``start``.
+        """Register and return a buffer for a new attempt of the job ``key``.
 
-        If the attempt continues a handler that is still in memory, pass that handler's buffer as ``earlier`` to reuse
-        it.
+        ``start`` is the attempt's number, counted from 1. If the attempt continues a dormant handler, pass that
+        handler's buffer as ``earlier``. That buffer is then reused.
         """
         self.drop(key)
         self._wake(key)
@@ -270,7 +291,10 @@ class PartBuffers:
             finished.expiry.cancel()
 
     async def read(self, request: PartsRequest) -> PartsBatch:
-        """Wait for a job's next batch of parts. Return an empty, ended batch if the job has no buffer here."""
+        """Wait for a job's next batch of parts, and return the batch.
+
+        If this process has no buffer for the job, the batch is empty and has ``ended=True``.
+        """
         key = request.key
         if key in self._queued:
             opened = self._queued[key] = self._queued[key] or asyncio.Event()
@@ -304,7 +328,11 @@ def _drop(owner: weakref.ref[PartBuffers], key: str) -> None:
 
 
 def lifetime_s(job: DurableMessage | None, now_ms: int) -> float:
-    """Return how many seconds to keep the parts of the job's last attempt, unless a new attempt replaces them."""
+    """Return how many seconds to keep the streamed parts of an attempt that has ended.
+
+    ``job`` is the job's latest record. If ``job`` is None, the result is 0. A new attempt of the job may replace the
+    parts sooner.
+    """
     if job is None:
         return 0.0
     if not job.is_pending:

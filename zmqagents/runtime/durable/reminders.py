@@ -99,9 +99,9 @@ class RemindRequest(Struct, omit_defaults=True):
     planned_ms: int = 0
     """The reminder's due time by the sender's clock. It stays the same when the request is resent."""
     request_id: bytes = b""
-    """A random id by which a resent request is recognized.
+    """A random id that lets the home recognize a resent request.
 
-    It is stored in ``Body.submitter``, which reminders don't otherwise use.
+    The stored reminder keeps this id in ``Body.submitter``, a field that reminders don't otherwise use.
     """
     is_repeated: bool = False
     """Whether this request is being resent because the first home became unreachable.
@@ -109,7 +109,7 @@ class RemindRequest(Struct, omit_defaults=True):
     The first home may still apply the original request.
     """
     is_from_agent: bool = False
-    """Whether a running handler of the agent itself sets the reminder."""
+    """Whether the agent is setting the reminder for itself, from one of its running handlers."""
 
 
 class _Listed(Struct):
@@ -225,12 +225,13 @@ class ReminderClient:
         return name
 
     def _default_name(self, message: Any, timing: Timing) -> str:
-        """Return a name for an unnamed reminder: random or, with cron, a hash of the schedule and the message.
+        """Generate a name for an unnamed reminder.
 
-        With a random name, a worker that sets a cron reminder at startup would add a duplicate on every start.
+        A cron reminder's name is a hash of its schedule and message. Any other reminder gets a random name.
         """
         if timing.cron is None:
             return environment.current.token_hex(8)
+        # With a random name, a worker that sets a cron reminder at startup would add a duplicate on every start.
         return hashlib.blake2b(encode((timing.cron, self._payloads.fingerprint(message))), digest_size=8).hexdigest()
 
     def _request(self, host: NodeId, agent: AgentKey, name: str, message: Any, timing: Timing) -> RemindRequest:
@@ -253,7 +254,11 @@ class ReminderClient:
         return [_reminder_of(one) for one in await self._at_home(agent, ask)]
 
     async def _at_home(self, agent: AgentKey, ask: Callable[[NodeId], Awaitable[ResultT]]) -> ResultT:
-        """Call ``ask`` with the agent's home and return its result, retrying at the next home if that host is lost."""
+        """Send a request to the agent's home, and return the response.
+
+        ``ask`` sends the request to a given node. If the home is unreachable, ``ask`` is called again with the new
+        home.
+        """
         rerouting = Rerouting(self._view.node, agent, asyncio.get_running_loop().time(), REROUTE_S)
         try:
             while True:
@@ -300,9 +305,10 @@ def _cron_unsupported(view: ClusterView, host: NodeId, agent: AgentKey) -> Unsup
 
 
 class LegacyReminders(Protocol):
-    """The interface to reminders stored as rows, for old hosts and stores without records.
+    """The interface to reminders in the legacy storage format.
 
-    See ``legacy/reminders.py``.
+    That format stores a reminder as a plain row instead of as a record in a queue. It is used if the store or an old
+    host doesn't support records. See ``legacy/reminders.py``.
     """
 
     @property
@@ -319,10 +325,17 @@ class LegacyReminders(Protocol):
         """Return the agent's reminders that are stored as rows."""
 
     def deleted(self, agent: AgentKey, names: list[str]) -> None:
-        """Take note that the rows of the agent's reminders with these names have been deleted."""
+        """Remove the agent's named reminders from the in-memory schedule.
+
+        Call this after deleting their rows from the store.
+        """
 
     async def take_over(self, agent_type: str) -> None:
-        """Migrate or schedule the reminder rows whose home is this process, after the agent type's hosts change."""
+        """Take over the legacy reminders of the agents whose home is this process.
+
+        Call this after the hosts of ``agent_type`` change. Each reminder is migrated from a row to a record if
+        possible. The reminders that remain rows are scheduled for delivery.
+        """
 
 
 class ReminderServer:
@@ -379,13 +392,14 @@ class ReminderServer:
             await scheduler.announce(reminder)
 
     def _receipt_of(self, given: RemindRequest) -> Write:
-        """Return a write that makes its transaction fail if a resent copy of this request was already applied.
+        """Build a store write that guards against applying the request ``given`` twice.
 
-        If ``given`` is itself a resent copy, the write also stores a receipt. Should the original request arrive late,
-        it fails on that receipt, and so can't overwrite newer changes to the reminder.
+        The write fails its transaction if the store has a *receipt* for the request: a marker showing that the request
+        was applied. The write creates that receipt only if ``given`` is a resent request.
         """
         key = f"{RECEIPT.of(given.agent)}remind {given.request_id.hex()}"
         receipt = StoredRecord(key, 1, RECEIPTS.name, self._clock.now_ms() + RECEIPT_MS, b"\x01", b"")
+        # If the original request arrives late, it fails on the receipt and can't overwrite newer changes.
         return Write(key, ABSENT, receipt if given.is_repeated else None)
 
     async def _is_declared(self, given: RemindRequest) -> bool:
@@ -405,9 +419,11 @@ class ReminderServer:
         return False
 
     def _must_detach(self, old: DurableMessage, given: RemindRequest, now_ms: int) -> bool:
-        """Return whether ``old`` has a due or failed delivery that must still happen after ``given`` replaces ``old``.
+        """Return whether a delivery of the reminder ``old`` must survive the reminder's replacement.
 
-        If so, the caller stores that delivery as a separate one-time reminder.
+        ``given`` is the request that replaces ``old``. Only a delivery that is due, running or awaiting a retry can
+        qualify. If the result is True, the caller *detaches* the delivery by storing it as a separate one-time
+        reminder.
         """
         if given.is_from_agent and is_movable(old):  # it may have fallen due behind the very handler that postpones it
             return False
@@ -416,7 +432,10 @@ class ReminderServer:
         return has_open_occurrence(old, now_ms) and not is_running_in_older
 
     async def _delete(self, argument: tuple[AgentKey, str]) -> bool:
-        """Delete a reminder and its outstanding occurrences, and return whether any of them was pending."""
+        """Delete a reminder and any of its deliveries that are still outstanding.
+
+        ``argument`` is (agent, reminder name). Returns True if the reminder or one of those deliveries was pending.
+        """
         agent, name = argument
         await self._liveness.require_own()
         key = key_of(agent, Kind.REMINDER, name)
@@ -489,7 +508,11 @@ def _is_unchanged(old: DurableMessage, given: RemindRequest) -> bool:
 
 
 def _next_delivery_ms(reminder: DurableMessage, now_ms: int) -> int:
-    """Return a reminder's due time or, if a repeating reminder is running now, the time of its next occurrence."""
+    """Return the time of the reminder's next delivery, in Unix milliseconds.
+
+    This is normally the stored due time. For a repeating reminder that is being delivered now, it is the time of the
+    following delivery.
+    """
     if reminder.is_running and reminder.repeats:
         with suppress(ValueError):  # this host lacks the time zone
             return reminder.next_occurrence_ms(now_ms)

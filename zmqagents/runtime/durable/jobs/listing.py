@@ -161,11 +161,13 @@ class JobFinder:
         return until_ms
 
     def on_submission(self) -> None:
-        """If the cluster's membership has changed, check in the background whether all members now index their jobs.
+        """Start a background check of whether every member's release supports the job index.
 
-        Listings can use the index only for jobs submitted after such a check has succeeded. Calling this on every
-        submission makes that happen soon after a rolling upgrade, rather than at the first listing.
+        Call this on every job submission. Does nothing if a check has already succeeded, or if the cluster's membership
+        is unchanged since the last check.
         """
+        # Listings can use the index only for jobs submitted after a successful check. So check soon after a rolling
+        # upgrade, rather than at the first listing.
         if not self._has_seen_upgrade and self._members_version != self._view.members_version:
             self._members_version = self._view.members_version
             self._tasks.spawn(self._look_for_upgrade(), self._tasks.context)
@@ -179,9 +181,10 @@ class JobFinder:
         return await self._queued(request) if jobs is None else request.select(jobs)
 
     async def _queued(self, request: JobsRequest) -> list[DurableMessage] | None:
-        """Return the matching unfinished jobs of all agents with the request's prefix, from their type's queues.
+        """Find the unfinished jobs that match the request by reading the agent type's stored queues.
 
-        Return None if the queues are too long, or if one of the agents has jobs in a separate backlog queue.
+        ``request.agent`` is treated as a prefix of agent ids. Returns None if the queues are too long to read. Also
+        returns None if a matching agent has a backlog, since a backlog is stored in a separate queue.
         """
         store = self._records.store
         agent_type = agent_type_of(request.agent)
@@ -198,9 +201,9 @@ class JobFinder:
         return request.select(messages_in(list(records.values())))
 
     async def _search(self, request: JobsRequest, count: int) -> list[DurableMessage]:
-        """Scan all job headers of the requested agents, and return the newest ``count`` jobs that match the request.
+        """Find the newest jobs that match the request by scanning all job headers of the requested agents.
 
-        The list is unsorted, and may also contain older matches.
+        The returned list is unsorted. It contains the newest ``count`` matches, and possibly some older matches too.
         """
         found: list[DurableMessage] = []
         start = MESSAGE.of_agents(request.agent) if request.prefix else key_of(request.agent, Kind.JOB, "")

@@ -23,7 +23,10 @@ from zmqagents.runtime.operations.requests import Responder
 
 T = TypeVar("T")
 _Held: TypeAlias = dict[Responder[Any], Watcher]
-"""Maps each delayed response to a job submission to the watcher that waits for the job's result."""
+"""The job submissions whose responses are being delayed.
+
+Each key is the responder of one submission. Its value is the watcher that waits for the submitted job's result.
+"""
 
 HOLD_S = 0.25  # the job is stored, so its submitter must not wait for a store that has stalled since
 MIN_TIMEOUT_S = 10 * HOLD_S  # a submission that has less time is not held
@@ -32,9 +35,9 @@ MIN_PAYLOAD_BYTES = 256 << 10  # under a lower limit, the report might not fit, 
 
 
 class HeldResponses(Generic[T]):
-    """Briefly delays the responses to job submissions, so that a response can include the result of a fast job.
+    """Briefly delays the response to a job submission, in order to include the job's result.
 
-    ``report_of`` builds the response for a job that has succeeded.
+    The callback ``report_of`` builds the response for a job that has succeeded.
     """
 
     def __init__(self, watchers: Watchers, report_of: Callable[[DurableMessage], T]) -> None:
@@ -45,10 +48,10 @@ class HeldResponses(Generic[T]):
         self._inserted: list[tuple[Insertion, Responder[T | None]]] = []
 
     def add(self, insertion: Insertion, responder: Responder[T | None]) -> None:
-        """Schedule the response to the submission of a job that has just been stored.
+        """Arrange the response to a job submission, once the job is stored.
 
-        If the job's handler returns without waiting, the response is delayed by up to ``HOLD_S`` to include the result.
-        Otherwise the response is None.
+        If the job's handler returns immediately, the response waits up to ``HOLD_S`` seconds for the committed result.
+        Otherwise ``responder`` sends None, which acknowledges the submission without a result.
         """
         if not self._inserted:  # the attempts resume in this iteration of the event loop
             self._loop.call_soon(self._hold_quick_jobs, context=self._context)
@@ -82,9 +85,10 @@ def _has_small_result(job: DurableMessage) -> bool:
 
 
 class LatestSubmission(Generic[T]):
-    """Caches the result of the job that this process submitted last, if the submission's response included it.
+    """Remembers the last job that this process submitted, and any result that came with the response.
 
-    The result is kept only until the next iteration of the event loop, so that a deleted job's result isn't served.
+    Both are forgotten in the next iteration of the event loop. A longer-lived cache could return the result of a job
+    that has been deleted.
     """
 
     def __init__(self) -> None:
@@ -97,12 +101,16 @@ class LatestSubmission(Generic[T]):
     def wants_result(self, agent: AgentKey) -> bool:
         """Predict whether the caller will immediately await the result of a job that it submits to this agent.
 
-        This is assumed if the previous submission went to the same agent type and was awaited immediately.
+        Returns True if the previous job went to the same agent type and its result was awaited immediately.
         """
         return agent_type_of(agent) == self._awaited_type
 
     def accepted(self, agent: AgentKey, job_id: str, report: T | None) -> None:
-        """Remember a completed submission and its result, if any, until the next iteration of the event loop."""
+        """Remember a job whose submission has just been accepted.
+
+        ``report`` holds the job's result, or is None if the response had no result. The job and the report are
+        forgotten in the next iteration of the event loop.
+        """
         if self._job is None:
             self._loop.call_soon(self._expire, context=self._context)
         self._job = agent, job_id

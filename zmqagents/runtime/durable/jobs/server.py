@@ -1,4 +1,8 @@
-"""Stores, reports, cancels and retries jobs: at their agent's home, or in the caller while the type has no host."""
+"""Serves requests to submit, inspect, cancel and retry jobs.
+
+The home of a job's agent normally serves these requests. If the agent's type has no host, the requesting process serves
+them itself.
+"""
 
 from __future__ import annotations
 
@@ -92,7 +96,10 @@ class InboxRequest(Struct):
 
 
 class InboxPage(Struct):
-    """One page of open approval requests, with the cursor of the next page, or None if this is the last."""
+    """One page of open approval requests.
+
+    ``next`` is the cursor of the next page. On the last page, ``next`` is None.
+    """
 
     requests: list[OpenRequest]
     next: str | None
@@ -152,7 +159,10 @@ class Submission(Struct, omit_defaults=True):
     attempt_timeout_ms: int = 0
     parent: JobReference | None = None
     rescan: bool = False
-    """Whether the receiver must reread its queue, because it may have missed this submitter's earlier jobs."""
+    """Whether the receiving host must reread the agent type's queue from the store.
+
+    The submitter sets this flag if that host may not know of the submitter's earlier jobs.
+    """
     wants_result: bool = False
     """Whether the response should carry the job's result if the job finishes at once.
 
@@ -168,11 +178,15 @@ class JobRequest(Struct, omit_defaults=True):
     wait: bool = False
     """Whether to long-poll for the job's outcome, and include the outcome in the response."""
     nested: bool = False
-    """Whether the request comes from a handler that is waiting for the job, which gives the job priority."""
-    seen: int | None = None
-    """The job version last seen by a reader of streamed parts; None for other callers.
+    """Whether the request comes from a handler that is waiting for the job.
 
-    With ``wait``, the long poll also ends once the job has another version or is dispatched to a host.
+    If True, the scheduler gives the awaited job priority.
+    """
+    seen: int | None = None
+    """The version of the job's record that the caller last saw.
+
+    Only readers of streamed parts set this field. If ``wait`` is also set, the server responds as soon as the version
+    differs or the job is dispatched to a host.
     """
     rerun: tuple[str, ...] = ()
     """The names of the failed steps that RESUME_JOB should run again."""
@@ -195,7 +209,10 @@ class JobReport(Struct, omit_defaults=True):
     result: Payload | None = None
     exception: tuple[str, str, bytes] | None = None
     host: NodeId = b""
-    """The process to which the job was dispatched. Set only for readers of parts, who send ``JobRequest.seen``."""
+    """The process that the scheduler has asked to run the job.
+
+    This field is set only if the request came from a reader of streamed parts (see ``JobRequest.seen``).
+    """
 
 
 SUBMIT_JOB = OperationSpec[Submission, JobReport | None](
@@ -236,7 +253,7 @@ class JobServer:
         self._finder = JobFinder(scheduler)
 
     def handlers(self) -> list[Handler]:
-        """Return the handlers for all job requests."""
+        """Return this server's request handlers, one for each operation, such as SUBMIT_JOB."""
         return [
             SUBMIT_JOB.started_by(self._submit),
             JOB_STATUS.started_by(self._status),
@@ -273,14 +290,15 @@ class JobServer:
         await SUBMIT_JOB.started_by(self._insert).perform(given)
 
     async def _check_expected(self, given: Submission, unreadable: SerializationError) -> None:
-        """Raise the decoding error ``unreadable`` for a submitted job, unless the job is meant for a different host.
+        """Reject a submitted job that this process can't decode, unless another host expects the job.
 
-        The job is accepted if this process has no handler for its message class, but another current or recent host has
-        a handler. Raising gives the submitter an immediate error instead of a dead letter later.
+        The job is expected if its message class has a handler on another current or recent host, but not in this
+        process. Otherwise this method raises ``unreadable``, the error from decoding the message.
         """
         announcements = self._announcements
         agent, type_name = given.agent, given.body.message[0]
         if not (announcements.is_unhandled(agent, type_name) and await announcements.is_expected(agent, type_name)):
+            # The submitter gets an immediate error instead of a dead letter later.
             raise unreadable
 
     def _insert(self, given: Submission, responder: Responder[JobReport | None]) -> None:
@@ -361,9 +379,10 @@ class JobServer:
             responder.defer(partial(self._wait if request.wait else self._read_report, request))
 
     def _changed(self, request: JobRequest, responder: Responder[JobReport], job: DurableMessage | None) -> None:
-        """Respond to a status request with a report built from ``job``, the in-memory copy of the job.
+        """Respond to a status request with the job's latest status.
 
-        The store is read instead if ``job`` is None, or lacks the result that the request asks for.
+        This is also the callback for a request that waits for the job to change. ``job`` is the scheduler's in-memory
+        copy of the job. If that copy is None or lacks a requested result, the job is read from the store.
         """
         if job is None or (request.wants_outcome and job.body is None):
             responder.defer(partial(self._read_report, request))
@@ -412,10 +431,10 @@ class JobServer:
         return job.status == "cancelled"
 
     async def _interrupt(self, job: DurableMessage) -> None:
-        """Ask the process that is running the job, if any, to cancel its handler.
+        """Ask the process that is running the job, if any, to cancel the job's handler.
 
-        If the process doesn't respond, leave it a notice in the store. A handler that keeps running can't commit once
-        the caller has changed or deleted the job's record.
+        If that process doesn't respond, this method leaves a notice for it in the store. The handler may therefore
+        still be running on return. To keep the handler from committing, change or delete the job's record.
         """
         if not job.is_running:
             return
@@ -464,7 +483,11 @@ class JobServer:
             await (self._scheduler.announce(job) if job.is_idle else self._wake(job))
 
     async def _wake(self, job: DurableMessage) -> None:
-        """Tell the process that runs a job, or its scheduler if the job is queued, that the job has a new signal."""
+        """Wake a job that has a new signal.
+
+        For a running job, this notifies the process that runs the job. For a queued job that has steps or was
+        suspended, this notifies the scheduler.
+        """
         if job.is_running:
             # A wait also polls, in case this is lost.
             await self._operations.try_ask(job.runner, CHECK_SIGNALS, job.key, timeout_s=NOTIFY_S)
@@ -503,7 +526,10 @@ class JobServer:
         return self._fitting(sorted(keys)[request.skip :], MAX_LISTED)
 
     async def _is_submitting(self, job: DurableMessage) -> bool:
-        """Return whether a cancelled job may still be submitting a child, for example to an unresponsive home."""
+        """Return whether a cancelled job may still be submitting a child job.
+
+        A submission can outlast the cancellation, for example if the child's home is slow to respond.
+        """
         if not await lacks_a_child(self._records.store, job):
             return False
         response = await self._operations.try_ask(job.runner, IS_SUBMITTING, job.key, timeout_s=NOTIFY_S)

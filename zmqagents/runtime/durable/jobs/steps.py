@@ -59,7 +59,9 @@ class _Step(StepCall, Protocol):
 
 
 async def _step(name: str, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    """Call a function and store its result or exception, which later attempts of the job reuse instead of calling it.
+    """Call a function as a durable step, and store its result or exception.
+
+    Later attempts of the job get the stored outcome instead of calling the function again.
 
     ``step.options(retry=Retry(...), timeout_s=...)`` returns a variant of ``step`` with retries and a timeout for each
     try. With the option ``commit=True``, ``function`` must be synchronous, and its changes to the agent's persisted
@@ -278,15 +280,19 @@ def _steps_for(function: str, name: str, deadline_of: Callable[[int], int]) -> S
 
 
 def is_recording() -> bool:
-    """Return whether the caller is in a job, and every host of its agent's type can replay stored steps."""
+    """Return whether all hosts of the calling job's agent type support stored steps.
+
+    If so, the job can safely record steps in its journal. Outside a job, the result is False.
+    """
     attempt = current_job_handler()
     return attempt is not None and attempt.all_hosts_run_steps()
 
 
 def all_hosts_read_notes() -> bool:
-    """Return whether the caller is in a job, and all hosts of its agent type can replay data from ``add_note``.
+    """Return whether all hosts of the calling job's agent type can read notes.
 
-    Hosts of release 0.3.0 ignore that data, as well as the stored failures of steps.
+    A note is data stored with ``add_note``. Hosts of release 0.3.0 ignore notes, and also ignore the stored failures of
+    steps. Outside a job, the result is False.
     """
     attempt = current_job_handler()
     return attempt is not None and attempt.all_hosts_replay()
@@ -304,20 +310,22 @@ def begin_turn() -> None:
 
 
 async def commit_change(function: Callable[[], None]) -> None:
-    """Call ``function``, which changes the calling job's agent, and persist the agent's state immediately.
+    """Call ``function`` to change the agent's state, and commit the state immediately.
 
-    The change then survives even if the attempt fails. No other handler of the agent may be running, and the calling
-    handler must have no other uncommitted changes. Raises StateError if the commit fails. Outside a job, ``function``
-    is not called.
+    The agent is the one that runs the calling job. The change survives even if the job's attempt fails later. Raises
+    StateError if the commit fails. Outside a job, ``function`` is not called.
+
+    Call this only while no other handler of the agent is running. The calling handler must have no other uncommitted
+    changes.
     """
     if (attempt := current_job_handler()) is not None and attempt.state is not None:
         await attempt.state.commit_change(function)
 
 
 def warn_of_tool_change(text: str) -> None:
-    """Add ``text`` to the calling job's warnings, to say that a replay may lose or repeat a tool's change of state.
+    """Warn that a replay may lose or repeat a state change made by a tool.
 
-    Outside a job, the text is only logged.
+    ``text`` is added to the calling job's warnings. Outside a job, the text is only sent to the logger.
     """
     if (attempt := current_job_handler()) is not None:
         attempt.warn(Doubt.LOST_TOOL_CHANGE, text)
@@ -326,19 +334,27 @@ def warn_of_tool_change(text: str) -> None:
 
 
 def hide_message() -> None:
-    """Keep the calling job's message out of its approval requests, as a conversation's message is private."""
+    """Hide the calling job's input message from approvers.
+
+    By default, a job's approval requests show that message. Conversations call this because their messages are private.
+    """
     if (attempt := current_job_handler()) is not None:
         attempt.shows_message = False
 
 
 def current_run() -> JobRun | None:
-    """Return the identity of the calling job's current run, or None outside a job."""
+    """Return the identity of the calling job's current run, or None outside a job.
+
+    A run spans all of a job's attempts until ``retry()`` starts the job over.
+    """
     attempt = current_job_handler()
     return JobRun.of(attempt.stored) if attempt is not None else None
 
 
 async def stand_back(delay_s: float) -> None:
-    """Postpone the calling job: cancel its handler, and run it again from the start after ``delay_s``.
+    """Postpone the calling job by ``delay_s`` seconds.
+
+    The job's handler is cancelled, and runs again from the start after the delay.
 
     The postponement is not a failed attempt, and adds no journal entry. The ``GO_AHEAD`` signal ends the delay early.
     Call this only while no other handler of the agent is running.
@@ -350,9 +366,9 @@ async def stand_back(delay_s: float) -> None:
 
 
 async def start_from(other: StoredJournal) -> None:
-    """Copy another job's stored steps and notes to the calling job, and restart its handler so that it replays them.
+    """Restart the calling job with a copy of another job's stored steps and notes.
 
-    This does nothing if the calling job's journal already has entries.
+    The restarted handler replays the copied steps. Does nothing if the calling job's journal already has entries.
     """
     steps = current_steps()
     if steps is not None and not steps.journal.entries.count:
@@ -364,8 +380,10 @@ async def start_from(other: StoredJournal) -> None:
 async def adapter_step(name: str, function: Callable[[], Any], *, is_ordered: bool) -> Any:
     """Run ``function`` as a durable step for a framework adapter, and return its result.
 
-    A replay finds the stored result by ``name`` alone. Concurrent steps normally finish in their original order in a
-    replay. ``is_ordered=False`` exempts this step from that order, and keeps its cancellation out of the journal.
+    A replay finds the stored result by ``name`` alone.
+
+    With ``is_ordered=True``, a replay finishes this step and concurrent steps in their original order. With
+    ``is_ordered=False``, this step may finish out of order, and a cancellation of the step is not stored.
     """
     return await _run_step(StepPolicy(is_ordered=is_ordered, is_of_adapter=True), name, function)
 

@@ -45,18 +45,19 @@ class JobTally:
         self._backfiller = Backfiller(view, store, tasks)
 
     async def unfinished(self, scope: str) -> list[DurableMessage] | None:
-        """Return the unfinished jobs of a user's agents, whose ids start with ``scope``; None if the index is unusable.
+        """Return a user's unfinished jobs, according to the per-user index.
 
-        The list may include a few finished jobs.
+        ``scope`` is the id prefix of the user's agents. The index is cleaned up lazily, so the list may also include a
+        few finished jobs. Returns None if the index is incomplete or doesn't cover ``scope``.
         """
         epoch = await self._epoch(scope)
         return None if epoch is None else await self._tallied(scope, epoch)
 
     async def size_bytes(self, scope: str, *, is_exact: bool) -> int | None:
-        """Return the total size of the stored jobs of a user's agents, whose ids start with ``scope``.
+        """Return the total size of a user's stored jobs.
 
-        Unless ``is_exact`` is set, the result may be an upper bound, which is cheaper to compute. It is None if the
-        per-user index is unusable.
+        ``scope`` is the id prefix of the user's agents. With ``is_exact=False``, the result may be an upper bound,
+        which is cheaper to compute. Returns None if the per-user index is incomplete or doesn't cover ``scope``.
         """
         epoch = await self._epoch(scope)
         if epoch is None:
@@ -69,9 +70,10 @@ class JobTally:
         return await self._recount(scope, total)
 
     async def _epoch(self, scope: str) -> str | None:
-        """Return the generation of the per-user job index, which changes whenever the index has to be rebuilt.
+        """Return the id of the per-user job index's current generation.
 
-        Return None if the index is incomplete, or if ``scope`` is not the id prefix of one user's agents.
+        A new generation begins whenever the index has to be rebuilt. Returns None if the index is incomplete. Also
+        returns None if ``scope`` is not the id prefix of one user's agents.
         """
         if user_scope_of(scope) != scope:
             return None
@@ -79,10 +81,12 @@ class JobTally:
         return await self._backfiller.complete_epoch(_INDEX + agent_type, [partial(self._backfill, agent_type)])
 
     async def _tallied(self, scope: str, epoch: str) -> list[DurableMessage]:
-        """Return the jobs that the index lists for a user's agents, whose ids start with ``scope``.
+        """Return the jobs that the per-user index lists for one user.
 
-        This also compacts the index: given at least ``MIN_FINISHED`` finished jobs, it removes them from the index and
-        the returned list, and adds their sizes to the user's stored total. ``epoch`` is the index's generation.
+        ``scope`` is the id prefix of the user's agents. ``epoch`` is the index's current generation.
+
+        If at least ``MIN_FINISHED`` of the jobs have finished, this method removes the finished jobs from the index.
+        Their sizes are added to the user's stored total. Removed jobs are not returned.
         """
         remaining: list[DurableMessage] = []
         async for page in by_prefix(self._store.list_records, TALLY.of_agents(scope), ends_at_short_page=True):
@@ -98,10 +102,10 @@ class JobTally:
         return remaining
 
     async def _recount(self, scope: str, total: Total) -> int:
-        """Return the exact size of a user's jobs by reading all their headers, and correct the stored ``total``.
+        """Compute the exact size of a user's jobs, in bytes, by reading all their headers.
 
-        ``scope`` is the id prefix of the user's agents. The correction is a compare-and-set, and is skipped if the
-        stored value has changed since ``total`` was read.
+        ``scope`` is the id prefix of the user's agents. ``total`` is the user's running total, as read from the store.
+        This method also corrects the stored total, unless another writer has changed it since that read.
         """
         tallies = {
             one.key async for page in by_prefix(self._store.list_records, TALLY.of_agents(scope)) for one in page
@@ -117,10 +121,11 @@ class JobTally:
         return size_bytes
 
     async def _backfill(self, agent_type: str, after: Position) -> Position | None:
-        """Add one page of an agent type's unfinished jobs to the per-user index, starting after the cursor ``after``.
+        """Add one page of an agent type's unfinished jobs to the per-user index.
 
-        Return the next cursor, or None at the end. The scan goes by key, because jobs may move within their queues.
+        The page starts after the cursor ``after``. Returns the cursor for the next page, or None after the last page.
         """
+        # Scan by key, because jobs may move within their queues.
         page = await self._store.list_records(MESSAGE.of_agents(f"{agent_type}/"), after[1], PAGE)
         writes = [write for message in messages_in(page) if message.is_pending for write in tally_writes(message)]
         await self._store.transact([Transaction([write]) for write in writes])

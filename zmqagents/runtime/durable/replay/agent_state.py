@@ -45,10 +45,17 @@ class _Snapshots:
         self._encoded: bytes | None = None
         self._decoded: dict[str, Any] | None = None
         self.is_observable = True
-        """Whether snapshots can be taken. False once ``save_state`` has blocked or raised, as it may mid-handler."""
+        """Whether snapshots of the agent's state can be taken.
+
+        Becomes False once the agent's ``save_state`` raises or has to wait. Either can happen while a handler is
+        running.
+        """
 
     def take(self) -> bytes | None:
-        """Return the agent's encoded state, or None if ``save_state`` doesn't provide it without waiting."""
+        """Return an encoded snapshot of the agent's state.
+
+        Returns None if the agent's ``save_state`` raises or has to wait. All later calls then return None too.
+        """
         if not self.is_observable:
             return None
         with suppress(Exception):  # comparing arrays has no truth value
@@ -64,10 +71,10 @@ class _Snapshots:
 
 
 class ChangeWatch:
-    """Finds the keys of an agent's state that a step or a replaying handler changes, by comparing snapshots.
+    """Compares snapshots of an agent's state to find out which keys the watched code changes.
 
-    The callback ``is_undisturbed`` returns False if another asyncio task of the same job may have changed the state
-    too.
+    The watched code is a step or a replaying handler. The callback ``is_undisturbed`` must return False if another
+    asyncio task of the same job may have changed the state too.
     """
 
     def __init__(self, activation: Activation, snapshots: _Snapshots, is_undisturbed: Callable[[], bool]) -> None:
@@ -79,19 +86,27 @@ class ChangeWatch:
         self._resumptions = 0
         self._is_running = False
         self._changes: dict[Any, tuple[bytes | None, bytes | None]] = {}
-        """For each changed key of the state, its value before the watched code's first change and after its last."""
+        """Maps each state key that the watched code has changed to (original value, latest value).
+
+        The values are encoded. None means that the key was absent.
+        """
 
     @property
     def is_alone(self) -> bool:
-        """Whether only the watched code can have changed the state since the last snapshot."""
+        """Whether the watched code has had the agent's state to itself since the last snapshot.
+
+        False if another handler, or another task of the same job, may have changed the state.
+        """
         is_only_handler = self._solitude is not None and self._solitude == self._activation.solitude
         return is_only_handler and self._is_undisturbed()
 
     def begin_resumption(self) -> EndStep:
-        """Attribute state changes to the watched coroutine from now until the coroutine next yields to the event loop.
+        """Start attributing state changes to the watched coroutine, which is about to resume.
 
-        Returns the callback that the caller must invoke at that yield. After ``MAX_RESUMPTIONS`` calls, does nothing
-        and returns None, to limit the cost of snapshots.
+        Returns a callback that ends the attribution. Call the callback when the coroutine next yields to the event
+        loop.
+
+        Snapshots are costly, so only the first ``MAX_RESUMPTIONS`` calls have an effect. Later calls return None.
         """
         if self._resumptions >= MAX_RESUMPTIONS:
             return None
@@ -107,7 +122,10 @@ class ChangeWatch:
         self._is_running = False
 
     def compare(self) -> None:
-        """Take a snapshot, and record the newly changed state keys if only the watched code can have changed them."""
+        """Take a new snapshot, and remember which state keys differ from the previous snapshot.
+
+        The differences are ignored if another handler or task may have caused them.
+        """
         before, is_own = self._last, self._is_running or self.is_alone
         self.skip()
         # A difference that another handler may have made is dropped, so that it can't cause a false warning.
@@ -144,7 +162,10 @@ def _set_at_next_yield() -> asyncio.Event:
 
 
 class AgentState:
-    """Tracks and commits one attempt's changes to its persisted agent. Create it just before the handler runs."""
+    """Tracks and commits the changes that one job attempt makes to a persisted agent's state.
+
+    Create this object just before the job's handler runs.
+    """
 
     def __init__(
         self, states: StateManager, activation: Activation, *, is_exclusive: bool, is_interleaved: bool
@@ -156,7 +177,8 @@ class AgentState:
         self.may_commit = not is_interleaved
         """Whether steps may commit the agent's state.
 
-        False if this handler runs while another holds the agent's lock, since it would commit that one's partial work.
+        False if the job runs while another handler holds the agent's lock. A commit would then include the other
+        handler's unfinished changes.
         """
         self._watches: list[ChangeWatch] = []
         self.replay_watch: ChangeWatch | None = None
@@ -173,41 +195,46 @@ class AgentState:
     # -- changes ---------------------------------------------------------------------------------------------------
 
     def may_have_changed(self) -> bool:
-        """Return whether the agent's state differs from the last commit before this handler began, or can't be read.
+        """Return whether the agent's state may have changed.
 
-        Changes made by steps with ``commit=True`` don't count.
+        Returns True if the state differs from the baseline. Also returns True if the state can't be read. The baseline
+        is the committed state at the handler's start, plus the changes of its ``commit=True`` steps.
         """
         state = self._snapshots.take()
         return state is None or hash(state) != self._base
 
     def is_unchanged(self) -> bool:
-        """Return whether the state certainly equals the committed one, so that a rollback or commit has no effect."""
+        """Return whether the agent's state is known to equal its committed state.
+
+        If True, neither a rollback nor a commit would have any effect.
+        """
         others = self._activation.other_changes if self.is_exclusive else None
         if others is None or others.base is None:
             return not self.may_have_changed()
         return others.state is None and self._snapshots.take() == others.base
 
     def has_changed(self) -> bool:
-        """Return whether this handler, and no other, has certainly changed the state.
+        """Return whether the job's handler is known to have changed the agent's state.
 
-        Call it after the handler ends.
+        Returns False if another handler could have made the change. Call this after the job's handler has ended.
         """
         was_alone = self._solitude is not None and self._solitude == self._activation.handlers_begun
         return was_alone and self.may_have_changed() and self._snapshots.is_observable
 
     def mark(self) -> None:
-        """Take the snapshot of the agent's state against which ``changes_since_mark`` compares.
+        """Take a snapshot of the agent's state as the baseline for ``changes_since_mark``.
 
-        Does nothing if the handler holds the agent's lock, since that handler's changes are rolled back before a
-        replay.
+        Does nothing if the job's handler holds the agent's lock.
         """
+        # The changes of a handler that holds the lock are rolled back before a replay, so they can't be repeated.
         if not self.is_exclusive:
             self._mark = _Mark(self._snapshots.take(), self._activation.solitude, _set_at_next_yield())
 
     def changes_since_mark(self) -> str:
-        """Return the comma-separated state keys that the handler has certainly changed since ``mark``.
+        """Return the state keys that the handler has changed since the call to ``mark``.
 
-        Call this as soon as the handler has ended.
+        The keys are separated by commas. The string is empty if another handler may have run in the meantime. Call this
+        as soon as the handler has ended.
         """
         mark, self._mark = self._mark, None
         # If another handler may have run since the mark, the changes can't be attributed to this one.
@@ -218,9 +245,10 @@ class AgentState:
 
     @contextmanager
     def still_running(self) -> Iterator[None]:
-        """Keep counting the ended handler as running during the ``with`` block, while its remaining steps finish.
+        """Count the job's handler as still running during the ``with`` block.
 
-        Otherwise the state changes of those steps could be attributed to another handler of the agent.
+        Use this when the handler has ended but some of its steps are unfinished. Otherwise the state changes of those
+        steps could be attributed to another handler of the agent.
         """
         self._activation.handlers_running += 1
         try:
@@ -229,17 +257,26 @@ class AgentState:
             self._activation.handlers_running -= 1
 
     def watch_replay(self, handler: Coroutine[Any, Any, T]) -> Awaitable[T]:
-        """Wrap the handler's coroutine so that its state changes are recorded until ``end_replay``."""
+        """Start tracking the changes that a replaying handler makes to the agent's state.
+
+        Returns a wrapper, which the caller must await in place of ``handler``. Call ``end_replay`` to stop tracking.
+        """
         watch = self.replay_watch = self.begin_watch(lambda: True)
         return Stepwise(handler, watch.begin_resumption)
 
     def end_replay(self) -> str:
-        """Stop watching a replay that has caught up, and return the comma-separated state keys that it changed."""
+        """Stop the tracking that ``watch_replay`` started, once the replay has caught up with the journal.
+
+        Returns the keys of the agent's state that the handler changed during the replay, separated by commas.
+        """
         watch, self.replay_watch = self.replay_watch, None
         return "" if watch is None else self.end_watch(watch)
 
     def begin_watch(self, is_undisturbed: Callable[[], bool]) -> ChangeWatch:
-        """Start recording state changes. ``is_undisturbed`` tells whether no other task of the job can interfere."""
+        """Start tracking changes to the agent's state, and return a watch to pass to ``end_watch``.
+
+        The callback ``is_undisturbed`` must return False if another asyncio task of the job may have changed the state.
+        """
         self._watches.append(ChangeWatch(self._activation, self._snapshots, is_undisturbed))
         return self._watches[-1]
 
@@ -278,10 +315,10 @@ class AgentState:
             await self._states.wait_for_snapshot(self._activation)
 
     async def without_snapshots(self, work: Callable[[], Awaitable[T]]) -> T:
-        """Await ``work`` and return its result, blocking all commits of the agent's state meanwhile.
+        """Run ``work``, and block all commits of the agent's state until ``work`` ends.
 
-        Used after a job's handler returns, so that its state changes aren't persisted before the job is known to
-        succeed.
+        Returns the result of ``work``. This is used after a job's handler returns: the handler's changes must not be
+        committed until the job is known to succeed.
         """
         await self._until_no_snapshot()
         with self._states.snapshots_held(self._activation):
@@ -294,10 +331,13 @@ class AgentState:
             raise StateError(f"save_state() of {self._activation.key} failed: {error!r}") from error
 
     async def change(self, function: Callable[[], Any], encode: Callable[[Any], T]) -> tuple[Any, T, bytes]:
-        """Call a function that changes the agent's state, and return (result, encoded result, new state).
+        """Call ``function`` to change the agent's state in memory.
 
-        Pass the state to ``commit`` without yielding. If the function raises, or its result or the state can't be
-        stored, the previous state is restored.
+        Returns (the function's result, ``encode(result)``, the encoded new state). The caller must pass the new state
+        to ``commit`` before yielding to the event loop.
+
+        If the function raises, the previous state is restored. The same happens if the result or the new state is
+        unserializable or too large.
         """
         activation = self._activation
         solitude, has_waited = activation.solitude, _set_at_next_yield()
@@ -340,7 +380,10 @@ class AgentState:
             raise
 
     async def commit_change(self, function: Callable[[], None]) -> None:
-        """Call a function and commit its change to the agent's state, without a journal entry. Raises StateError."""
+        """Call ``function`` to change the agent's state, and commit the new state.
+
+        Nothing is added to the job's journal. Raises StateError if the commit fails.
+        """
         await self._until_no_snapshot()
         _, _, state = await self.change(function, lambda _: None)
         await self.commit(state, ())
@@ -348,7 +391,7 @@ class AgentState:
     def commit(self, state: bytes, writes: Sequence[Write]) -> asyncio.Future[None]:
         """Start storing the agent's state and ``writes`` in one transaction.
 
-        If that fails, the returned future raises StateError, and the activation has ended.
+        If the transaction fails, the agent is deactivated and the returned future raises StateError.
         """
         return self._states.commit_state(self._activation, state, writes)
 

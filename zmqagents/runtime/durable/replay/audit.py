@@ -38,19 +38,31 @@ class ReplayAudit:
 
     @property
     def is_behind(self) -> bool:
-        """Whether this attempt has yet to replay some outcome or open wait of an earlier attempt."""
+        """Whether the replay has yet to catch up with the earlier attempts.
+
+        True if the handler hasn't received all stored outcomes. Also True if the handler hasn't reached a wait that an
+        earlier attempt left unfinished.
+        """
         return self._control.order.is_replaying or self._control.unreached_wait() is not None
 
     # -- the agent's state -----------------------------------------------------------------------------------------
 
     def check_caught_up(self) -> None:
-        """Once the replay has reached the end of the journal, warn if the replayed code changed the agent's state."""
+        """Warn if the handler changed the agent's state during the replay.
+
+        Such a change may have been applied twice. This method does nothing until the replay has caught up with the end
+        of the journal.
+        """
         state = self._attempt.state
         if state is not None and state.replay_watch is not None and not self.is_behind and (keys := state.end_replay()):
             self._attempt.warn(Doubt.REPEATED_CHANGE, keys)
 
     async def watch_step(self, step: Entry, call: Coroutine[Any, Any, T]) -> T:
-        """Await a top-level step's function, and record in its entry which keys of the agent's state it changes."""
+        """Run a top-level step, and detect its changes to the agent's state.
+
+        ``call`` is the step's coroutine, and its result is returned. The changed state keys are assigned to
+        ``step.changed``.
+        """
         state, order = self._attempt.state, self._control.order
         if state is None or self._attempt.is_turn:
             return await call
@@ -62,7 +74,11 @@ class ReplayAudit:
                 step.changed, self.changing_step = keys, step
 
     def check_not_lost(self, replayed: Entry) -> None:
-        """Warn if the state change that a replayed step originally made has since been rolled back or lost."""
+        """Warn if a replayed step's change to the agent's state may have been lost.
+
+        The step made the change in an earlier attempt, and doesn't run again. A rollback, a crash or a failed commit
+        may have discarded the change since then.
+        """
         state = self._attempt.state
         if state is not None and (state.is_exclusive or self._journal.job.was_lost_since(replayed.ended_ms)):
             self.warn_of_loss(replayed)
@@ -74,9 +90,10 @@ class ReplayAudit:
     # -- steps -----------------------------------------------------------------------------------------------------
 
     def check_skipped(self, scope: Path, order: Order, identities: Identities) -> None:
-        """Warn of stored steps and operations that were skipped by the handler or step that has just returned.
+        """Warn if a replay has skipped stored steps, job submissions or sent signals.
 
-        ``scope`` is the path of that step, or empty for the handler.
+        Call this when the handler or a step has returned. ``scope`` is the step's path in the journal, or empty for the
+        handler. ``order`` and ``identities`` tell which of that scope's entries the replay has reached.
         """
         if (displaced := next(iter(identities.displaced.values()), None)) is not None:
             self._attempt.warn(Doubt.SHIFTED_ITEMS, label_of(displaced), _site_in(displaced))
@@ -113,19 +130,22 @@ class ReplayAudit:
             self._attempt.warn(Doubt.FUTILE_RETRIES, f"step {', '.join(names[:10])}")
 
     def check_child_not_rejected(self, scope: Scope, step: Entry, error: BaseException | None) -> None:
-        """Warn if a retried step has failed again after reusing a child job that succeeded in an earlier try.
+        """Warn if a step keeps failing with the same result from a child job.
 
-        Every retry gets the same result from that child, so retrying can't help if the result causes the failure. Call
-        this after the step's last try.
+        Once a child job has succeeded, every retry of the step reuses the child's result. If the step rejects that
+        result, retrying can't help.
+
+        Call this after the step's last try. ``error`` is the exception of that try, or None if the try succeeded.
         """
         is_retry = step.tries > 0 or step.is_rerun
         if scope.has_reused_child and is_retry and error is not None and unavailable_in(error) is None:
             self._attempt.warn(Doubt.SAME_CHILD, label_of(step))
 
     def record_call(self, scope: Scope, step: Entry, call: CallInStep, message_class: type) -> None:
-        """Record an agent call in the journal, if it is the step's first call with a message of this class.
+        """Store in the journal that ``step`` has called an agent.
 
-        If the step runs again and doesn't repeat the recorded call, the job gets a warning.
+        Only the step's first call with each ``message_class`` is stored. ``scope`` tracks the classes that the step has
+        already sent. If the step runs again and doesn't repeat a stored call, the job gets a warning.
         """
         if message_class in scope.called_with or self._attempt.is_turn or not self._control.is_recording:
             return
@@ -134,9 +154,10 @@ class ReplayAudit:
         self._store_calls(step, {call.name: replace(call.round, sent_ms=call.round.sent_ms or self._journal.now_ms())})
 
     def record_stale_calls(self, step: Entry) -> None:
-        """Flag a step in the journal, so that the job gets a warning if the step runs again.
+        """Mark in the journal that rerunning ``step`` would give its agent calls stale responses.
 
-        Used when a rerun's agent calls would be deduplicated and get outdated responses, as in a step that polls.
+        The called agents would treat the calls as duplicates, and return their stored responses. That is wrong for a
+        step that polls, for example. If a marked step runs again, the job gets a warning.
         """
         if not step.has_stale_calls:
             step.has_stale_calls = True

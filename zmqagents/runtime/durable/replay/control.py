@@ -51,13 +51,23 @@ class DormancyView(Protocol):
     """The interface for suspending a job while its handler stays in memory, implemented by ``Dormancy``."""
 
     def is_possible(self) -> bool:
-        """Return whether keeping the handler in memory is safe, saves a costly replay and delays no other work."""
+        """Return whether the handler may stay in memory while its job is suspended.
+
+        Keeping the handler must be safe, must avoid a costly replay, and must not delay other work.
+        """
 
     def begin(self) -> None:
-        """Suspend the job but keep its handler, which is later cancelled or continued by ``Control.resume``."""
+        """Suspend the job, and keep its handler paused in memory.
+
+        If the job wakes soon enough, ``Control.resume`` continues the handler. Otherwise the handler is cancelled.
+        """
 
     async def end(self) -> DurableMessage | None:
-        """Finish storing a suspended job after its in-memory handler was cancelled, and return the job's record."""
+        """Finish discarding a dormant handler that has been cancelled.
+
+        Waits for any write of the job's record that is in progress, and stores any new warnings. Returns the job's last
+        known record.
+        """
 
 
 class AttemptView(Protocol):
@@ -85,24 +95,29 @@ class AttemptView(Protocol):
         """Return whether the attempt has been asked to end at once."""
 
     def suspend(self) -> bool:
-        """Cancel the handler so that the job waits in the store.
+        """Suspend the job by cancelling its handler, and return True.
 
-        Returns False, and does nothing, if the rollback would lose another handler's state changes.
+        Suspending can roll back the job's changes to the agent's state. If that would also undo another handler's
+        changes, this method does nothing and returns False.
         """
 
     def should_hand_over(self) -> bool:
         """Return whether this process is stopping, and another host can continue the job."""
 
     def reason_to_halt(self) -> str | None:
-        """Return why a replay warning must make the job a dead letter, or None if the job may continue."""
+        """Return the text of a fatal replay warning, or None if the job may continue.
+
+        A job with a fatal warning must stop and become a dead letter.
+        """
 
     def can_roll_back_alone(self) -> bool:
         """Return whether the job's state changes can be undone without undoing those of other handlers."""
 
     def interrupt(self, reason: Interruption) -> None:
-        """Cancel the handler. After ``HAND_OVER``, a new attempt, usually on another host, continues the job.
+        """Cancel the handler in order to end the attempt early.
 
-        If a replay warning forbids continuing, the job becomes a dead letter instead.
+        ``reason`` decides what happens to the job next. With ``HAND_OVER``, a new attempt continues the job, usually on
+        another host. However, a job with a fatal replay warning becomes a dead letter instead of being handed over.
         """
 
     def abandon(self) -> None:
@@ -116,10 +131,17 @@ class AttemptView(Protocol):
         """Cancel the handler's task and cancellation token. The handler may keep running to clean up."""
 
     def report_idle(self) -> None:
-        """Notify the job's scheduler that the running job is only waiting, as its stored record now shows."""
+        """Notify the scheduler that the job's handler is blocked in a wait.
+
+        Call this after writing the wait to the job's record, because the scheduler rereads that record.
+        """
 
     def warn(self, doubt: Doubt, name: str, site: Site | None = None) -> None:
-        """Add a replay warning about ``name`` to the job. ``site`` defaults to the application's calling line."""
+        """Add a replay warning to the job.
+
+        ``doubt`` is the kind of warning. ``name`` says what the warning is about, such as a step. ``site`` is the
+        source line to report, by default the application line that led to this call.
+        """
 
     def site(self) -> Site | None:
         """Return the file and line of the application code that led to this call, for use in warnings.
@@ -152,17 +174,17 @@ class Control:
         self._active = 0
         """The number of steps and store requests in progress. The job can be suspended only while this is 0."""
         self._children: list[Wait] = []
-        """The jobs that the handler awaits without suspending."""
+        """The handler's in-memory waits for other jobs. This job is not suspended while the list has items."""
         self._timer: asyncio.TimerHandle | None = None
         self._is_handing_over = False
         self._parked: set[asyncio.Future[None]] = set()
         self._cancelling: asyncio.Task[None] | None = None
         self._cancellation: Entry | None = None
         self._bystanders: Collection[asyncio.Task[Any]] = ()
-        """The handler's spawned asyncio tasks that were outside any step or wait when the job was cancelled.
+        """The handler's background tasks that were not in a step or wait when the job was cancelled.
 
-        Such a task may be unaware of the job's cancellation, so it may begin new steps only once it is cancelled
-        itself.
+        These asyncio tasks may be unaware of the cancellation, and must not continue the job's work. Such a task is
+        allowed to begin steps only to clean up, after the task itself has been cancelled.
         """
         if journal.job.is_closing:  # senders must not wait for a slow replay
             asyncio.get_running_loop().call_later(MAX_CLOSING_S / 2, self._reopen_mailbox)
@@ -171,7 +193,10 @@ class Control:
 
     @cached_property
     def has_begun_cleanup(self) -> asyncio.Event:
-        """An event that is set when a job first runs a step, submits a job or sends a signal after being cancelled."""
+        """An asyncio event that is set when a cancelled job begins its clean-up.
+
+        Running a step, submitting a job and sending a signal all count as clean-up.
+        """
         return asyncio.Event()
 
     @cached_property
@@ -195,7 +220,10 @@ class Control:
 
     @property
     def is_recording(self) -> bool:
-        """Whether the handler's actions still go into the journal: it has neither ended nor been interrupted."""
+        """Whether the handler's steps and waits are still written to the journal.
+
+        False once the attempt has ended or been interrupted.
+        """
         return self._attempt.phase not in CLOSED and not self._attempt.is_interrupted()
 
     def check_running(self) -> None:
@@ -209,13 +237,20 @@ class Control:
             raise asyncio.CancelledError
 
     def on_lost(self) -> None:
-        """Abandon the attempt after a read or write of the journal has failed for good."""
+        """Mark the journal as unusable, and abandon the attempt.
+
+        This is called when a read or write of the journal has failed and won't be retried.
+        """
         self._journal.is_lost = True
         if self.phase not in CLOSED:
             self._attempt.abandon()
 
     def check_may_begin(self, task: asyncio.Task[Any] | None) -> None:
-        """Raise CancelledError unless this task may begin a top-level step or wait."""
+        """Raise CancelledError if ``task`` is no longer allowed to begin a top-level step or wait.
+
+        If the handler has failed, every task is refused. If the job is cancelled, its tasks may still run clean-up
+        steps. In that case, only background tasks that haven't received the cancellation are refused.
+        """
         if self.phase not in CANCEL_DELIVERED:
             may_begin = self.phase not in WINDING_DOWN
         else:  # a task that nobody has cancelled would carry on with the job's work
@@ -224,10 +259,13 @@ class Control:
             raise asyncio.CancelledError
 
     async def admit(self, *, is_between_steps: bool = False) -> None:
-        """Return at once if the job may begin new work; otherwise block until the calling task is cancelled.
+        """Block the calling task if the job must not begin new work.
 
-        It blocks if the job is being cancelled, or a replay warning stops it. With ``is_between_steps``, it also blocks
-        if this process is stopping and another host can continue the job.
+        A blocked task never continues: it waits until it is cancelled. New work is forbidden while the job's
+        cancellation is on its way to the handler, and after a fatal replay warning.
+
+        Pass ``is_between_steps=True`` at a point where the job can safely be handed over. The task then also blocks if
+        this process is stopping and another host can continue the job.
         """
         # The job's cancellation is queued behind earlier outcomes. No new effect may slip in before it arrives.
         if self.phase in CANCEL_PENDING:
@@ -253,10 +291,10 @@ class Control:
             await self._park()
 
     def begin_effect(self) -> None:
-        """Record that the job is starting a step, submitting a job or sending a signal.
+        """Prepare the job to run a step, submit another job or send a signal.
 
-        If the job was refusing signals because it was about to finish, it accepts signals again. If the job is
-        cancelled, ``has_begun_cleanup`` is set.
+        A job that was about to finish may have closed its mailbox to new signals, so this method reopens the mailbox.
+        If the job is cancelled, this method also sets ``has_begun_cleanup``.
         """
         self._journal.reopen_mailbox()
         if self.phase in CANCEL_DELIVERED:
@@ -264,9 +302,10 @@ class Control:
             self.has_begun_cleanup.set()
 
     async def check_not_cut_off(self, ended: Entry) -> None:
-        """Raise CancelledError if this step or wait was still in progress when the job was cancelled.
+        """Raise CancelledError if the job was cancelled in the middle of the given step or wait.
 
-        The handler must not see such an outcome, in the first attempt or in a replay.
+        ``ended`` is the journal entry of that step or wait, which has since finished. Raising hides the late outcome
+        from the handler, both in the first attempt and in a replay.
         """
         cancellation = self._cancellation
         if cancellation is not None and ended.seen and ended.seen[0] < cancellation.index < ended.index:
@@ -274,7 +313,10 @@ class Control:
             raise asyncio.CancelledError
 
     async def _park(self) -> NoReturn:
-        """Block the calling task until it is cancelled. Meanwhile, the task doesn't keep the job from being idle."""
+        """Block the calling task until the task is cancelled.
+
+        The blocked task doesn't count as work in progress, so the job can still be suspended or handed over.
+        """
         never: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._parked.add(never)
         self._has_parked.set()
@@ -288,7 +330,11 @@ class Control:
     # -- cancellation ------------------------------------------------------------------------------------------
 
     def cancel(self, *, is_replay: bool) -> None:
-        """Start delivering the job's cancellation to the handler, after the outcomes that precede it in the journal."""
+        """Start cancelling the job's handler in the background.
+
+        The handler first receives all outcomes that were stored before the cancellation. Pass ``is_replay=True`` if
+        this attempt replays a job that is already cancelled.
+        """
         self._attempt.advance(HandlerEvent.CANCEL)
         is_replay = is_replay or self.is_behind()
         self._journal.is_cancelled = True
@@ -296,7 +342,11 @@ class Control:
         self._cancelling = create_task(self._deliver_cancellation(is_replay=is_replay))
 
     async def _deliver_cancellation(self, *, is_replay: bool) -> None:
-        """Store or replay the job's cancellation in journal order, then cancel the handler and its steps."""
+        """Cancel the handler and its steps, once the handler has received all earlier outcomes.
+
+        The cancellation is first added to the journal, unless an earlier attempt has stored it. With ``is_replay``,
+        this method begins by waiting for the replay to catch up.
+        """
         if is_replay:
             # The handler must first re-enter the ``try`` blocks whose clean-up is due.
             await self._until_first_unfinished()
@@ -321,10 +371,10 @@ class Control:
                 task.cancel()
 
     async def _until_first_unfinished(self) -> None:
-        """Wait until the replay of a cancelled job reaches the first step or wait that has no stored outcome.
+        """Wait for a cancelled job's replay to reach its first unfinished step or wait.
 
-        The handler may never reach such a step or wait, so also return about ``PAUSE_S`` after the last stored outcome
-        is replayed.
+        Unfinished means that the journal has no outcome for it. The handler may never reach such a point, so this
+        method gives up about ``PAUSE_S`` seconds after the replay has caught up.
         """
         is_behind = True
         while is_behind and not self._has_parked.is_set():
@@ -333,20 +383,28 @@ class Control:
                 await asyncio.wait_for(self._has_parked.wait(), PAUSE_S)
 
     def is_behind(self) -> bool:
-        """Return whether the replay still has stored outcomes to deliver, or an earlier attempt's open wait to reach.
+        """Return whether the replay has yet to catch up with the earlier attempts.
 
-        For a cancelled job, outcomes that were stored after the cancellation don't count.
+        Returns True if the handler hasn't received all stored outcomes. Also returns True if the handler hasn't reached
+        a wait that an earlier attempt left unfinished. Outcomes that were stored after the job's cancellation don't
+        count.
         """
         return self.order.is_before(self._cancellation) or self.unreached_wait() is not None
 
     def unreached_wait(self) -> Entry | None:
-        """Return a wait that an earlier attempt left open and this attempt has not reached, or None."""
+        """Return the journal entry of an unfinished wait that the replay has yet to reach.
+
+        Such a wait was begun by an earlier attempt. Returns None if there is no such wait.
+        """
         begun = (entry for entry in self._journal.entries.directly_in(()) if not entry.outcome)
         waits = (one for one in begun if one.kind not in ("step", "job", "note"))
         return next((one for one in waits if not self.identities.is_claimed(one)), None)
 
     def missed_entry(self) -> Entry | None:
-        """Return a successful step or open wait of an earlier attempt that this attempt has not reached, or None."""
+        """Return a journal entry of an earlier attempt that this attempt has not reached.
+
+        Only successful steps and unfinished waits count. Returns None if there is no such entry.
+        """
         # A step that was requested, but whose result the job's cancellation withholds, counts as reached.
         unreached = (step for step in self.order.undelivered_steps() if not self.identities.is_claimed(step))
         return next(unreached, None) or self.unreached_wait()
@@ -355,9 +413,10 @@ class Control:
 
     @contextmanager
     def activity(self, count: int = 1) -> Iterator[None]:
-        """Count the job as busy during the ``with`` block, so that the job is not suspended.
+        """Keep the job from being suspended during the ``with`` block.
 
-        A nested ``activity(-1)`` block cancels out the enclosing block, for code that only waits.
+        The block adds ``count`` to the job's number of activities in progress. Suspension is possible only while that
+        number is 0. Code that merely waits inside an activity passes -1, to allow suspension again.
         """
         self.add_active(count)
         try:
@@ -372,7 +431,10 @@ class Control:
 
     @contextmanager
     def awaiting_child(self, key: str) -> Iterator[None]:
-        """Record that the handler awaits the job ``key`` during the block, without being suspended."""
+        """Mark the handler as waiting for the child job ``key`` during the ``with`` block.
+
+        The handler's own job is not suspended during the block.
+        """
         wait = Wait("job", key, self._journal.now_ms())
         self._children.append(wait)
         self._on_change()
@@ -391,7 +453,10 @@ class Control:
         return self.order.seen if self.asking else None
 
     def awaited_children(self) -> list[str]:
-        """Return the keys of the jobs that the handler awaits, or an empty list if it also has other work."""
+        """Return the keys of the jobs that the handler is waiting for.
+
+        The list is empty while the handler is also busy with a step or a store request.
+        """
         return [] if self._active else [wait.name for wait in self._children]
 
     def _on_change(self) -> None:
@@ -411,10 +476,10 @@ class Control:
             self._timer = asyncio.get_running_loop().call_later(SUSPEND_AFTER_S, self._on_idle)
 
     def _on_idle(self) -> None:
-        """Act on a job that has been idle for ``SUSPEND_AFTER_S``, normally by suspending it.
+        """Try to suspend a job that has been idle for ``SUSPEND_AFTER_S`` seconds.
 
-        If the handler has already ended, stop waiting for its remaining steps instead. If the job is due to move to
-        another host, hand it over.
+        There are two special cases. If a hand-over is pending, the job is handed over instead. If the handler has
+        already ended, this method only lets ``drain`` return, provided that no step is running.
         """
         if not self.is_recording:
             return
@@ -454,12 +519,19 @@ class Control:
         return True
 
     def resume(self) -> None:
-        """Restart the waits and the idle timer when a suspended job continues with the handler kept in memory."""
+        """Let a dormant handler continue, by restarting its paused waits.
+
+        This also restarts the timer that suspends an idle job.
+        """
         self.waits.resume()
         self._on_change()
 
     def _record_idleness(self) -> None:
-        """Store what an idle job that could not be suspended is waiting for, and try again to suspend it."""
+        """Write the job's current waits to its header in the store.
+
+        This is called for an idle job that could not be suspended. Unless the job awaits a child job, this method then
+        tries again to suspend the job.
+        """
         if not self._journal.waits:
             self._journal.waits = (*self._children, *self.waits.open)[:MAX_LISTED_WAITS]
             self._journal.write_soon(self._attempt.report_idle)
@@ -469,9 +541,10 @@ class Control:
     # -- the end of the attempt --------------------------------------------------------------------------------
 
     async def drain(self) -> None:
-        """Wait for the steps that are still running after the handler has raised or been cancelled.
+        """Wait for the job's running steps to finish.
 
-        This lets their outcomes be stored, so that a retry doesn't run those steps again.
+        Call this after the handler has raised or been cancelled. Waiting lets the steps store their outcomes, so a
+        retry doesn't run them again.
         """
         self._attempt.advance(HandlerEvent.DRAIN)
         self.waits.close()
