@@ -55,19 +55,21 @@ def add_run_contexts(*classes: type) -> None:
 
 
 def digest_of(data: bytes) -> bytes:
-    """Return an 8-byte hash of the data, which suffices to tell apart the steps of one name."""
+    """Return an 8-byte hash of ``data``."""
+    # Eight bytes suffice to distinguish the steps that share a name.
     return hashlib.blake2b(data, digest_size=8).digest()
 
 
 def digest_of_value(value: Any) -> bytes:
-    """Return a digest of the plain data in a value, ignoring opaque objects such as clients."""
+    """Return a hash of the plain data in a value. Other objects in the value, such as clients, are ignored."""
     return _Digester(None, covers_closures=False).digest(value)
 
 
 def digest_of_message(message: Any, encode: Callable[[Any], Payload]) -> bytes:
-    """Return a hash of a message's content, by which a replay recognizes the same message.
+    """Return a hash of a message's content. A replay uses the hash to recognize the message.
 
-    Plain data is hashed directly. A message that contains other objects is serialized with ``encode`` first.
+    Plain data, such as strings, lists and dataclasses, is hashed directly. A message that contains other objects is
+    serialized with ``encode`` first.
     """
     digester = _Digester(None, covers_closures=False)
     digest = digester.digest((type(message).__name__, message))
@@ -76,7 +78,10 @@ def digest_of_message(message: Any, encode: Callable[[Any], Payload]) -> bytes:
 
 
 def is_self_contained(call: Callable[[], Any]) -> bool:
-    """Return whether the call is a plain function with scalar arguments, and so can't reach its caller's objects."""
+    """Return True if ``call`` has only scalar arguments and its function captures no objects.
+
+    Such a call has no access to its caller's objects, such as the agent's state.
+    """
     if not isinstance(call, partial):
         return False
     function = call.func
@@ -88,9 +93,10 @@ def is_self_contained(call: Callable[[], Any]) -> bool:
 
 
 class Arguments:
-    """Hashes one step's arguments, so that a replay can recognize the step or notice that they have changed.
+    """Hashes one step's arguments.
 
-    ``owner`` is the asyncio task that runs the enclosing step or the handler.
+    A replay uses the hash to recognize the step and to detect changed arguments. ``owner`` is the asyncio task that
+    runs the enclosing step or the handler.
     """
 
     __slots__ = ("_owner", "call", "opaque")
@@ -102,10 +108,10 @@ class Arguments:
         """The step's inputs that could not be hashed, such as clients. They are collected only for concurrent steps."""
 
     def describe(self, entry: Entry, *, is_concurrent: bool) -> None:
-        """Hash the step's arguments, and store the hash in the step's journal ``entry``.
+        """Set ``entry.arguments`` to the hash of the step's arguments.
 
-        With ``is_concurrent``, also store extra hashes, such as that of the function's closure, to distinguish
-        concurrent steps with the same name.
+        If ``is_concurrent`` is true, also set ``entry.closure`` and ``entry.digest``. These extra hashes help a replay
+        to distinguish concurrent steps with the same name.
         """
         call = self.call
         has_arguments = bool(call.args or call.keywords)
@@ -136,10 +142,8 @@ def are_identical(ones: list[Any], others: list[Any]) -> bool:
 
 
 def _digest_of_encoded(data: bytes) -> bytes:
-    """Return the digest of MessagePack data, treating whole floats as integers.
-
-    1.0 must equal 1, since a result's field ``price: float = 1`` is replayed as a float.
-    """
+    """Return a hash of MessagePack data. A whole float such as 1.0 gets the same hash as the integer 1."""
+    # A step result's field ``price: float = 1`` holds 1 at first, but 1.0 in a replay.
     return digest_of(_encode(_with_integers(msgspec.msgpack.decode(data))) if _FLOAT_TAG in data else data)
 
 
@@ -152,9 +156,9 @@ def _with_integers(value: Any) -> Any:
 
 
 def _plain_digest(call: partial[Any], digest: Callable[[bytes], bytes] = _digest_of_encoded) -> bytes:
-    """Return the digest of a call with only positional scalar arguments, or empty bytes for any other call.
+    """Hash a call's arguments if they are all positional scalars. Returns empty bytes for any other call.
 
-    This is the usual case, and takes a fifth of the time of the general one.
+    This is the fast path for the usual case, five times as fast as ``_Digester``.
     """
     if call.args and not call.keywords and _PLAIN.issuperset(map(type, call.args)):
         try:
@@ -165,7 +169,10 @@ def _plain_digest(call: partial[Any], digest: Callable[[bytes], bytes] = _digest
 
 
 def _identity_of(function: Any) -> list[Any]:
-    """Return the objects that identify a callable, since bound methods and closures are recreated for each use."""
+    """Return a list of objects to compare in place of ``function``, such as its code and captured values.
+
+    Callables can't be compared directly, since Python creates a new bound method or closure for each use.
+    """
     if isinstance(function, FunctionType):
         return [function.__code__, *(function.__defaults__ or ()), *(value for _, value in closure_of(function))]
     if inspect.isroutine(function) and hasattr(function, "__self__"):
@@ -174,10 +181,12 @@ def _identity_of(function: Any) -> list[Any]:
 
 
 class _Digester:
-    """Hashes the plain data in a value, and collects all other objects, such as clients, in ``opaque``.
+    """Hashes the plain data in a value, such as strings, lists and dataclasses.
 
-    With ``covers_closures``, the hash also covers a bound method's ``__self__``, and the variables captured by
-    functions that were defined outside the job's code.
+    Other objects, such as clients, are not hashed but collected in the list ``opaque``.
+
+    For a function, the hash normally includes only variables captured from the job's own code. ``covers_closures`` adds
+    the closures of functions defined elsewhere, and the ``__self__`` of bound methods.
     """
 
     def __init__(self, owner: asyncio.Task[Any] | None, *, covers_closures: bool) -> None:
@@ -195,14 +204,20 @@ class _Digester:
             return self._walk(value, set())
 
     def unless_context(self, value: Any) -> Any:
-        """Return the value to hash: ``value`` itself, or None for a framework's context object, which varies by run."""
+        """Return None if ``value`` is an agent framework's context object, and ``value`` itself otherwise.
+
+        Context objects differ in every attempt, so they are added to ``opaque`` instead of being hashed.
+        """
         if _run_contexts and isinstance(value, tuple(_run_contexts)):
             self.opaque.append(value)
             return None
         return value
 
     def _walk(self, value: Any, enclosing: set[int]) -> bytes:
-        """Digest a value recursively, as the slow fallback for what msgspec can't encode."""
+        """Hash a value by recursing into its members. This is the slow fallback when msgspec can't encode the value.
+
+        ``enclosing`` holds the ``id()`` of each container being visited, to detect cycles.
+        """
         if isinstance(value, _TEXTUAL):
             text = hex(value) if type(value) is int else repr(value)  # ``repr`` refuses very long integers
             return digest_of(text.encode(errors="surrogatepass"))
@@ -221,7 +236,10 @@ class _Digester:
             enclosing.remove(id(value))
 
     def members_of(self, value: Any) -> Any:
-        """Return plain data that represents a value which msgspec can't encode, or None if the value is opaque."""
+        """Convert a value to plain data for hashing. This is msgspec's hook for types that it can't encode.
+
+        Returns None for an object that has no such conversion, such as a client, and adds the object to ``opaque``.
+        """
         if isinstance(value, _TEXTUAL):
             return str(value)
         # Leave out cached properties, which the same model lacks when it comes from a replayed step.
@@ -281,7 +299,11 @@ _MAX_VALUES_0_4_0 = 256
 
 
 def digest_of_0_4_0(call: partial[Any]) -> bytes:
-    """Return release 0.4.0's digest of a call: a hash of the first 256 values in its arguments, or else its closure."""
+    """Hash a step's call in the format of zmqagents 0.4.0.
+
+    The hash covers the first 256 values found in the arguments. If the call has no arguments, the values come from the
+    function's closure.
+    """
     if plain := _plain_digest(call, digest_of):
         return plain
     digest = hashlib.blake2b(digest_size=8)

@@ -1,4 +1,7 @@
-"""Assigns each step its journal path, by applying ``core/matching.py`` to the step's name, task and arguments."""
+"""Matches each step that a handler begins to the step's journal entry.
+
+The match depends on the step's name, asyncio task and arguments. ``core/matching.py`` has the rules.
+"""
 
 from __future__ import annotations
 
@@ -23,32 +26,45 @@ _NO_STEPS = ("note", "job", "cancel")
 
 
 class _Name(NameUse):
-    """Tracks one step name during an attempt: which of its journal entries are matched, and which tasks use it."""
+    """The state for matching all steps with one name to their journal entries, during one attempt."""
 
     task: asyncio.Task[Any] | None = None
-    """The task that used the name most recently."""
+    """The asyncio task that most recently began a step with this name."""
     is_shared: bool = False
     is_of_0_4_0: bool = False
-    """Whether release 0.4.0 stored steps with this name. If so, they are matched by arguments, as in that release."""
+    """Whether the journal has steps with this name that zmqagents 0.4.0 wrote.
+
+    If so, a replay follows that version's rule, and matches these steps by their arguments.
+    """
     has_waited: bool = False
     unreserved: list[Entry] = field(default_factory=list)
-    """The concurrent steps with this name that have begun, but may have no journal entry yet."""
-    replayed: dict[bytes, tuple[asyncio.Task[Any] | None, list[Any]]] = field(default_factory=dict)
-    """The concurrent steps replayed so far, as a map from argument hash to (task, inputs that can't be hashed).
+    """The concurrent steps with this name that may still need a placeholder in the journal.
 
-    It reveals different steps with the same hash, whose outcomes a replay could swap.
+    ``Identities.reserve_running`` adds the placeholders and empties this list.
+    """
+    replayed: dict[bytes, tuple[asyncio.Task[Any] | None, list[Any]]] = field(default_factory=dict)
+    """Maps the argument hash of each replayed concurrent step to (its asyncio task, its unhashable inputs).
+
+    Used to detect two different steps with the same hash. A replay could swap the outcomes of such steps.
     """
     set_aside: dict[bytes, list[Entry]] = field(default_factory=dict)
-    """The stored job submissions and signals that are matched by content instead of call order, by message hash."""
+    """Maps message hashes to the stored submissions and signals that were set aside.
+
+    An entry is set aside when a replay sends a different message in its place. The entry still matches if the replay
+    sends the original message later.
+    """
     unfinished: dict[bytes, Entry] = field(default_factory=dict)
-    """The stored steps that must run again and that this attempt has not requested yet, by argument digest."""
+    """Maps argument hashes to the stored steps that still have to run.
+
+    A step is removed when the handler reaches it in this attempt.
+    """
 
 
 class Identities:
-    """Matches a job's steps, waits, submissions and signals to their journal entries, at one nesting level.
+    """Matches steps, waits, submissions and signals to their journal entries.
 
-    ``scope`` is the journal path of the enclosing step, or empty for the handler's top level. ``owner`` is the asyncio
-    task that runs the enclosing step or the handler.
+    Each instance serves the code directly inside one step, or the handler's top-level code. ``scope`` is that step's
+    journal path, and is empty for the handler. ``owner`` is the asyncio task that runs the step or handler.
     """
 
     def __init__(
@@ -60,26 +76,29 @@ class Identities:
         self._names: dict[tuple[EntryKind, str], _Name] = {}
         self._owner = owner
         self._tasks: MutableMapping[asyncio.Task[Any], Round | None] = {}
-        """A map from each asyncio task spawned by the handler or enclosing step to the task's first journal entry.
+        """Maps each spawned asyncio task to the key of its first journal entry, or to None until it has an entry.
 
-        The entry serves as the task's id, since asyncio tasks have no id that lasts across attempts.
+        The key serves as the task's id, since asyncio tasks have no id that lasts across attempts.
         """
         self._origins: dict[Round, Round] = {}
-        """A map from a journal entry to the spawned asyncio task that requested the entry.
+        """Maps each journal entry's key to the id of the spawned asyncio task that made the entry.
 
-        Each task is identified by the key of its first entry.
+        A key is (kind, name, occurrence number). A task's id is the key of the task's first entry.
         """
         self._rounds: Rounds | None = None
         """The tracker of loop iterations; None until a step fails or runs again."""
         self.displaced: dict[Path, Entry] = {}
-        """The unfinished steps that this replay is at risk of skipping, by journal path.
+        """The unfinished steps that this replay is at risk of skipping, keyed by journal path.
 
-        For example, a loop over [A, B] fails at B and is retried over [B]. B then gets A's stored result, so B's
-        unfinished step is listed here. A step is removed when the handler reaches its path.
+        For example, a loop over [A, B] fails at B, and the retry loops over only [B]. Steps are matched by call order,
+        so B wrongly gets A's stored result. B's own unfinished entry stays in this dict until the handler reaches it.
         """
 
     def tasks(self) -> list[asyncio.Task[Any]]:
-        """Return the spawned asyncio tasks that have begun a step, wait, submission or signal at this nesting level."""
+        """Return the asyncio tasks that have begun a step, wait, submission or signal through this object.
+
+        The main task of the handler or enclosing step is not included.
+        """
         return list(self._tasks)
 
     def clear(self) -> None:
@@ -89,20 +108,20 @@ class Identities:
         self._warn = lambda _doubt, _name: None
 
     def is_claimed(self, entry: Entry) -> bool:
-        """Return whether this attempt has requested the step, wait or operation that the entry records."""
+        """Return whether the handler has reached the stored step, wait or operation ``entry`` in this attempt."""
         name, count = entry.path[-1]
         use = self._names.get((entry.kind, name))
         return use is not None and use.is_claimed(count) and not entry.is_set_aside
 
     def was_passed_over(self, entry: Entry) -> bool:
-        """Return whether a retried loop iteration skipped this stored entry as belonging to a later iteration."""
+        """Return True if a retried loop iteration skipped ``entry`` because the entry belongs to a later iteration."""
         return self._rounds is not None and entry.index in self._rounds.passed_over
 
     async def claim(self, entry: Entry, name: str, arguments: Arguments | None, *, is_sequential: bool) -> Entry | None:
-        """Return the stored journal entry for a step or wait that is beginning, or None if there is none.
+        """Match a starting step or wait (``entry``) to a stored journal entry, and set ``entry.path``.
 
-        Also assigns ``entry.path``. ``is_sequential`` says that only one asyncio task has run steps at this nesting
-        level.
+        Returns the stored entry, or None if the step or wait is new. No other step can then match that stored entry.
+        ``is_sequential`` is true if only one asyncio task has run steps in the enclosing step or handler.
         """
         use, stored = self._use_of(entry.kind, name)
         # Waits and the steps of adapters have no digest, and are matched by name and count alone.
@@ -133,11 +152,13 @@ class Identities:
         return found
 
     def _check_arguments(self, use: _Name, entry: Entry, found: Entry, *, has_changed: bool) -> None:
-        """Warn if a replayed step (``entry``) has different arguments than its stored entry (``found``).
+        """Add a warning to the job if a replayed step's arguments have changed.
 
-        The warning makes the job a dead letter if a loop would skip an item. For example, a loop over [A, B] fails at B
-        and is retried over [B, C]: B gets A's stored result, and is never processed.
+        ``has_changed`` says whether the arguments of the step (``entry``) differ from those of its stored entry
+        (``found``). If the change would make a loop skip an item, the warning turns the job into a dead letter.
         """
+        # For example, a loop over [A, B] fails at B and is retried over [B, C]. B gets A's stored result, and is never
+        # processed.
         if not found.has_ended:
             was_displaced = self.displaced.pop(found.path, None) is not None
             use.unfinished.pop(entry.arguments, None)
@@ -150,11 +171,13 @@ class Identities:
                 self.displaced[own.path] = own
 
     async def claim_operation(self, entry: Entry, name: str) -> Entry | None:
-        """Return the stored entry that a job submission or signal repeats, or None if the submission or signal is new.
+        """Match an outgoing job submission or signal (``entry``) to a stored entry, and set ``entry.path``.
 
-        Sets ``entry.path``. The caller must put the message's hash in ``entry.arguments``. A stored entry matches if it
-        has the same hash. If later stored steps or waits may depend on a stored entry, it also matches by call order,
-        whatever its hash.
+        Returns the stored entry, or None if the message is new. The caller must first put the message's hash in
+        ``entry.arguments``.
+
+        Normally the hashes must be equal. But if later steps or waits may depend on the next stored entry, that entry
+        matches even with a different hash.
         """
         use, stored = self._use_of(entry.kind, name)
         use.is_shared |= self._is_of_another_task(stored.get(use.next_count))
@@ -175,10 +198,12 @@ class Identities:
         return self._take(use, stored, entry, name, count)
 
     def _move(self, operation: Entry, place: Entry) -> Entry:
-        """Copy the stored submission or signal ``operation`` to the journal path of ``place``, and return the copy.
+        """Move the stored entry of a submission or signal (``operation``) to the journal path ``place.path``.
 
-        Used when the handler sends its messages in a new order, so that later replays find each entry in that order.
+        Appends a copy with that path, and returns the copy. The original stays in the journal but no longer matches any
+        message.
         """
+        # The handler now sends its messages in a new order. Later replays must find the entries in that order.
         moved = replace(operation, path=place.path, round=place.round, is_set_aside=False)
         self._journal.append(moved, self._journal.body_of(operation) if operation.has_output else b"")
         operation.arguments = b""
@@ -186,10 +211,10 @@ class Identities:
         return moved
 
     def _set_aside_others(self, use: _Name, stored: Mapping[int, Entry], entry: Entry) -> None:
-        """Switch the unmatched submissions or signals in ``stored`` from matching by call order to matching by content.
+        """Set aside the unmatched submissions or signals in ``stored``, because the handler sends a different message.
 
-        Called when the message being sent (``entry``) differs from the next stored message. An entry is not switched if
-        later stored steps may depend on it.
+        ``entry`` describes that new message. Once set aside, a stored entry matches only an equal message, wherever the
+        handler sends it. An entry is not set aside if later stored steps may depend on it.
         """
         followed_until = self._last_unclaimed_step_or_wait()
         rounds = self._rounds
@@ -208,15 +233,19 @@ class Identities:
                 use.set_aside.setdefault(one.arguments, []).append(one)
 
     def _last_unclaimed_step_or_wait(self) -> int:
-        """Return the journal index of the last stored step or wait that this attempt has not reached, or -1."""
+        """Return the highest journal index among the stored steps and waits that this attempt has not reached.
+
+        Returns -1 if this attempt has reached them all.
+        """
         entries = (one for one in self._journal.entries.directly_in(self._scope) if one.kind not in _NO_STEPS)
         # An entry that this attempt has reached comes earlier in the code, even if a retry gave it a higher index.
         return max((one.index for one in entries if not self.is_claimed(one)), default=-1)
 
     def _use_of(self, kind: EntryKind, name: str) -> tuple[_Name, Mapping[int, Entry]]:
-        """Return the matching state for a step name, and the stored entries with that name by occurrence number.
+        """Return the ``_Name`` tracker for a step name, and the journal entries with that name.
 
-        Also records that the current task uses the name.
+        The entries are keyed by occurrence number (0 for the first). Also registers the current asyncio task as a user
+        of the name.
         """
         stored = self._journal.entries.names_in(self._scope).get((kind, name), {})
         use = self._names.get((kind, name))
@@ -235,11 +264,18 @@ class Identities:
         return use, stored
 
     def _next_count(self, use: _Name, stored: Mapping[int, Entry], entry: Entry, name: str) -> int:
-        """Return the next free occurrence number for a step with this name, skipping those of later loop iterations."""
+        """Return the occurrence number for the starting step ``entry``. Steps with the same name are numbered from 0.
+
+        A step normally gets the next unused number. A retried loop iteration skips the numbers of later iterations.
+        """
         return use.next_count if self._rounds is None else self._rounds.count_for(entry, name, stored)
 
     def _take(self, use: _Name, stored: Mapping[int, Entry], entry: Entry, name: str, count: int) -> Entry | None:
-        """Assign ``entry`` the journal path for (``name``, ``count``), and return the entry stored there, or None."""
+        """Assign the occurrence number ``count`` to the starting step or wait ``entry``.
+
+        Marks the number as taken in ``use``, and sets ``entry.path``. Returns the entry that ``stored`` holds for that
+        number, or None.
+        """
         use.claim(count)
         # The path stays claimed even if the step raises. Otherwise a loop's next iteration would get the same path.
         entry.path = (*self._scope, (name, count))
@@ -255,21 +291,25 @@ class Identities:
         return found
 
     def _is_of_another_task(self, stored: Entry | None) -> bool:
-        """Return whether the stored entry belongs to another task of this replay, which may not have reached it yet."""
+        """Return whether the journal entry ``stored`` is known to belong to another asyncio task."""
         if stored is None or stored.origin not in self._origins:
             return False
         task = asyncio.current_task()
         return task is not None and self._origins[stored.origin] != self._tasks.get(task)
 
     def rounds(self) -> Rounds:
-        """Return the tracker of loop iterations, creating it on first use. Until then, iterations are not tracked."""
+        """Return the ``Rounds`` object that tracks loop iterations.
+
+        The first call creates it and starts the tracking.
+        """
         self._rounds = self._rounds or Rounds(self._journal, self._owner, self._names, self._warn)
         return self._rounds
 
     def reserve_running(self, ending: Entry) -> None:
-        """Add placeholder journal entries for the running steps with the same name as ``ending``, a finishing step.
+        """Add placeholder journal entries for all running steps that share the name of ``ending``.
 
-        Without placeholders, a replay after a crash could give the outcome of ``ending`` to the wrong step.
+        ``ending`` is a step whose outcome is about to be stored. Without the placeholders, a replay after a crash could
+        give that outcome to one of the other steps.
         """
         use = self._names.get((ending.kind, ending.path[-1][0]))
         while use is not None and use.unreserved:
@@ -278,9 +318,9 @@ class Identities:
                 self._journal.append(replace(other))
 
     def _note_task(self, use: _Name) -> None:
-        """Record that the current asyncio task uses a step name, and set ``use.is_shared`` if another task has too.
+        """Register the current asyncio task as a user of the step name that ``use`` tracks.
 
-        The two tasks need not overlap in time, since a replay may run them in a different order.
+        Sets ``use.is_shared`` if a different task has used the name before.
         """
         task = asyncio.current_task()
         if task is not self._owner and task is not None:
@@ -289,6 +329,7 @@ class Identities:
             if not use.is_shared:
                 # Before Python 3.12, ``wait_for`` runs each step in a new task, which is no real concurrency.
                 task = acting_task(self._owner)
+        # The two tasks need not overlap in time, since a replay may run them in a different order.
         use.is_shared |= use.task not in (None, task)
         use.task = task
 
@@ -310,9 +351,10 @@ class Identities:
         return match
 
     def _match_now(self, use: _Name, stored: Mapping[int, Entry], digests: list[bytes]) -> Match:
-        """Find a step's entry in ``stored`` by the step's argument hashes, or else by call order, without waiting.
+        """Match a step to a journal entry in ``stored``. Unlike ``_match``, never wait for other asyncio tasks.
 
-        Matching by call order skips the entries that belong to other asyncio tasks.
+        ``digests`` holds the hashes of the step's arguments. If no entry has such a hash, the step gets the next
+        unmatched entry that doesn't belong to another task.
         """
         match = match_step(use, stored, digests, is_shared=use.is_shared or use.is_of_0_4_0)
         if match.kind is not MatchKind.AMBIGUOUS or not self._is_of_another_task(stored[match.count]):
@@ -321,9 +363,10 @@ class Identities:
         return Match(MatchKind.AMBIGUOUS, min(left)) if left else Match(MatchKind.NEW, use.unused_count(stored))
 
     def _check_distinct(self, use: _Name, entry: Entry, arguments: Arguments, found: Entry | None) -> None:
-        """Warn if concurrent steps have equal digests but differ in values that no digest covers.
+        """Add a warning to the job if a replay can't distinguish the step ``entry`` from a concurrent step.
 
-        A replay could swap the outcomes of such steps.
+        That happens if the two steps differ only in inputs that can't be hashed, such as clients. A replay could swap
+        their outcomes. ``found`` is the stored entry that ``entry`` has matched, if any.
         """
         task = asyncio.current_task()
         twin = use.replayed.get(entry.fingerprint)

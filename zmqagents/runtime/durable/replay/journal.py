@@ -1,7 +1,8 @@
 """Reads and writes a job's journal during one attempt.
 
-Each write also rewrites the job's header, on condition of the version that this attempt wrote last. So an attempt that
-was cancelled or taken over can't add anything. Entries that are appended during a write share the next one.
+Each write also updates the job's header, and succeeds only if nobody else has changed that header. So an attempt can't
+add entries after it was cancelled or taken over. Entries that are appended during a write are stored together in the
+next write.
 """
 
 from __future__ import annotations
@@ -54,12 +55,12 @@ _Callbacks: TypeAlias = list[Callable[[], object]]
 
 
 class _Changes(Struct):
-    """One prepared write of the job's record, and the pending journal changes that it includes."""
+    """One prepared store transaction, which holds the job's updated record and the pending journal changes."""
 
     writes: list[Write]
     job: DurableMessage
     needs_events: bool
-    """Whether the events that the handler has published must be stored first."""
+    """Whether the handler's published events must be stored before ``writes`` is applied."""
     appended: int
     pinned: int
     amended: dict[int, tuple[Entry, bytes | None]]
@@ -105,11 +106,11 @@ class Journal:
         self.loaded_count = job.entries
         """The length of the journal when this attempt began."""
         self.is_lost = False
-        """Whether a write has failed for good, so that the attempt must end."""
+        """Whether a journal write has failed permanently. If so, the attempt must end."""
         self.rejection: StoreError | None = None
-        """The store's latest permanent error, which another attempt would get too."""
+        """The latest permanent error from the store, if any. Retrying the job would cause the same error."""
         self.failed_commit: StateError | None = None
-        """The error that kept a ``commit=True`` step from being stored with the agent's state, if any."""
+        """The error from a failed commit of the agent's state by a ``commit=True`` step, if any."""
         self.writes_begun = 0
         self.entries = EntryIndex()
         self._has_published = False
@@ -119,7 +120,10 @@ class Journal:
         self.mailbox: Mailbox | None = None
         self.mailbox_read_ms = 0
         self.guarded: set[Path] = set()
-        """The paths of the waits with ``approvers`` that this attempt has reached."""
+        """The journal paths of the guarded waits that this attempt has reached.
+
+        A wait is guarded if its ``approvers`` option restricts who may answer.
+        """
         self._requests: dict[str, Write] = {}
         self._writer: asyncio.Future[Any] | None = None
         self._after_next_write: _Callbacks = []
@@ -136,9 +140,9 @@ class Journal:
             await skipped.pause(self.job.key, self.now_ms() + duration_ms, self.now_ms)
 
     async def load(self) -> None:
-        """Read the entries and signals that are stored for the job.
+        """Load the job's journal entries and signals from the store.
 
-        Raises StoreError if the journal is damaged, or the attempt is abandoned during an outage.
+        Raises StoreError if the journal is damaged, or if this process gives up the job during a store outage.
         """
         self.mailbox_read_ms = self.now_ms()
         try:
@@ -155,11 +159,17 @@ class Journal:
             self.release(one for one in unused_failures(self.entries.within(())) if one.epoch != self.job.planned_ms)
 
     def body_of(self, entry: Entry) -> bytes:
-        """Return the encoded result, exception or note of an entry that this attempt can replay."""
+        """Return a journal entry's body: its encoded result, exception or note.
+
+        Bodies are available for entries loaded from the store, entries nested in a step, and operations.
+        """
         return self._bodies[entry.index]
 
     async def read_mailbox(self) -> Mailbox:
-        """Reload the job's signals from the store. Raises StoreError if the attempt is abandoned."""
+        """Reload the job's signals from the store.
+
+        Raises StoreError if this process gives up the job during a store outage.
+        """
         now_ms = self.now_ms()
         [record] = await self.retrying(lambda: self._records.store.get_records([self._prefix + MAILBOX]))
         self.mailbox = mailbox_of(self.job, record)
@@ -167,18 +177,27 @@ class Journal:
         return self.mailbox
 
     async def read_jobs(self, keys: list[str]) -> list[DurableMessage | None]:
-        """Read other jobs by key, with None for each missing one. Raises StoreError if the attempt is abandoned."""
+        """Read the jobs with the given keys from the store. The result holds None for each missing job.
+
+        Raises StoreError if this process gives up the job during a store outage.
+        """
         return await self.retrying(lambda: read_jobs(self._records.store, keys))
 
     def next_signal(self, wait: Wait) -> tuple[int, Signal] | None:
-        """Return the first unconsumed signal that ends this wait, as (index in the job's signals, signal), or None."""
+        """Find the first unconsumed signal in the loaded mailbox that would end ``wait``.
+
+        Returns (position in the mailbox, signal), or None if there is no such signal.
+        """
         for position, signal in enumerate(self.mailbox.signals if self.mailbox is not None else ()):
             if ends_wait(signal, wait) and position not in self.entries.consumed:
                 return position, signal
         return None
 
     async def read_request(self, key: str) -> OpenRequest | None:
-        """Read an approval request from the inbox, or return None. Raises StoreError if the attempt is abandoned."""
+        """Read the approval request ``key`` from the store. Returns None if there is no such request.
+
+        Raises StoreError if this process gives up the job during a store outage.
+        """
         [request] = await self.retrying(lambda: read_requests(self._records.store, [key]))
         return request
 
@@ -194,24 +213,33 @@ class Journal:
             self._bodies[entry.index] = body
 
     def change_request(self, write: Write) -> None:
-        """Schedule a journal write that also stores or deletes an approval request, unconditionally."""
+        """Schedule a journal write that also stores or deletes an approval request.
+
+        ``write`` is the change to the request's record. It must not depend on that record's version.
+        """
         self._requests[write.key] = write
         self.write_soon()
 
     def amend(self, entry: Entry) -> None:
-        """Mark a modified entry, so that the next write stores it again at the same index."""
+        """Mark an existing entry as modified. The next journal write then updates the stored copy."""
         _, body = self._amended.get(entry.index, (entry, None))
         self._amended[entry.index] = entry, body
 
     def overwrite(self, earlier: Entry, entry: Entry, body: bytes) -> None:
-        """Replace ``earlier`` with an entry of the same path, at the same index. The next write stores it."""
+        """Replace the journal entry ``earlier`` with ``entry``, which must have the same ``path``.
+
+        ``entry`` takes over the index of ``earlier``. The next journal write stores the change.
+        """
         entry.index = earlier.index
         entry.epoch = earlier.epoch
         self.entries.add(entry, 0)
         self._amended[entry.index] = entry, body
 
     def release(self, entries: Iterable[Entry]) -> None:
-        """Undo these outcomes with the next write, so that their steps run again."""
+        """Mark the outcomes in ``entries`` as undone, which makes their steps run again.
+
+        The next journal write stores the marks.
+        """
         for entry in [one for one in entries if not one.released]:
             entry.released = self.job.entries + len(self._unwritten)
             self.amend(entry)
@@ -222,10 +250,10 @@ class Journal:
     # -- writing -----------------------------------------------------------------------------------------------
 
     def write_soon(self, then: Callable[[], object] | None = None, *, at_once: bool = False) -> None:
-        """Schedule a write of all pending changes, which cancelling the caller doesn't interrupt.
+        """Schedule a background write of all pending changes. Cancelling the caller doesn't interrupt the write.
 
-        ``then`` is called afterwards, even if the write failed; check ``is_lost``. Without ``at_once``, the write also
-        includes the changes that other tasks make in this iteration of the event loop.
+        ``then`` is called after the write, even after a failure, so it should check ``is_lost``. By default, the write
+        waits one event loop iteration to include other tasks' changes. ``at_once`` skips that delay.
         """
         self._after_next_write.append(then or bool)
         if self._writer is None and at_once:
@@ -242,7 +270,10 @@ class Journal:
         await written.wait()
 
     async def hold(self) -> None:
-        """Wait until no write is in progress, and begin none until ``unhold`` or ``write_with_state``."""
+        """Wait for the journal writes in progress, then block new writes.
+
+        Call ``unhold`` or ``write_with_state`` to allow writes again.
+        """
         await self.settle()
         self._writer = asyncio.get_running_loop().create_future()
 
@@ -252,9 +283,10 @@ class Journal:
         self._end_write([])
 
     def write_with_state(self, step: Entry, commit: Callable[[list[Write]], asyncio.Future[None]]) -> None:
-        """Write the pending changes in one transaction with the agent's state, which ``step`` has changed.
+        """Start writing the pending journal changes and the agent's state in one transaction.
 
-        ``commit`` starts that transaction. Other journal writes, which ``hold`` has blocked, resume afterwards.
+        ``step`` is the entry of the step that changed the state. The callback ``commit`` takes the journal's writes and
+        starts the transaction. Call ``hold`` first; other journal writes resume when the transaction ends.
         """
         callbacks, self._after_next_write = self._after_next_write, []
         self.writes_begun += 1
@@ -341,9 +373,10 @@ class Journal:
         return self.job.has_setbacks and any(is_progress(entry) for entry, _ in self._unwritten)
 
     def writes_for(self, after: DurableMessage, *more: Write) -> tuple[list[Write], DurableMessage | None]:
-        """Build the writes that replace the job's record with ``after`` and store the pending journal changes.
+        """Build the store writes that replace the job's record with ``after``, without applying them.
 
-        Returns those writes, including ``more``, and the job's record as it will be once they are applied.
+        Returns ``(writes, record)``. ``writes`` also includes the pending journal changes and ``more``. ``record`` is
+        the job's record as it will be stored.
         """
         writes = dict(self._requests)
         for write in more:
@@ -371,10 +404,12 @@ class Journal:
         return changed.values()
 
     async def write(self, after: DurableMessage, *more: Write) -> Swap:
-        """Replace the job's record with ``after``, in one transaction with the pending journal changes and ``more``.
+        """Replace the job's stored record with ``after``.
 
-        Returns whether the write was applied, and the job's latest record. Raises StoreError if the store rejects the
-        write permanently, or the attempt is abandoned during an outage.
+        The same transaction includes the pending journal changes and the extra writes in ``more``. The returned
+        ``Swap`` says whether the transaction was applied, and holds the job's latest record.
+
+        Raises StoreError if the store reports a permanent error, or if this process gives up the job during an outage.
         """
         return await self._commit(self._changes(after, *more))
 
@@ -410,10 +445,13 @@ class Journal:
     async def suspend(
         self, waits: Sequence[Wait], has_finished_job: Callable[[], Awaitable[bool]] | None = None
     ) -> DurableMessage | None:
-        """Store the job as suspended on ``waits``, and return its latest record, or None if the job was deleted.
+        """Mark the job in the store as suspended until one of ``waits`` ends.
 
-        If an awaited signal has arrived or an awaited job has finished, the job is stored as ready to run instead.
-        ``has_finished_job`` optionally replaces the default check for finished jobs, which reads every awaited job.
+        If an awaited signal or job outcome has already arrived, the job is marked ready to run instead. Returns the
+        job's latest record, or None if the job was deleted.
+
+        The callback ``has_finished_job`` reports whether an awaited job has finished. Without the callback, this method
+        reads every awaited job from the store.
         """
         applied, latest = False, None
         while not applied:
@@ -433,15 +471,18 @@ class Journal:
         return latest
 
     async def has_finished_job(self, waits: Sequence[Wait]) -> bool:
-        """Return whether any job that these waits await has finished. Raises StoreError if the attempt is abandoned."""
+        """Read the jobs named in ``waits``, and return True if any of those jobs has finished.
+
+        Raises StoreError if this process gives up the job during a store outage.
+        """
         awaited = await self.read_jobs([wait.name for wait in waits if wait.kind == "job"])
         return any(job is not None and job.has_outcome for job in awaited)
 
     async def close_mailbox(self, timeouts: Sequence[Entry]) -> bool:
-        """Block new signals to a finishing job, and return True if none has arrived for its timed-out waits.
+        """Stop accepting signals for a job that is about to finish. Returns True if the job may finish.
 
-        If a signal has arrived for one of ``timeouts``, that wait is reopened and the result is False. The job must
-        then run again to receive the signal.
+        ``timeouts`` holds the job's signal waits that timed out. If a late signal has arrived for such a wait, this
+        method reopens the wait and returns False. The job must then run again to receive the signal.
         """
         if not self.job.is_closing:  # if this fails, the record is no longer this attempt's, as its commit will find
             closing = self._after(self.job, JournalWritten(self.job.waits, is_closing=True))
@@ -462,14 +503,15 @@ class Journal:
             self.write_soon()
 
     def _mailbox_guard(self, version: int | None) -> Write:
-        """Return a write that increments the version of the job's mailbox, to conflict with concurrent signal writes.
+        """Build a write that increments the version of the job's mailbox.
 
-        If ``version`` is given, the returned write succeeds only if the mailbox still has that version.
+        The new version makes a concurrent sender's write of a signal fail. If ``version`` is given, the returned write
+        itself succeeds only if the mailbox still has that version.
         """
         return owned_write(self._prefix + MAILBOX, self.job, self.now_ms(), version)
 
     async def settle(self) -> None:
-        """Wait for the writes in progress, after which ``job`` no longer changes."""
+        """Wait until no journal write is in progress. ``self.job`` then reflects the last successful write."""
         while self._writer is not None:
             await asyncio.wait([self._writer])
 
@@ -481,9 +523,9 @@ class Journal:
             self._writer.cancel()
 
     async def retrying(self, request: Callable[[], Awaitable[T]]) -> T:
-        """Run a store request, retrying through an outage.
+        """Call ``request``, a function that accesses the store, and retry the call while the store is unavailable.
 
-        Raises StoreError if the attempt is abandoned, or the store rejects the request permanently.
+        Raises StoreError if the store reports a permanent error, or if this process gives up the job meanwhile.
         """
         essential_for = f"the clean-up of {self.job.label}" if self.is_cancelled else ""  # it can't be resumed
         try:

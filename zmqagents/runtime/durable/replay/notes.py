@@ -30,14 +30,18 @@ class AdapterNotes:
         self._control = control
 
     def release_steps(self, paths: Iterable[tuple[str, ...]]) -> None:
-        """Undo the stored outcomes of these steps, so that they run again. Each path lists names, outermost first."""
+        """Undo the stored outcomes of the given steps, which makes those steps run again.
+
+        Each path identifies one step. It lists the names of the enclosing steps, outermost first, then the step's name.
+        """
         found = (self._journal.entries.find("step", tuple((name, 0) for name in names)) for names in paths)
         self._journal.release(entry for entry in found if entry is not None and entry.has_ended)
 
     def copy(self, entries: Sequence[tuple[Entry, bytes]]) -> None:
-        """Copy another job's steps and notes into this job's empty journal, so that this job continues from there.
+        """Copy another job's steps and notes into this job's empty journal.
 
-        As in a retry, a failed step is marked to run again unless a successful step followed it.
+        This job then continues where the other job stopped. As in a retry, a failed step is marked to run again unless
+        a successful step followed it.
         """
         copied = [
             (entry, body)
@@ -54,7 +58,10 @@ class AdapterNotes:
         self._journal.release(unused_failures(self._journal.entries.within(())))
 
     def add(self, note: Any) -> None:
-        """Append JSON data to the journal as a note, unless the handler has ended. Raises MessageTooLargeError."""
+        """Append the JSON data ``note`` to the journal. Does nothing if the handler has ended.
+
+        Raises MessageTooLargeError if the note is too large.
+        """
         if self._control.phase not in CLOSED:
             body = self._outcomes.encode_note(note, MAX_JOURNAL_BYTES - self._journal.entries.size_bytes)
             count = len(self._journal.entries.names_in(()).get(("note", ""), ()))

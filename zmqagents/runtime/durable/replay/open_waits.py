@@ -41,9 +41,12 @@ class WaitEnd(NamedTuple):
     at_ms: int
     is_timeout: bool = False
     signal: int | None = None
-    """The index, among the job's received signals, of the signal that ended the wait; None if no signal did."""
+    """The position in the job's mailbox of the signal that ended the wait; None if no signal ended it."""
     job: DurableMessage | None = None
-    """The record of the awaited job that finished; None if that job doesn't exist or the wait ended another way."""
+    """The record of the finished job that ended the wait.
+
+    None if a signal or the deadline ended the wait. Also None if the awaited job doesn't exist.
+    """
 
 
 class _OpenWait(Struct, eq=False):
@@ -51,20 +54,20 @@ class _OpenWait(Struct, eq=False):
     entry: Entry | None
     end: asyncio.Future[WaitEnd]
     is_checked: bool = False
-    """Whether the latest check found that the wait can't end yet."""
+    """Whether the wait has been checked and is still blocked: its signal, job outcome or deadline hasn't arrived."""
     job_end: WaitEnd | None = None
     must_read: bool = True
-    """Whether the awaited job may have finished since its record was last read."""
+    """Whether the next check must read the awaited job from the store, because that job may have finished."""
     is_child: bool = False
     expects_notice: bool = False
 
 
 class OpenWaits:
-    """Watches a handler's open waits, and ends each when its signal, deadline or awaited job's outcome arrives.
+    """Watches a handler's open waits, and ends each wait when its signal, deadline or job outcome arrives.
 
     Args:
         on_change: Called when ``open`` or ``are_idle`` may have changed.
-        on_lost: Called if this process has lost the store, and leaves the job to another.
+        on_lost: Called if this process can't reach the store and gives up the job.
     """
 
     def __init__(
@@ -86,13 +89,17 @@ class OpenWaits:
         self._is_asleep = False
         self._is_mailbox_stale = False
         self._partial_reads = 0
-        """The number of checks that read only some awaited jobs, since all were last read."""
+        """The number of consecutive checks that have read only some of the awaited jobs from the store."""
         self._hosts_version = view.version
-        """The version of the cluster view when all awaited jobs were last read."""
+        """The cluster view's version at the last time that this object reread every awaited job.
+
+        A different version means that a host may have left without reporting its finished child jobs.
+        """
         self._known_until_ms = 0
         """The time of the latest check for signals and finished jobs.
 
-        A wait with a later deadline can't time out yet, since its signal or result may have arrived in time.
+        A wait may time out only if its deadline is at or before this time. Otherwise a signal or result could have
+        arrived before the deadline without being seen yet.
         """
         self._task: asyncio.Task[None] | None = None
 
@@ -106,14 +113,14 @@ class OpenWaits:
 
     @property
     def are_idle(self) -> bool:
-        """Whether every open wait has been checked, and found unable to end yet."""
+        """Whether all open waits are known to be blocked: no awaited signal, job outcome or deadline has arrived."""
         return all(one.is_checked for one in reversed(self._open))
 
     async def until_end(self, wait: Wait, entry: Entry | None = None) -> WaitEnd:
-        """Block until the wait ends, and return when and why it ended.
+        """Block until ``wait`` ends, and return the time and cause of its end.
 
-        The caller must append the outcome to the journal before its next ``await``. Otherwise a second wait could
-        consume the same signal.
+        ``entry`` is the wait's journal entry, if any. The caller must append the outcome to the journal before the
+        caller awaits anything else. Otherwise a second wait could consume the same signal.
         """
         one = _OpenWait(wait, entry, asyncio.get_running_loop().create_future())
         self._open[one] = None
@@ -129,13 +136,16 @@ class OpenWaits:
             self._on_change()
 
     def notify(self) -> None:
-        """Recheck all waits against the store, since a signal may have arrived or an awaited job finished."""
+        """Schedule a check of all open waits against the store.
+
+        Call this when a signal may have arrived or an awaited job may have finished.
+        """
         self._is_mailbox_stale = True
         self._doubt_all_jobs()
         self._changed.set()
 
     def child_finished(self, key: str) -> None:
-        """Recheck the waits for the child job ``key``, after a notice that it has finished."""
+        """Schedule a check of the waits for the child job ``key``, which has reported that it finished."""
         if awaiting := [one for one in self._unfinished_jobs() if one.wait.name == key]:
             for one in awaiting:
                 one.must_read = True
@@ -143,16 +153,19 @@ class OpenWaits:
             self._changed.set()
 
     def try_pausing(self) -> bool:
-        """Stop checking the waits until ``resume``. Returns False, without pausing, if a check is running or due."""
+        """Try to stop the background checks of the waits until ``resume`` is called.
+
+        Returns True if the checks have stopped. Returns False and changes nothing if a check is running or due.
+        """
         if not self._is_asleep or self._changed.is_set() or self._task is None:
             return False
         self._task.cancel()
         return True
 
     async def has_finished_job(self) -> bool:
-        """Check the store, and return whether any awaited job has finished. Raises StoreError.
+        """Read the store, and return True if any awaited job has finished.
 
-        For use after ``try_pausing`` has stopped the background checks.
+        Use this method after ``try_pausing`` has stopped the background checks. Raises StoreError if the read fails.
         """
         self._doubt_some_jobs()
         await self._read_jobs()
@@ -160,11 +173,11 @@ class OpenWaits:
 
     @property
     def are_all_for_children(self) -> bool:
-        """Whether every unfinished job that is awaited is a child of this job."""
+        """Whether all unfinished jobs that the handler awaits are its own child jobs."""
         return all(one.is_child for one in self._unfinished_jobs())
 
     def resume(self) -> None:
-        """Restart checking the waits after ``try_pausing``, because the job was woken."""
+        """Restart the background checks that ``try_pausing`` stopped. Called when the suspended job wakes up."""
         has_notice = any(one.wait.kind == "job" and (one.must_read or one.job_end) for one in self._open)
         # No notice explains the wake-up, so one may have been lost.
         if not has_notice:
@@ -175,7 +188,7 @@ class OpenWaits:
         self._task = create_task(self._run())
 
     def close(self) -> None:
-        """Cancel the waits in tasks that the handler has left behind."""
+        """Stop checking the waits, and cancel those that are still open after the handler has ended."""
         if self._task is not None:
             self._task.cancel()
         for one in self._open:
@@ -203,7 +216,10 @@ class OpenWaits:
             self._task = None
 
     async def _refresh(self, waits: list[_OpenWait]) -> None:
-        """Reload the job's signals and awaited jobs, unless cached data suffices to decide which wait ends first."""
+        """Read the signals and awaited jobs that could end ``waits`` from the store.
+
+        Skips a read if the cached data is enough to decide which wait ends first.
+        """
         journal, now_ms = self._journal, self._now_ms()
         if self._is_mailbox_stale:
             self._is_mailbox_stale = False
@@ -225,14 +241,14 @@ class OpenWaits:
         return [one for one in self._open if one.wait.kind == "job" and one.job_end is None]
 
     def _doubt_all_jobs(self) -> None:
-        """Mark every awaited job to be read from the store again."""
+        """Mark the status of every awaited job as outdated. The next check then reads all those jobs from the store."""
         self._partial_reads = 0
         self._hosts_version = self._view.version
         for one in self._open:
             one.must_read = True
 
     def _doubt_some_jobs(self) -> None:
-        """Mark the awaited jobs that may have finished without a notice, so that they are read again."""
+        """Mark for rereading each awaited job that may have finished without notifying this job."""
         self._partial_reads += 1
         is_affordable = len(self._open) <= max(MAX_NARROW, self._partial_reads)
         # A host that has left may have taken its notices with it.
@@ -256,7 +272,10 @@ class OpenWaits:
                 one.expects_notice = one.is_child and all(self._view.supports(host, CHILD_NOTICES) for host in hosts)
 
     def _end_first(self, waits: list[_OpenWait]) -> bool:
-        """End the wait whose cause came first. Returns False if none can end."""
+        """End the one wait whose signal, job outcome or deadline came earliest.
+
+        Returns False if no wait can end yet.
+        """
         ends = [(end, one) for one in waits if not one.end.done() and (end := self._end_of(one)) is not None]
         if ends:
             end, one = min(ends, key=lambda pair: (pair[0].at_ms, pair[0].is_timeout))

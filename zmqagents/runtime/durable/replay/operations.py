@@ -34,7 +34,7 @@ from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.serialization.failures import is_failure
 
 Request: TypeAlias = Callable[[str], Awaitable[None]]
-"""A function that sends a job submission or a signal under the id that it is given."""
+"""A callback that sends a job submission or a signal. Its argument is the id for that job or signal."""
 
 
 def new_id() -> str:
@@ -51,7 +51,11 @@ class JobOperations:
         self._control = steps.control
 
     async def submit(self, agent: AgentKey, job_id: str | None, digest: bytes, request: Request) -> str:
-        """Submit a child job and return its id. Without ``job_id``, the id is derived from the message's ``digest``."""
+        """Submit a child job to ``agent``, and return the child's id.
+
+        If ``job_id`` is None, an id is derived from ``digest``, the message's hash. The callback ``request`` takes the
+        id and sends the submission.
+        """
 
         async def submit_as(child_id: str) -> None:
             await self._submit(key_of(agent, Kind.JOB, child_id), lambda: request(child_id))
@@ -63,9 +67,10 @@ class JobOperations:
             return await self._once(f"the submit to {agent}", digest, submit_as, child_of=agent)
 
     async def signal(self, subject: str, digest: bytes, request: Request) -> None:
-        """Send a signal under a generated id, unless an earlier attempt has already sent it.
+        """Send a signal with a generated id, unless an earlier attempt has already sent the signal.
 
-        ``subject`` is a label that contains the signal's name and recipient, and ``digest`` is the payload's hash.
+        ``subject`` names the signal and its recipient. ``digest`` is the payload's hash. The callback ``request`` takes
+        the id and does the sending.
         """
 
         async def send_as(signal_id: str) -> None:
@@ -78,7 +83,12 @@ class JobOperations:
             await self._once(subject, digest, send_as)
 
     async def _once(self, name: str, digest: bytes, perform: Request, *, child_of: AgentKey = "") -> str:
-        """Send a submission or signal under a generated id, unless an earlier attempt has, and return the id."""
+        """Send a job submission or a signal with a generated id, and return the id.
+
+        The callback ``perform`` does the sending, and is skipped if an earlier attempt has completed it. ``name``
+        labels the journal entry, and ``digest`` is the message's hash. For a submission, ``child_of`` is the agent that
+        will run the child job.
+        """
         steps, journal = self._steps, self._journal
         scope = steps.current_scope()
         # The replay of a cancelled job may get further than the job did, and must not take its clean-up's entries.
@@ -131,7 +141,10 @@ class JobOperations:
         return entry, await identities.claim_operation(entry, name)
 
     async def _needs_new_child(self, stored: Entry, agent: AgentKey) -> bool:
-        """Return whether a stored submission's child job has failed, and this retry must submit a new one."""
+        """Return whether a retried job must submit a new child job to replace a failed child.
+
+        ``stored`` is the journal entry of the original submission to ``agent``.
+        """
         key = key_of(agent, Kind.JOB, stored.token)
         child = self._journal.entries.find("job", ((key, 0),))
         if child is None or child.outcome or stored.epoch == self._journal.job.planned_ms:
@@ -145,7 +158,10 @@ class JobOperations:
         return False
 
     def _replayed(self, scope: Scope, entry: Entry, stored: Entry) -> str:
-        """Return the id of a submission or signal that the journal shows as sent, or raise its stored exception."""
+        """Replay a completed submission or signal: return its stored id, or raise its stored exception.
+
+        Adds a warning to the job if this attempt's message (``entry``) differs from the original (``stored``).
+        """
         if stored.arguments != entry.arguments:
             self._steps.attempt.warn(Doubt.OTHER_MESSAGE, entry.path[-1][0])
         if stored.outcome == "done":
@@ -171,9 +187,9 @@ class JobOperations:
             journal.amend(entry)
 
     async def _submit(self, key: str, request: Callable[[], Awaitable[None]]) -> None:
-        """Record a child job in the journal and submit it, unless an earlier attempt has.
+        """Add the child job ``key`` to the journal, then submit the child by calling ``request``.
 
-        The entry is written first, so that no crash hides the child from ``cancel(children=True)``.
+        Skips both if an earlier attempt has already submitted the child.
         """
         control, journal = self._control, self._journal
         scope = self._steps.current_scope()
@@ -183,6 +199,7 @@ class JobOperations:
         scope.note_beginning(child, self._steps.inside(scope)[0].seen)
         if entry is not None and await self._was_submitted_earlier(entry):
             return
+        # Write the entry first, or a crash could hide the child from ``cancel(children=True)``.
         if control.is_recording and entry is None:
             if journal.entries.count < MAX_STEPS:
                 await self._admit()
@@ -207,7 +224,10 @@ class JobOperations:
                 journal.amend(entry)
 
     async def _was_submitted_earlier(self, child: Entry) -> bool:
-        """Return whether an earlier attempt has submitted the child job, so that the request can be skipped."""
+        """Return True if an earlier attempt has already submitted the child job.
+
+        The caller then skips the submission.
+        """
         if child.index >= self._journal.loaded_count or not (child.outcome or child.is_accepted):
             return False
         if child.outcome and child.is_accepted:  # its record may be gone by now
@@ -225,7 +245,7 @@ class JobOperations:
         control.begin_effect()
 
     def child_finished(self, key: str, *, has_failed: bool) -> None:
-        """Record in the journal that the handler has seen the child job ``key`` finish, unless already recorded."""
+        """Mark the child job ``key`` as finished in the parent's journal. Does nothing if it is already marked."""
         entry = self._journal.entries.find("job", ((key, 0),))
         if self._control.is_recording and entry is not None and not entry.outcome:
             self._journal.append(replace(entry, ended_ms=self._journal.now_ms(), outcome="done", has_failed=has_failed))

@@ -62,7 +62,7 @@ class _Slot(Struct, eq=False):
 
     @property
     def is_over(self) -> bool:
-        """Whether the outcome was delivered, or the handler has cancelled its wait for it."""
+        """Whether the slot needs no further delivery: the handler has received the outcome or stopped awaiting it."""
         return self.delivery is not None and self.delivery.done()
 
 
@@ -70,8 +70,8 @@ class Order:
     """Delivers the outcomes of steps and waits in journal order, within one step or at the handler's top level.
 
     Args:
-        owner: The task that runs the enclosing step, or the handler.
-        on_lost: Called if a write has failed for good.
+        owner: The asyncio task that runs that step or the handler.
+        on_lost: Called if a journal write has failed permanently.
     """
 
     def __init__(
@@ -87,14 +87,16 @@ class Order:
         self._stored_count = len(stored)
         self._cursor = 0
         self._overtaken_from: list[int] = []
-        """The queue positions, ascending, at which the replay skipped stored outcomes that the handler didn't request.
+        """The positions in the delivery queue where the replay has skipped outcomes, in ascending order.
 
-        Delivery goes back there if the handler requests them after all.
+        An outcome is skipped if the handler doesn't ask for it. If the handler asks later, delivery rewinds to the
+        saved position.
         """
         self._open_write = -1
-        """The value of ``Journal.writes_begun`` when the latest outcome was queued.
+        """Identifies the journal write that stores the most recently queued outcome.
 
-        Outcomes queued at the same value are stored in one write, and so are delivered together.
+        The value is a snapshot of the counter ``Journal.writes_begun``. Outcomes that share a write are delivered
+        together.
         """
         self._ticks = 0
         self._pause: asyncio.TimerHandle | None = None
@@ -102,11 +104,14 @@ class Order:
         self._is_pause_over = False
         self.is_sequential = True
         self._has_diverged = False
-        """Whether the handler has received a new outcome from a retried step, and so may take another branch."""
+        """Whether the handler has received a new outcome from a retried step.
+
+        From then on, the handler may take different code branches than in earlier attempts.
+        """
         self.seen = -1
-        """The highest journal index of an outcome that the handler has received, or -1."""
+        """The highest journal index among the outcomes that the handler has received; -1 before the first outcome."""
         self.seen_ms = 0
-        """The latest end time of an outcome that the handler has received."""
+        """The highest ``ended_ms`` among the outcomes that the handler has received; 0 before the first outcome."""
 
     @property
     def is_replaying(self) -> bool:
@@ -114,38 +119,39 @@ class Order:
         return self._cursor < self._stored_count
 
     def undelivered_steps(self) -> list[Entry]:
-        """Return the steps that succeeded in an earlier attempt, and whose results this attempt has not requested."""
+        """Return the successful steps of earlier attempts that the handler has not reached in this attempt."""
         unasked = (slot.entry for slot in self._unasked.values())
         return [entry for entry in unasked if entry.kind == "step" and entry.outcome == "done"]
 
     def is_out_of_place(self, stored: Entry) -> bool:
-        """Return whether the stored entry comes from a branch of the handler's code that this replay has not taken.
+        """Return whether ``stored`` comes from a code branch that this replay has not taken.
 
-        True if a failed step has been retried, and this replay has skipped the outcome that originally preceded
-        ``stored``.
+        A handler may take a new branch after a failed step is retried. The sign of a new branch is that the handler has
+        skipped the step or wait that originally preceded ``stored``.
         """
         is_owner = asyncio.current_task() is self._owner
         return self._has_diverged and is_owner and bool(stored.seen) and stored.seen[-1] in self._unasked
 
     def timed_wait(self) -> TimedWait | None:
-        """Return the timed ``asyncio.wait`` or ``wait_for`` in which the handler or enclosing step is blocked, if any.
+        """Return the ``asyncio.wait`` or ``wait_for`` call with a timeout that currently blocks the owner task.
 
-        Returns None while no other task has begun a step or wait.
+        The owner task runs the handler or the enclosing step. Returns None if there is no such call. Also returns None
+        if only the owner task has begun steps or waits.
         """
         return None if self.is_sequential else TimedWait.of(self._owner)
 
     def is_before(self, entry: Entry | None) -> bool:
-        """Return whether the replay has yet to deliver a stored outcome that precedes ``entry`` in the journal.
+        """Return True if the replay must still deliver a stored outcome that precedes ``entry`` in the journal.
 
-        With None, return whether it has any stored outcome left to deliver.
+        If ``entry`` is None, any undelivered stored outcome counts.
         """
         return self.is_replaying and (entry is None or self._slots[self._cursor].entry.index < entry.index)
 
     def enter(self) -> None:
-        """Record that the current asyncio task begins a step or wait.
+        """Tell this ``Order`` that the current asyncio task is beginning a step or wait.
 
-        Once a spawned task has called this, steps may run concurrently. From then on, delivery pauses briefly between
-        batches of outcomes so that all tasks can react.
+        A call from a spawned task shows that steps may run concurrently. From then on, the ``Order`` pauses briefly
+        between deliveries of outcomes, to let all tasks react.
         """
         if self.is_sequential and asyncio.current_task() is not self._owner:
             self.is_sequential = False
@@ -158,10 +164,10 @@ class Order:
             self._settle()
 
     async def replay(self, entry: Entry) -> None:
-        """Wait until the stored outcome ``entry`` is the next, in journal order, to be delivered to the handler.
+        """Wait until the handler may receive the stored outcome ``entry``. Outcomes are delivered in journal order.
 
-        If the entry records that the handler cancelled the step or wait, wait long enough for the handler to cancel
-        again. This method returns normally if no such cancellation comes.
+        ``entry`` may show that the handler cancelled the step or wait in an earlier attempt. This method then also
+        gives the handler time to repeat that cancellation, and returns normally if none comes.
         """
         slot = self._unasked.pop(entry.index, None)
         if slot is None:
@@ -182,10 +188,11 @@ class Order:
         await self._await_delivery(slot)
 
     def record(self, entry: Entry, body: bytes = b"", *, must_write: bool = True) -> Awaitable[None]:
-        """Append a new outcome to the journal, and return an awaitable that resolves when the handler may receive it.
+        """Append a new outcome to the journal, and queue the outcome for delivery.
 
-        Normally the outcome is persisted first. Pass ``must_write=False`` if a replay could recompute the outcome. It
-        is then left for a later write, unless several asyncio tasks run steps or waits.
+        The returned awaitable resolves when the handler may receive the outcome, normally after the journal write. Pass
+        ``must_write=False`` if a replay could recompute the outcome. Delivery then needs no write, provided that only
+        one asyncio task runs steps and waits.
         """
         entry.is_sequential = self.is_sequential
         self._journal.append(entry, body)
@@ -204,9 +211,9 @@ class Order:
         return self._await_delivery(slot)
 
     async def barrier(self, wait: Entry | None) -> None:
-        """Wait until all queued outcomes are delivered, and the handler's asyncio tasks have had time to react.
+        """Wait until all queued outcomes are delivered and the handler's asyncio tasks have had time to react.
 
-        ``wait`` is the journal entry of the durable wait that the caller is about to check, or None.
+        Called before checking whether a durable wait can end. ``wait`` is that durable wait's journal entry, if any.
         """
         slot = self._add(wait or Entry("sleep", (), 0))
         slot.is_barrier = True
@@ -215,13 +222,19 @@ class Order:
         await self._await_delivery(slot)
 
     def saw(self, entry: Entry) -> None:
-        """Record that the handler has observed this outcome, by receiving it or by cancelling the step or wait."""
+        """Advance ``seen`` and ``seen_ms`` to include the outcome in ``entry``.
+
+        Called when the handler receives an outcome, and when the handler cancels a step or wait.
+        """
         self.seen = max(self.seen, entry.index)
         self.seen_ms = max(self.seen_ms, entry.ended_ms)
         self._has_diverged |= entry.replaces is not None
 
     def close(self) -> None:
-        """Deliver all requested outcomes at once, because the enclosing step or the handler has ended."""
+        """Stop enforcing journal order, and unblock every asyncio task that awaits an outcome.
+
+        Called when the enclosing step or the handler has ended.
+        """
         self._end_pause()
         for slot in self._slots[min([self._cursor, *self._overtaken_from]) :]:
             try_set_result(slot.delivery, None)
@@ -259,7 +272,10 @@ class Order:
             self._advance()
 
     def _settle(self) -> None:
-        """Postpone the next delivery by ``SETTLE_TICKS`` event loop iterations, so that tasks can react first."""
+        """Delay the next outcome's delivery by ``SETTLE_TICKS`` event loop iterations.
+
+        The delay gives the handler's asyncio tasks time to react to the previous outcome.
+        """
         if not self._ticks:
             self._loop.call_soon(self._tick)
         self._ticks = SETTLE_TICKS
@@ -272,7 +288,11 @@ class Order:
             self._advance()
 
     def _advance(self) -> None:
-        """Deliver the next batch of outcomes, if it is written and the handler has requested all of it."""
+        """Deliver the next batch of outcomes to the handler, if the batch is ready.
+
+        A batch consists of the outcomes that share one journal write. It is ready when that write has finished and the
+        handler awaits every outcome in the batch.
+        """
         slots = self._slots
         while not self._ticks and self._cursor < len(slots):
             head = slots[self._cursor]
@@ -309,10 +329,10 @@ class Order:
             position += 1
 
     def _overtake(self, head: _Slot) -> bool:
-        """Try to skip stored outcomes that the handler has not requested, to deliver a later outcome that it awaits.
+        """Try to advance the delivery queue past outcomes that the handler has not asked for.
 
-        Returns whether they were skipped. If another asyncio task may still request them, they are skipped only after a
-        grace period.
+        ``head`` is the front of the queue. Returns True if the queue has advanced to an outcome that the handler
+        awaits. Returns False if the handler awaits none, or if slower asyncio tasks first get time to catch up.
         """
         later = (self._slots[position] for position in range(self._cursor, len(self._slots)))
         waiter = next((slot for slot in later if slot.delivery is not None and not slot.delivery.done()), None)
@@ -340,10 +360,11 @@ class Order:
         return True
 
     def _lacks_only_sequels(self, waiter: _Slot) -> bool:
-        """Return whether a retried step's new outcome (``waiter``) may skip the unrequested outcomes queued before it.
+        """Return whether only sequels of an undone failure block the delivery of ``waiter``.
 
-        True if all those outcomes are of steps or waits that began after the retried step's original failure. With the
-        failure undone, the handler may never request them.
+        ``waiter`` holds the new outcome of a retried step; for any other outcome, the result is False. A sequel is a
+        step or wait that began after that step's original failure. The handler may never reach the sequels again, so
+        delivery can skip them.
         """
         replaced = waiter.entry.replaces
         missing = (slot.entry for slot in self._slots[self._cursor : waiter.position] if slot.delivery is None)
@@ -363,7 +384,7 @@ class Order:
             self._settle()
 
     def _time_to_reach_s(self, entry: Entry) -> float:
-        """Estimate the seconds until the handler reaches this entry, from how long the original attempt took."""
+        """Estimate the seconds until the handler reaches ``entry``, based on the original attempt's timing."""
         elapsed_ms = self._journal.now_ms() - self._journal.job.started_ms
         return max(entry.elapsed_ms - elapsed_ms, 0) / 1_000
 
@@ -383,7 +404,7 @@ class Order:
 
 
 def _has_place(entry: Entry) -> bool:
-    """Return whether a stored entry has an outcome that a replay delivers in order."""
+    """Return whether a stored entry belongs in the queue of outcomes that a replay delivers in journal order."""
     return entry.has_ended and entry.is_ordered and entry.kind not in ("job", "note")
 
 

@@ -57,9 +57,9 @@ class StepPolicy(NamedTuple):
         return result_or_exit(task.result())
 
     def pause_ms(self, error: BaseException, earlier_tries: int) -> int | None:
-        """Return the back-off before the step's next try, with jitter, or None if this error is not retried.
+        """Return the delay before the step's next try, or None if the step must not be retried.
 
-        The rule is the same as for a job's retries.
+        The delay follows the same back-off rule as a job's retries, and includes jitter.
         """
         retry = self.retry
         if retry is None or ancestry_of(error, retry.on).isdisjoint(retry.on):
@@ -81,9 +81,10 @@ class OutcomeCodec:
         self._codec = codec
 
     def encode(self, entry: Entry, result: Any, error: BaseException | None, parts: Iterable[Payload]) -> bytes:
-        """Serialize a result or exception, with the step's streamed parts, as the body of an entry.
+        """Serialize a step's result or exception, and its streamed parts, into a journal entry's body.
 
-        Raises SerializationError or MessageTooLargeError if the result can't be stored. Any exception can be.
+        Raises SerializationError or MessageTooLargeError if ``result`` can't be stored. Serializing ``error`` never
+        fails.
         """
         if error is not None:
             return encode(StepOutput((FAILURE, JSON, json_text.encode(dump_failure(error))), "", list(parts)))
@@ -98,7 +99,10 @@ class OutcomeCodec:
             raise
 
     def decode(self, entry: Entry, body: bytes) -> tuple[Any, BaseException | None, list[Payload]]:
-        """Return the (result, exception, streamed parts) stored in an entry's body. Raises SerializationError."""
+        """Decode a journal entry's body into (result, exception or None, streamed parts).
+
+        Raises SerializationError if the result can't be deserialized.
+        """
         output = decode_output(body)
         if entry.outcome == "failed":
             return None, self.decode_failure(body), output.parts
@@ -118,7 +122,11 @@ class OutcomeCodec:
         return load_failure(json_text.decode(decode_output(body).result[2]))
 
     def encode_note(self, note: Any, free_bytes: int) -> bytes:
-        """Serialize a note as JSON. Raises MessageTooLargeError beyond ``free_bytes`` or the codec's size limit."""
+        """Serialize a framework adapter's note as JSON.
+
+        ``free_bytes`` is the space left in the journal. Raises MessageTooLargeError if the JSON exceeds that space or
+        the codec's size limit.
+        """
         body = json_text.encode(note)
         max_bytes = min(self._codec.max_bytes, free_bytes)
         check_fits(len(body), max_bytes)
@@ -148,7 +156,10 @@ class StoredJournal:
 
 
 def raised_from(error: BaseException) -> Iterator[BaseException]:
-    """Yield the exception and, recursively, its explicit causes and the members of exception groups."""
+    """Yield ``error`` and every exception that led to it.
+
+    Recursively follows ``__cause__`` and the members of exception groups.
+    """
     pending, seen = [error], set[int]()
     while pending:
         if id(one := pending.pop()) in seen:

@@ -17,10 +17,10 @@ from zmqagents.runtime.durable.replay.steps import StepRunner
 
 
 def decide_patch(steps: StepRunner, name: str) -> bool:
-    """Return the result of ``patched(name)``: True for the handler's new code path, False for the old one.
+    """Decide ``patched(name)``: return True for the handler's new code, or False for its old code.
 
-    A job takes the old path if an earlier attempt has already got past this point. The decision is stored for later
-    replays. Raises RuntimeError inside a step.
+    A job runs the old code if an earlier attempt has already run past the place of the ``patched`` call. The decision
+    is stored for later replays. Raises RuntimeError if called inside a step.
     """
     if not steps.is_outermost(steps.current_scope()):
         raise RuntimeError(
@@ -38,7 +38,10 @@ def decide_patch(steps: StepRunner, name: str) -> bool:
 
 
 def _position_of(steps: StepRunner) -> int:
-    """Return the journal index up to which the handler has certainly passed all entries, or -1."""
+    """Return the handler's current position in the replay, as a journal index.
+
+    The handler has certainly got past every entry up to that index. Returns -1 if no progress is certain.
+    """
     control = steps.control
     # A failed attempt may have stored steps in an ``except`` block, which this attempt will never reach.
     if steps.journal.job.failures and control.unreached_wait() is None:
@@ -53,7 +56,10 @@ def _position_of(steps: StepRunner) -> int:
 
 
 def _is_ahead(steps: StepRunner, entry: Entry, position: int) -> bool:
-    """Return whether ``entry`` shows that an earlier attempt got further than the journal index ``position``."""
+    """Return whether an earlier attempt stored ``entry`` from code beyond the handler's current point.
+
+    ``position`` is that current point, as a journal index.
+    """
     if not position < entry.index < steps.journal.loaded_count:
         return False
     if entry.kind == "job":  # a child's end is stored again under a later index, so check when it was submitted

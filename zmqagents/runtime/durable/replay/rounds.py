@@ -38,18 +38,22 @@ _Position: TypeAlias = tuple[EntryKind, Stack]  # one line may submit a job and 
 
 
 class _Progress(Struct):
-    """One task's position in its loop, tracked from the task's first failed step on."""
+    """Tracks which iteration of an application's loop one asyncio task is in. Tracking starts when a step fails."""
 
     failed_at: set[_Position] = field(default_factory=set)
     round: Round | None = None
     rerun_at: _Position | None = None
-    """The call site of the failed step whose loop iteration is being retried; None outside such an iteration."""
-    rerun_index: int = 0
-    """The journal index at which the failed step was retried. Entries with lower indexes predate the retry."""
-    since_rerun: list[Round] = field(default_factory=list)
-    """The (kind, name, number) of each journal entry that the retried loop iteration has reached so far.
+    """The call site of the failed step that is being retried.
 
-    A stored entry belongs to this iteration if its ``round`` is in this list.
+    The value is set until that step's loop iteration ends, and is None otherwise.
+    """
+    rerun_index: int = 0
+    """The journal index where the retry of this task's failed step starts. Lower indexes predate the retry."""
+    since_rerun: list[Round] = field(default_factory=list)
+    """The keys of the journal entries that the retried loop iteration has reached so far.
+
+    A key is (kind, name, occurrence number). A stored entry belongs to this iteration if ``Entry.round`` is one of
+    these keys.
     """
 
 
@@ -58,9 +62,10 @@ def _key_of(entry: Entry) -> Round:
 
 
 class Rounds:
-    """Assigns journal entries to loop iterations, so that a retried iteration gets no results of later iterations.
+    """Tracks which loop iteration (*round*) each journal entry belongs to.
 
-    ``names`` maps each (entry kind, name) to a record of the entries that this attempt has already matched.
+    When a failed iteration is retried, its steps must not get the stored results of later iterations. The argument
+    ``names`` shows which entries this attempt has already matched, for each (entry kind, name).
     """
 
     def __init__(
@@ -76,16 +81,29 @@ class Rounds:
         self._warn = warn
         self._progress: WeakKeyDictionary[asyncio.Task[Any], _Progress] = WeakKeyDictionary()
         self._counts: dict[tuple[EntryKind, str], dict[Round | None, list[int]]] = {}
-        """A cache of the stored entries' occurrence numbers, keyed by (kind, name) and then by loop iteration."""
+        """A cache that groups stored entries by loop iteration: ``{(kind, name): {iteration: occurrence numbers}}``.
+
+        Entries with the same kind and name are numbered from 0 in call order.
+        """
         self.passed_over: set[int] = set()
-        """The indexes of the entries that a retried loop item has skipped, because they belong to a later item."""
+        """The journal indexes of the entries that a retried loop iteration has skipped.
+
+        Those entries belong to later iterations.
+        """
 
     def note_failure(self, entry: Entry) -> None:
-        """Record the call site of a failed step, so that returning to that call site counts as a new loop iteration."""
+        """Remember the call site of the failed step ``entry``.
+
+        Whenever the current asyncio task returns to that call site, a new loop iteration begins.
+        """
         self._progress_of_task().failed_at.add(self._position(entry))
 
     def note_beginning(self, entry: Entry, stored: Entry | None) -> None:
-        """Tag a new entry with its loop iteration, and advance the current task's position in the loop."""
+        """Update the loop tracking when a step, wait or operation begins.
+
+        Sets ``entry.round`` to the current asyncio task's loop iteration. ``stored`` is the matching entry that the
+        journal already holds, if any.
+        """
         progress, position = self._progress_of_task(), self._position(entry)
         entry.round = progress.round
         if stored is not None and self.is_of_later_item(stored):
@@ -104,9 +122,10 @@ class Rounds:
             progress.since_rerun.append(_key_of(entry))
 
     def note_rerun(self, entry: Entry, outcome: Entry | None = None) -> None:
-        """Record that a failed step runs again, so that the steps after it belong to the retried loop item.
+        """Start tracking a retried loop iteration, because the failed step ``entry`` is running again.
 
-        ``outcome`` is the step's new outcome, if an earlier attempt has already stored it.
+        The current asyncio task's next steps count as part of that iteration. ``outcome`` is the step's new outcome, if
+        an earlier attempt has already stored one.
         """
         progress = self._progress_of_task()
         progress.rerun_at = self._position(entry)
@@ -116,18 +135,25 @@ class Rounds:
         progress.since_rerun = [progress.round]
 
     def is_of_later_item(self, stored: Entry) -> bool:
-        """Return whether a failed loop item is being retried, and the stored entry belongs to a later iteration."""
+        """Return True if ``stored`` belongs to a later loop iteration than the iteration being retried.
+
+        Returns False if the current asyncio task is not retrying an iteration.
+        """
         return not self._has_reached(stored.round) and self._progress_of_task().rerun_at is not None
 
     def precedes_rerun(self, stored: Entry) -> bool:
-        """Return whether a failed loop item is being retried, and the entry was stored before that retry."""
+        """Return True if ``stored`` was written before the current retry of a failed loop iteration.
+
+        Returns False if the current asyncio task is not retrying an iteration.
+        """
         progress = self._progress_of_task()
         return progress.rerun_at is not None and stored.index < progress.rerun_index
 
     def count_for(self, entry: Entry, name: str, stored: Mapping[int, Entry]) -> int:
-        """Return the occurrence number for a starting step called ``name``, which is the step's key in ``stored``.
+        """Choose the occurrence number for the step ``entry``, which is beginning.
 
-        This is normally the next unused number, but a retried loop iteration skips the numbers of later iterations.
+        Steps with the same ``name`` are numbered from 0, and ``stored`` maps those numbers to journal entries. A step
+        normally gets the next unused number. A retried loop iteration skips the numbers of later iterations.
         """
         use = self._names[entry.kind, name]
         following = stored.get(use.next_count)

@@ -44,30 +44,32 @@ class Failure(NamedTuple):
     error: BaseException
     entry: Entry
     older_tasks: Collection[object]
-    """The asyncio tasks that existed at the attempt's first outage; empty unless an outage caused this failure.
+    """The asyncio tasks that already existed when a step of this attempt first failed because of an outage.
 
-    A later step in such a task is not taken for a compensation (such as a refund), unless the task saw the exception.
+    Their later steps count as independent work, not as compensation for this failure, unless the exception reaches the
+    task. The collection is empty if this failure was not caused by an outage.
     """
 
 
 class _Sequel(NamedTuple):
-    """A step or child job that began after a failure, and so may be compensating for it."""
+    """A step or child job that began after a failure. It may be a compensation for that failure, such as a refund."""
 
     entry: Entry
     seen: int
     first_seen: int
-    """The journal index of the latest outcome delivered before ``task`` began its first step or child job.
+    """How far the job had got when ``task`` began its first step or child job.
 
-    A step failure with a higher index happened when ``task`` was already running.
+    The value is the journal index of the latest outcome delivered by then. A failure with a higher index happened while
+    ``task`` was already running.
     """
     task: asyncio.Task[Any] | None
     frame: FrameType | None
     handled: BaseException | None
-    """The exception in whose ``except`` or ``finally`` block the step or child job began, if any."""
+    """The exception that the job's code was handling (``sys.exc_info()``) when ``entry`` began, if any."""
 
 
 class CallInStep(Struct, eq=False):
-    """A call to an agent from inside a step, with the data from which its repeatable message id is derived."""
+    """A call to an agent from inside a step. The fields ``name`` and ``round`` determine the call's message id."""
 
     name: str
     round: CallRound
@@ -77,7 +79,7 @@ class CallInStep(Struct, eq=False):
 
     @property
     def message_id(self) -> str:
-        """The call's message id, which is reproducible so that a persisted callee can recognize a repeated call."""
+        """The call's message id. The id is deterministic, which lets a persisted agent recognize a repeated call."""
         return str(UUID(int=int(self.name, 16) ^ self.round.number, version=5))
 
 
@@ -94,18 +96,18 @@ class Scope(Struct, eq=False):
     path: Path = ()
     seen: tuple[int, ...] = ()
     inside: tuple[Order, Identities] | None = None
-    """The helpers for the steps nested directly in this step or handler; None until first needed.
+    """The ``Order`` and ``Identities`` for the steps started directly in this scope; None until first needed.
 
-    The ``Order`` delivers their outcomes in journal order, and the ``Identities`` finds their stored entries.
+    The ``Order`` delivers those steps' outcomes in journal order. The ``Identities`` finds their stored entries.
     """
     failures: dict[int, Failure] = field(default_factory=dict)
     """The failures of the steps nested directly in this step or handler, keyed by ``id(exception)``."""
     sequels: list[_Sequel] = field(default_factory=list)
     first_seen: dict[object, int] = field(default_factory=dict)
-    """For each asyncio task, the journal index of the latest outcome delivered before the task's first step.
+    """Maps each asyncio task to how far the job had got when the task began its first step.
 
-    Used to tell whether a task began before or after a step's failure. The value is -1 for tasks that predate all
-    failures.
+    Each value is the journal index of the latest outcome delivered by then. A failure with a higher index happened
+    while the task was already running. Tasks that predate all failures have the value -1.
     """
     tasks_at_outage: Collection[object] = ()
     """The asyncio tasks that existed when a step of this attempt first failed because of an outage.
@@ -113,33 +115,48 @@ class Scope(Struct, eq=False):
     Set only on the handler's top-level ``Scope``.
     """
     has_reused_child: bool = False
-    """Whether a ``submit`` in this step has returned an existing child job that succeeded in an earlier try."""
+    """Whether this step has reused a successful child job from an earlier run of the step.
+
+    In that case, ``submit`` has returned the existing child instead of starting a new one.
+    """
     calls: list[CallInStep] = field(default_factory=list)
     handled_at_call: BaseException | None = None
-    """The exception that the step was handling when it last called an agent from ``except`` or ``finally``.
+    """The exception that was active during the step's latest clean-up call, if any.
 
-    Used to detect clean-up calls, such as an "unlock" after a "lock". Not set by the step's first call, which has
-    nothing to clean up.
+    A clean-up call is an agent call from an ``except`` or ``finally`` block, such as an "unlock" after a "lock". The
+    step's first call never counts, since there is nothing to clean up yet.
     """
     called_with: set[type] = field(default_factory=set)
     """The classes of the messages that the step has sent to agents."""
     counts: Counter[tuple[str, bytes]] | None = None
     awaited: int = 0
-    """The number of inner steps and child jobs being awaited. While there are any, the step itself counts as idle."""
+    """The number of inner steps and child jobs that this step is awaiting.
+
+    While the number is above 0, ``Control`` doesn't count the step itself as active work.
+    """
     has_ended: bool = False
     is_discarded: bool = False
     on_wait: Callable[[], None] | None = None
-    """The callback for a durable wait inside this step, set by ``allow_waits``; None if waits are forbidden."""
+    """The callback to run when a durable wait begins inside this step.
+
+    ``allow_waits`` sets the callback. While it is None, the step may not contain durable waits.
+    """
     parts: StepParts | None = None
 
     def begin_awaiting(self, control: Control) -> None:
-        """Record that this step starts to await an inner step or child job, and so no longer keeps the job busy."""
+        """Count one more inner step or child job that this step is awaiting.
+
+        While the step awaits any, ``control`` doesn't count the step itself as active work.
+        """
         self.awaited += 1
         if self.awaited == 1 and self.outer is not None and not self.has_ended:
             control.add_active(-1)
 
     def end_awaiting(self, control: Control) -> None:
-        """Record that this step has stopped awaiting an inner step or child job. With none left, it is busy again."""
+        """Undo one ``begin_awaiting``, because this step has stopped awaiting an inner step or child job.
+
+        Once the step awaits none, ``control`` counts the step as active again.
+        """
         self.awaited -= 1
         if not self.awaited and self.outer is not None and not self.has_ended:
             control.add_active(1)
@@ -160,9 +177,9 @@ class Scope(Struct, eq=False):
     # -- calls -----------------------------------------------------------------------------------------------------
 
     def new_call(self, step: Entry, recipient: str, message: Any) -> tuple[CallInStep, bool]:
-        """Register a call that the step is about to make.
+        """Register an agent call that ``step`` is about to make, and return ``(call, is_repeat)``.
 
-        Returns the call, and whether this try has already sent an equal message to the recipient.
+        ``is_repeat`` is True if this run of the step has already sent an equal message to ``recipient``.
         """
         content = digest_of_value((type(message).__name__, message))
         is_repeat = (recipient, content) in (self.counts or ())
@@ -171,10 +188,10 @@ class Scope(Struct, eq=False):
         return self.calls[-1], is_repeat
 
     def end_calls(self, step: Entry, error: BaseException) -> None:
-        """Choose the message ids for the agent calls of a failed or cancelled step's next try.
+        """Decide which agent calls get new message ids when a failed or cancelled step runs again.
 
-        The choice is recorded in ``step``. Answered calls get new ids if the step failed for a reason other than a
-        missing response. All other calls keep their ids, so that the callee can deduplicate them.
+        If the step failed, its answered calls get new ids, unless the failure came from an unanswered call. All other
+        calls keep their ids, which lets the callee deduplicate them. The decision is saved in ``step.calls``.
         """
         if self.calls:
             # A step that has failed for want of one response has not rejected the others.
@@ -191,7 +208,10 @@ class Scope(Struct, eq=False):
     # -- compensation ----------------------------------------------------------------------------------------------
 
     def add_failure(self, error: BaseException, entry: Entry) -> None:
-        """Record that the step ``entry`` is about to raise ``error``, so that the exception can be traced to it."""
+        """Add ``error`` to ``failures``, with the journal entry of the step that is about to raise it.
+
+        ``raised`` can then trace the exception back to that step.
+        """
         if self.inside is not None:
             self.inside[1].rounds().note_failure(entry)
             if not self.failures:  # ``note_beginning`` has skipped the tasks so far
@@ -206,9 +226,10 @@ class Scope(Struct, eq=False):
         return self.tasks_at_outage
 
     def note_beginning(self, entry: Entry, seen: int) -> None:
-        """Record a starting step or child job as a possible compensation (such as a refund), if a failure preceded it.
+        """Add a starting step or child job to ``sequels`` if it follows a failure.
 
-        ``seen`` is the journal index of the latest outcome that the calling code has received.
+        Such work may be a compensation for the failure, such as a refund. ``seen`` is the journal index of the latest
+        outcome that the calling code has received.
         """
         handled = sys.exc_info()[1]
         if self.failures or handled is not None:
@@ -217,13 +238,17 @@ class Scope(Struct, eq=False):
             self.sequels.append(_Sequel(entry, seen, first_seen, task, outermost_frame(task), handled))
 
     def raised(self, error: BaseException) -> list[Entry]:
-        """Return the entries of the steps whose exceptions are ``error``, its causes or members of its group."""
+        """Return the journal entries of the failed steps that led to ``error``.
+
+        A step counts if it raised ``error`` itself, a cause of ``error``, or a member of that exception group.
+        """
         return [self.failures[id(one)].entry for one in raised_from(error) if id(one) in self.failures]
 
     def compensation(self, error: BaseException) -> tuple[list[Entry], str]:
-        """Return the failed steps behind ``error``, and the label of the first step or child job that reacted to it.
+        """Find a step or child job that may have compensated for ``error``, such as a refund.
 
-        The label is empty if nothing has reacted.
+        Returns ``(failures, label)``. ``failures`` holds the entries of the steps that raised ``error``. ``label``
+        names the first possible compensation, and is empty if there is none.
         """
         failures: list[Entry] = []
         label = ""
@@ -239,7 +264,10 @@ class Scope(Struct, eq=False):
 
 
 def _follows(sequel: _Sequel, failure: Failure | None, frames: frozenset[FrameType]) -> bool:
-    """Return whether a step or child job may have been started in reaction to the failure."""
+    """Return whether the step or child job ``sequel`` may be a reaction to ``failure``.
+
+    ``frames`` holds the stack frames that the failure's exception has passed through.
+    """
     if failure is None or sequel.seen < failure.entry.index or sequel.task is None or not is_failure(failure.error):
         return False
     # A sibling in a batch merely carries on: its task is older than the failure, and never saw the exception.
@@ -250,7 +278,10 @@ def _follows(sequel: _Sequel, failure: Failure | None, frames: frozenset[FrameTy
 def _with_frames(
     error: BaseException, outer: frozenset[FrameType]
 ) -> Iterator[tuple[BaseException, frozenset[FrameType]]]:
-    """Yield the exception and any members of its group, each with the frames that it has passed through."""
+    """Yield (exception, traceback frames) for ``error`` and, if it is an exception group, for each member.
+
+    ``outer`` holds the frames of the enclosing groups, which are included in each yielded set.
+    """
     frames = outer.union(traceback_frames(error))
     yield error, frames
     for member in members_of(error):

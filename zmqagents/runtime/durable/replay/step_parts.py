@@ -1,6 +1,6 @@
 """Collects a step's streamed parts, which are stored with the step so that a replay can stream them again.
 
-Consecutive text fragments from a model are merged into one stored part, since the overhead of a part is about twenty
+Consecutive pieces of text from a model are merged into one stored part, since the overhead of a part is about twenty
 times the size of a token. The merged part has the ordinary format, so older zmqagents releases can replay it. A replay
 thus streams fewer parts than the original attempt, which is safe because each attempt numbers its parts separately.
 """
@@ -23,23 +23,29 @@ MAX_ESCAPED_BYTES = 6  # what JSON makes of one byte
 
 
 class TextPiece(Struct, gc=False):
-    """A streamed text fragment that may be joined to the previous one, because readers only concatenate them."""
+    """A piece of streamed text, such as a model's token.
+
+    Consecutive pieces may be stored as one part, since readers concatenate them anyway.
+    """
 
     text: str
     wrap: Callable[[str], Any]
-    """The hashable function that builds a part from text. Only pieces with equal functions are joined."""
+    """The function that builds a streamed part from text. It must be hashable.
+
+    Two pieces can be merged into one part only if their ``wrap`` functions are equal.
+    """
 
 
 class _Stored(Struct, eq=False, gc=False):
-    """One item of a step's streamed output, with its size, waiting to be stored in the step's journal entry."""
+    """One streamed part and its size, buffered in memory until the step's journal entry is written."""
 
     part: Payload | TextPiece
-    """The encoded part, or the still unencoded text of several joined parts."""
+    """The encoded part. Once more text is merged into the part, this is a ``TextPiece`` with the combined text."""
     size_bytes: int
 
 
 class _OpenText(Struct, gc=False):
-    """A text part of a step's streamed output, to which later text fragments may still be appended."""
+    """A text part of a step's streamed output that can still be extended with more text."""
 
     stored: _Stored
     joined: TextPiece
@@ -47,7 +53,10 @@ class _OpenText(Struct, gc=False):
 
 
 class StepParts:
-    """Collects the parts that one step streams, for its replay. Beyond ``MAX_JOB_BYTES``, the oldest are dropped."""
+    """Collects one step's streamed parts, which a replay will stream again.
+
+    If their total size exceeds ``MAX_JOB_BYTES``, the oldest parts are dropped.
+    """
 
     def __init__(self, codec: Codec) -> None:
         self._codec = codec
@@ -55,12 +64,13 @@ class StepParts:
         self._parts: deque[_Stored] = deque()
         self._size_bytes = 0
         self._open: dict[object, _OpenText] = {}
-        """The text parts to which more streamed fragments may be appended, keyed by ``TextPiece.wrap``."""
+        """The text parts that can still be extended with more text, keyed by ``TextPiece.wrap``."""
 
     def add(self, part: Payload, piece: TextPiece | None, sender: Path) -> None:
-        """Record a streamed part, joining its text to the previous one if possible.
+        """Add a streamed part to this step's collected output.
 
-        ``sender`` is the path of the step that sent the part: this step, or one inside it.
+        ``piece`` is the part's text, or None if the part is not text. Consecutive pieces are merged where possible.
+        ``sender`` is the journal path of the step that sent the part, which may be a nested step.
         """
         if piece is None:  # no text may overtake it
             self._open.clear()
@@ -83,7 +93,10 @@ class StepParts:
         return stored
 
     def _join(self, piece: TextPiece, sender: Path) -> bool:
-        """Append a fragment to the text that it continues. Returns False if it must be stored as a separate part."""
+        """Try to append ``piece`` to an earlier text part, and return True on success.
+
+        On False, the caller must add the piece as a separate part. ``sender`` is the sending step's journal path.
+        """
         text = self._open.get(piece.wrap)
         try:
             size_bytes = len(piece.text.encode())
@@ -104,14 +117,15 @@ class StepParts:
         return True
 
     def _close_texts_before(self, sender: Path) -> None:
-        """Stop merging new text fragments into the earlier parts of the step ``sender``, its ancestors and descendants.
+        """Close the text parts that must stay ahead of new output from the step ``sender``.
 
-        Called when ``sender`` starts a new part, since extending an earlier part would then reorder the text. The parts
-        of other, concurrent steps may still be extended.
+        No more text is appended to a closed part. This method closes the parts of ``sender``, of its enclosing steps
+        and of its nested steps. The parts of other, concurrent steps stay open.
         """
+        # Extending one of these earlier parts would reorder the text.
         self._open = {wrap: text for wrap, text in self._open.items() if not _are_nested(text.sender, sender)}
 
 
 def _are_nested(one: Path, other: Path) -> bool:
-    """Return whether two paths name the same step, or one step contains the other."""
+    """Return True if two journal paths name the same step. Also True if either step contains the other."""
     return one[: len(other)] == other[: len(one)]

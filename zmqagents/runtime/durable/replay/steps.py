@@ -1,6 +1,6 @@
 """Runs and replays the steps of one attempt, and stores the outcomes of its waits (``waits.py``).
 
-The journal holds everything by which the runtime can influence a handler: results, exceptions, cancellations and their
+The journal holds everything that a handler receives from the runtime: results, exceptions, cancellations and their
 order (``order.py``). A step's failure is replayed too, until a failed attempt *releases* it so that the step runs
 again.
 """
@@ -57,7 +57,7 @@ MIN_SUSPENDING_PAUSE_MS = 2_000  # between the tries of a step; a shorter pause 
 
 
 class _Asking(Struct, eq=False):
-    """The context manager around a step or wait, which checks that it may begin and counts the job as active."""
+    """A context manager that counts a step or wait as in progress. Entering it fails if no new work may begin."""
 
     control: Control
     scope: Scope
@@ -85,9 +85,9 @@ _scope: ContextVar[Scope | None] = ContextVar("zmqagents_step", default=None)
 
 
 class StepRunner:
-    """Runs the steps of one attempt: replays a stored outcome, or calls the function and stores its outcome.
+    """Runs the steps of one attempt and stores their outcomes. Steps that already have an outcome are replayed.
 
-    It is also the attempt's ``PartSender``, so that streamed parts are stored with the steps that send them.
+    The runner also sends the job's streamed parts (as its ``PartSender``), and stores each part with its step.
     """
 
     def __init__(
@@ -106,16 +106,19 @@ class StepRunner:
         self.audit = ReplayAudit(attempt, journal, self.control)
         self.has_begun_step = False
         self.reached_children: set[str] = set()
-        """The keys of the child jobs whose submission this attempt has reached."""
+        """The keys of the child jobs that the handler has submitted in this attempt, including replayed submits."""
         self._has_finished_step = False
         self._undelivered: dict[Path, bytes] = {}
         self.running: dict[Scope, Entry] = {}
-        """The steps whose functions are running, for inspection, since the journal may have no entry for them yet."""
+        """The steps that are running now, which may not be in the journal yet. Used for inspecting the job."""
 
     # -- steps -------------------------------------------------------------------------------------------------
 
     async def step(self, name: str, function: Callable[[], Any], policy: StepPolicy = NO_POLICY) -> Any:
-        """Return or raise the step's stored outcome, or else run ``function`` and store its outcome first."""
+        """Run ``function`` as a durable step, store its outcome, and return its result or raise its exception.
+
+        If the journal already holds the step's outcome, that outcome is used and ``function`` is not called.
+        """
         scope = self.current_scope()
         if scope is self.root:
             name = step_prefix.get()() + name
@@ -140,9 +143,9 @@ class StepRunner:
     async def _try_until_end(
         self, scope: Scope, entry: Entry, function: Callable[[], Any], policy: StepPolicy, retrying: Entry | None
     ) -> Any:
-        """Call the function until it succeeds or has no tries left, then store its outcome and return or raise it.
+        """Run a step's function with retries, store the final outcome, and return the result or raise the exception.
 
-        ``retrying`` is the last failed try of an earlier attempt, whose count and back-off continue here.
+        ``retrying`` is the entry of an earlier attempt's last failed try, if any. Retries continue from that try.
         """
         control = self.control
         order = self.inside(scope)[0]
@@ -213,7 +216,7 @@ class StepRunner:
         policy: StepPolicy,
         task: asyncio.Task[Any] | None,
     ) -> tuple[Any, BaseException | None, Scope]:
-        """Call the step's function once, and return (result, exception or None, the context in which it ran)."""
+        """Call the step's function once, and return (result, exception or None, the step's own new ``Scope``)."""
         inner = Scope(self.journal, task, scope, entry, entry.path, entry.seen)
         name = entry.name
         scope_token = _scope.set(inner)
@@ -267,10 +270,10 @@ class StepRunner:
         *,
         may_refuse: bool = False,
     ) -> BaseException | None:
-        """Store the outcome of a step or an awaited job, and wait until earlier outcomes have reached the handler.
+        """Store the outcome of a step or awaited job, and return the exception to raise, or None.
 
-        Returns the exception that the caller must raise, or None on success. If the result can't be serialized, the
-        serialization error is stored as the outcome. With ``may_refuse``, that error is raised and nothing is stored.
+        Returns only after the handler has received all earlier outcomes. If ``result`` can't be serialized, the
+        serialization error becomes the stored outcome. Pass ``may_refuse`` to raise that error and store nothing.
         """
         try:
             body = self._encode(entry, result, error, parts)
@@ -299,9 +302,9 @@ class StepRunner:
         return body
 
     def _ended(self, scope: Scope, entry: Entry, error: BaseException | None) -> Entry:
-        """Return a copy of ``entry`` marked as done, or as failed if ``error`` is given.
+        """Build the final journal entry for a step that has ended, as a copy of ``entry``.
 
-        A failure is also added to ``scope.failures``.
+        The copy is marked "done" if ``error`` is None. Otherwise it is marked "failed" and added to ``scope.failures``.
         """
         order, identities = self.inside(scope)
         # A crash could leave only this outcome, which a replay must not give to a sibling with the same name.
@@ -328,15 +331,15 @@ class StepRunner:
         self._has_finished_step |= entry.kind == "step"
 
     def _retain_result(self, entry: Entry, body: bytes) -> None:
-        """Keep a finished step's encoded result in memory, in case the handler cancels the step before receiving it.
+        """Keep a finished step's encoded result in memory, in case the handler cancels the step before delivery.
 
-        The result is then stored with the cancellation, so that a retry doesn't call the step's function again.
+        ``_abandon`` then stores the result, and a retry uses it instead of calling the step's function again.
         """
         entry.has_result = True
         self._undelivered[entry.path] = body
 
     async def _commit(self, scope: Scope, entry: Entry, function: Callable[[], Any]) -> Any:
-        """Call the function of a step with ``commit=True``. If it returns, store the step with the agent's state."""
+        """Run the function of a ``commit=True`` step. On success, store its result and the agent's state atomically."""
         state = self.attempt.state
         if state is None or not state.may_commit or self.attempt.is_turn:
             raise RuntimeError(
@@ -372,7 +375,10 @@ class StepRunner:
             )
 
     async def _count_try(self, entry: Entry, error: BaseException, pause_ms: int, earlier: Entry | None) -> Entry:
-        """Store a failed try and the time of the next, replacing the ``earlier`` try. Returns the stored entry."""
+        """Store a journal entry for a step's failed try, and return that entry.
+
+        The next try is due in ``pause_ms``. ``earlier`` is the previous try's entry, which is overwritten.
+        """
         now_ms = self._now_ms()
         tries = entry.tries + 1
         retrying = replace(entry, ended_ms=now_ms, outcome="retrying", tries=tries, deadline_ms=now_ms + pause_ms)
@@ -385,7 +391,7 @@ class StepRunner:
         return retrying
 
     async def _pause(self, scope: Scope, retrying: Entry) -> None:
-        """Wait out the back-off before a step's next try, letting the job suspend if the pause is long."""
+        """Sleep until ``retrying.deadline_ms``, when a step's next try is due. A long sleep lets the job suspend."""
         control = self.control
         await control.admit()
         pause_ms = retrying.deadline_ms - self._now_ms()
@@ -399,22 +405,22 @@ class StepRunner:
             await self.journal.pause(pause_ms)
 
     def note_unrecorded_effect(self) -> None:
-        """Record that the handler has caused a side effect outside any step, which a replay would repeat.
+        """Postpone any hand-over of the job until one more step has finished.
 
-        This postpones any hand-over of the job to another host until one more step has finished.
+        Call this when the handler causes a side effect that the journal doesn't store. Does nothing inside a step.
         """
         # A replay can warn of the repeated effect only if a stored step follows the effect.
         if self.current_scope() is self.root:
             self._has_finished_step = False
 
     async def send(self, part: Any) -> None:
-        """Stream a part to the job's readers, and record it in the enclosing steps for their replay."""
+        """Stream a part to the job's readers. The enclosing steps keep a copy for replay."""
         await self.send_encoded(self.codec.encode(part))
 
     def send_encoded(self, part: Payload, piece: TextPiece | None = None) -> Awaitable[None]:
-        """Stream an encoded part to the job's readers, and record the part in the enclosing steps for their replay.
+        """Stream an already encoded part to the job's readers. The enclosing steps keep a copy for replay.
 
-        For a text fragment, pass the text as ``piece`` too, so that consecutive fragments are stored as one part.
+        If the part is a piece of text, also pass ``piece``. Consecutive pieces are then stored as one part.
         """
         scope = self.current_scope()
         self._add_part(scope, part, piece)
@@ -432,14 +438,14 @@ class StepRunner:
     # -- what steps, waits and results have in common ----------------------------------------------------------
 
     def current_scope(self) -> Scope:
-        """Return the context of the innermost step that the caller runs in, or the handler's if it is in no step."""
+        """Return the ``Scope`` of the innermost step around the caller. Outside all steps, return the root scope."""
         scope = _scope.get()
         return scope if scope is not None and scope.journal is self.journal else self.root
 
     def inside(self, scope: Scope) -> tuple[Order, Identities]:
-        """Return the helpers for the steps nested directly in a step or the handler, creating them on first use.
+        """Return the ``Order`` and ``Identities`` for the steps started directly in ``scope``, creating both if needed.
 
-        The ``Order`` delivers their outcomes in journal order, and the ``Identities`` finds their stored entries.
+        The ``Order`` delivers those steps' outcomes in journal order. The ``Identities`` finds their stored entries.
         """
         if scope.inside is None:
             order = Order(self.journal, scope.path, scope.owner, self.control.on_lost)
@@ -448,19 +454,19 @@ class StepRunner:
 
     @property
     def is_repeating(self) -> bool:
-        """Whether the calling code is being replayed: it is outside all steps, and an earlier attempt got past it."""
+        """Whether the calling code has already run in an earlier attempt. Always False inside a step."""
         return self.journal.loaded_count > 0 and self.is_outermost(self.current_scope()) and self.audit.is_behind
 
     def asked(self, scope: Scope) -> AbstractContextManager[None]:
-        """Return the context manager that counts a step or wait as in progress.
+        """Return a context manager that counts a step or wait as in progress.
 
-        Entering it raises CancelledError if the handler may begin nothing new.
+        Entering it raises CancelledError if no new step or wait may begin, for example because the attempt has ended.
         """
         return _Asking(self.control, scope, is_outermost=scope is self.root)
 
     @contextmanager
     def awaiting(self, scope: Scope) -> Iterator[None]:
-        """Mark the running step ``scope`` as only waiting during the block, so that it doesn't keep the job busy."""
+        """Exclude the running step ``scope`` from the job's count of active work during the ``with`` block."""
         scope.begin_awaiting(self.control)
         try:
             yield
@@ -470,7 +476,7 @@ class StepRunner:
     async def begin(
         self, scope: Scope, kind: EntryKind, name: str, function: Callable[[], Any] | None = None
     ) -> tuple[Entry, Entry | None]:
-        """Create the entry for a step or wait, and return it with the matching stored entry, or with None."""
+        """Begin a step or wait, and return (its new entry, the matching entry already in the journal or None)."""
         order, identities = self.inside(scope)
         order.enter()
         now_ms = self._now_ms()
@@ -494,10 +500,9 @@ class StepRunner:
         return entry, stored
 
     async def has_replayed(self, scope: Scope, stored: Entry) -> bool:
-        """Wait for a stored outcome's turn in the replay, and return whether the caller should use the outcome.
+        """Wait until the replay reaches the outcome ``stored``, and return True if that outcome still applies.
 
-        Returns False if the handler cancelled this step or wait in an earlier attempt but not in this one, so that it
-        must run after all.
+        False means that the step or wait must run: the handler cancelled it in an earlier attempt, but not in this one.
         """
         if scope is self.root:
             await self.control.check_not_cut_off(stored)
@@ -512,7 +517,7 @@ class StepRunner:
         return stored.outcome != "abandoned"
 
     def outcome_of(self, scope: Scope, stored: Entry) -> Any:
-        """Return a stored entry's result or raise its exception, after streaming its stored parts again."""
+        """Replay the entry ``stored``: stream its parts again, then return its result or raise its exception."""
         result, error, parts = self.outcomes.decode(stored, self.journal.body_of(stored))
         if stored.changed:
             self.audit.check_not_lost(stored)
@@ -526,7 +531,7 @@ class StepRunner:
 
     @contextmanager
     def abandonable(self, scope: Scope, entry: Entry) -> Iterator[None]:
-        """Wrap a durable wait, and record in the journal any cancellation of the wait by the handler.
+        """Wrap the wait ``entry``, and store it as "abandoned" if the handler cancels it inside the ``with`` block.
 
         A replay then gives the handler time to cancel the wait again.
         """
@@ -538,9 +543,9 @@ class StepRunner:
             raise
 
     def _abandon(self, scope: Scope, entry: Entry, phase: HandlerPhase, cancelled: asyncio.CancelledError) -> None:
-        """Record that the handler has cancelled a step or wait, so that a replay doesn't complete it either.
+        """Store a cancelled step or wait as "abandoned", if the handler itself caused the cancellation.
 
-        ``phase`` is the handler's phase when the step or wait began.
+        A replay then waits for the handler to cancel again. ``phase`` is the handler's phase when ``entry`` began.
         """
         control = self.control
         # A suspension, the job's cancellation and the handler's end also cancel tasks, but aren't its decisions.
@@ -555,12 +560,15 @@ class StepRunner:
             scope.add_failure(cancelled, abandoned)
 
     async def flush(self) -> None:
-        """Write the journal. Raises CancelledError if the attempt has ended meanwhile."""
+        """Store the journal's pending changes. Raises CancelledError if the attempt has ended by then."""
         await self.journal.flush()
         self.control.check_running()
 
     def check_capacity(self, entry: Entry, size_bytes: int = 0) -> None:
-        """Raise JobError if the journal has no room for another entry or, given ``size_bytes``, for such a body."""
+        """Raise JobError if the journal is full.
+
+        If ``size_bytes`` is 0, check for room for one more entry. Otherwise check for room for that many bytes.
+        """
         is_full = not size_bytes and self.journal.entries.count >= MAX_STEPS
         if is_full or self.journal.entries.size_bytes + size_bytes > MAX_JOURNAL_BYTES:
             raise JobError(
@@ -571,10 +579,10 @@ class StepRunner:
     # -- releasing failures ------------------------------------------------------------------------------------
 
     def release(self, error: BaseException, releasing: Releasing) -> bool:
-        """Mark failed steps to run again in the next attempt, after the handler has raised ``error``.
+        """Mark failed steps to run again in the next attempt. ``releasing`` selects the steps.
 
-        ``releasing`` selects the steps. Returns whether ``error`` came from a step. With ``Releasing.NOTHING``, marks
-        nothing and returns False.
+        ``error`` is the exception that ended the handler. Returns True if ``error`` came from a step, but always
+        returns False for ``Releasing.NOTHING``.
         """
         return releasing is not Releasing.NOTHING and self._release(self.root, error, releasing)
 
@@ -586,9 +594,10 @@ class StepRunner:
         return bool(raised)
 
     def compensation(self, error: BaseException) -> str:
-        """Return a message that names a step which may have compensated for ``error``, and says how to resume.
+        """Describe the step or child job that may have compensated for ``error``, such as a refund.
 
-        Returns an empty string if no step or child job has reacted to the error.
+        The returned text also tells an operator how to resume the job. The text is empty if nothing reacted to
+        ``error``.
         """
         failures, sequel = self.root.compensation(error)
         way_out = f"resume(rerun={[rerun_name_of(one) for one in failures[:4]]!r})" if failures else "resume()"
