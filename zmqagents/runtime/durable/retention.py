@@ -1,8 +1,10 @@
-"""Deletes an agent's or a user's stored data, and purges expired records, by the rules in ``store/schema.py``.
+"""Deletes the stored data of agents and users, and purges expired records.
 
-A job owns further records, such as its journal. Their expiry is not updated when the job ends, because a process of any
-release may end it. Instead, each such record falls due at the earliest time at which its job could expire. A purge then
-deletes the record, or postpones it if the job still needs it.
+``store/schema.py`` defines who owns each kind of record, and when the record expires.
+
+Some records, such as a journal, belong to a job. Ending the job doesn't update their expiry times, because a process of
+an older release may end the job. Instead, a purge checks each such record at the earliest time that the job could
+expire. If the job still needs the record, the purge schedules another check. Otherwise, it deletes the record.
 
 Every function raises StoreError if the store fails.
 """
@@ -63,9 +65,9 @@ LARGE_PURGE_PAGE = 4_096  # a page takes a few round trips, and in each the work
 
 
 async def gather_all(requests: Iterable[Awaitable[T]]) -> list[T]:
-    """Await the requests concurrently and return their results.
+    """Await all ``requests`` concurrently, and return their results in order.
 
-    The first error is raised only after all requests have ended.
+    If any of them fail, wait for the rest to end, and then raise the first error in that order.
     """
     results = await asyncio.gather(*requests, return_exceptions=True)
     for result in results:
@@ -131,7 +133,10 @@ async def _delete_owned(
     agent: AgentKey,
     on_deleted: Callable[[list[DurableMessage]], Awaitable[None]],
 ) -> list[str]:
-    """Delete an agent's records and reminder rows, but not its state. Return the names of the reminder rows."""
+    """Delete an agent's stored records and legacy reminders, but not its state.
+
+    ``on_deleted`` is called with each batch of deleted durable messages. Return the names of the legacy reminders.
+    """
     # Rows come first: a reminder that migrates meanwhile becomes a record.
     rows = [row.key async for row in _reminder_rows(store, agent)]
     await store.forget(rows)
@@ -150,10 +155,10 @@ async def _delete_all(records: MessageStore, prefix: str) -> None:
 
 
 async def _delete_pins(store: RecordStore, is_own: Callable[[str], bool]) -> int:
-    """Delete the pins of the jobs whose keys satisfy ``is_own``, and return how many there were.
+    """Delete the pins of selected jobs, and return the number of pins deleted.
 
-    When a job publishes an event, it stores a *pin*: a record that prevents the event's receipts from expiring. Pins
-    are not indexed by job, so this scans all of them.
+    ``is_own`` selects a job by its key. A *pin* is a record that a job stores when it publishes an event. The pin keeps
+    the event's receipts from expiring. Pins are not indexed by job, so this function scans all pins.
     """
     count = 0
     async for page in by_prefix(store.list_records, PIN.prefix, LARGE_PURGE_PAGE):
@@ -164,10 +169,10 @@ async def _delete_pins(store: RecordStore, is_own: Callable[[str], bool]) -> int
 
 
 async def _delete_marker(records: MessageStore, marker: StoredRecord, *, is_home: bool = False) -> None:
-    """Delete ``marker``, the record by which schedulers find an agent's backlog queue, if that queue is empty.
+    """Delete an agent's backlog marker if the backlog is empty.
 
-    The agent's home may keep adding jobs to the queue for a short time after writing the marker. Unless this process is
-    the home (``is_home``), the call first waits for that time to pass.
+    A marker is a record that tells schedulers that the backlog exists. Pass ``is_home=True`` if this process is the
+    agent's home. Any other process first sleeps for up to ``MARKER_RENEWAL_MS``, since the home may still add jobs.
     """
     # For MARKER_RENEWAL_MS after writing the marker, the home may add jobs without rewriting it.
     if not is_home:
@@ -194,10 +199,11 @@ async def owns_anything(store: GroupCommit, agent: AgentKey) -> bool:
 
 
 async def delete_unused_agent(store: GroupCommit, usage: StoredRecord) -> None:
-    """Delete an expired agent's state, unless its last-use record ``usage`` has changed since it was read.
+    """Delete the state of an agent that has been unused for longer than its ``expire_s``.
 
-    That record is deleted too, as are a conversation's summaries and approval requests. Other records, such as the
-    agent's jobs, have a retention of their own, which ``expire_s`` doesn't shorten.
+    ``usage`` is the record of the agent's last use. If that record has changed in the store, nothing is deleted.
+    Otherwise, ``usage`` is deleted too, along with any conversation summaries and approval requests of the agent. The
+    agent's other records, such as jobs, stay until their own retention ends.
     """
     agent = USAGE.agent_in(usage.key)
     kinds = [kind for kind in owned_by_agents() if any(queue.expiry is Expiry.WITH_AGENT for queue in kind.queues)]
@@ -224,7 +230,7 @@ async def _records_of(store: RecordStore, kind: RecordKind, agent: AgentKey) -> 
 
 
 class _RowOwner(msgspec.Struct, array_like=True):
-    """The first field of a legacy reminder row, decoded alone to find the agent that owns the row."""
+    """A partial schema of a legacy reminder row, which decodes only the agent that owns the reminder."""
 
     agent: AgentKey
 
@@ -256,9 +262,10 @@ _LAST_CHAR = chr(0x10FFFF)
 
 
 class UserDeletion:
-    """Deletes the agents under a user's key prefix, and the user's jobs and stored events at all other agents.
+    """Deletes a user's agents, and the jobs and stored events that the user sent to other agents.
 
-    Messages are not indexed by user, so this reads every message in the store.
+    An agent belongs to the user if its key has the user's prefix. Messages are not indexed by user, so the deletion
+    reads every message in the store.
 
     Args:
         store: The store to delete from.
@@ -282,13 +289,13 @@ class UserDeletion:
         self._drop = drop
         self._agents: set[AgentKey] = set()
         self._messages: set[str] = set()
-        """The keys of the user's messages that were deleted at agents that the user doesn't own."""
+        """The keys of the deleted messages that the user had sent to shared agents or other users' agents."""
 
     async def run(self) -> int:
-        """Delete the user's data, repeating until a pass finds nothing more.
+        """Delete the user's data, repeating the search until it finds nothing more.
 
-        Returns the number of the user's agents, plus the number of the user's jobs and events that were addressed to
-        agents which the user doesn't own.
+        Return the number of deleted items. Each of the user's agents is one item. So is each job or event that the user
+        sent to any other agent.
         """
         for _ in range(MAX_PASSES):
             found = await self._delete_agents()
@@ -328,7 +335,10 @@ class UserDeletion:
         return len(agents)
 
     async def _own_rows(self, start: str) -> AsyncIterator[str]:
-        """Yield ``TYPE/KEY`` for each row whose key is ``{start}TYPE/KEY``, where ``KEY`` has the user's prefix."""
+        """Yield the keys of the user's rows that begin with the prefix ``start``.
+
+        The prefix is removed from each key, which leaves the form ``TYPE/KEY``.
+        """
         after = ""
         while first := await self._store.raw_rows(start, after, 1):
             agent_type, slash, _ = first[0].key.removeprefix(start).partition("/")
@@ -369,10 +379,11 @@ class UserDeletion:
         return belongs_to(body.trace, self._user_id) or self._is_own(body.sender) or is_own_topic
 
     async def _delete_references(self, records: MessageStore) -> int:
-        """Delete the bookkeeping records that name the user's agents or jobs, and return their count.
+        """Delete the bookkeeping records that refer to the user's agents or jobs, and return their count.
 
-        These are the records that keep event receipts alive (``PIN``), report an external tool's change to a job
-        (``NOTICE``), or point to an agent's backlog (``MARKER``).
+        - ``PIN`` records keep event receipts from expiring.
+        - ``NOTICE`` records tell a scheduler that an external tool has changed a job.
+        - ``MARKER`` records point to an agent's backlog.
         """
         count = await _delete_pins(self._store, self._is_own_message)
         async for page in by_prefix(self._store.list_records, NOTICE.prefix):
@@ -419,10 +430,10 @@ async def _when_due(_store: RecordStore, due: list[StoredRecord], _now_ms: int) 
 
 
 async def _unless_pinned(store: RecordStore, receipts: list[StoredRecord], now_ms: int) -> list[Write]:
-    """Return writes that delete the expired event ``receipts``, except those that are still needed.
+    """Return one write for each expired event receipt, which deletes the receipt or extends its life.
 
-    A receipt is needed while the job that published its event may run again and publish a duplicate. The write for such
-    a receipt postpones its expiry.
+    A receipt is kept while it is *pinned*: the job that published the event may still run again and publish a
+    duplicate.
     """
     tokens = [receipt.key.rpartition("/")[2].removesuffix(DURABLE) for receipt in receipts]
     pins = await store.get_records([PIN.prefix + token for token in tokens])
@@ -433,13 +444,15 @@ async def _unless_pinned(store: RecordStore, receipts: list[StoredRecord], now_m
 
 
 async def _with_job(store: RecordStore, due: list[StoredRecord], now_ms: int) -> list[Write]:
-    """Return writes that delete the ``due`` records, or postpone their expiry if the job that owns them needs them.
+    """Return the writes that purge records whose lifetime depends on a job.
 
-    - A job's journal and index records are kept while the job's own record exists.
-    - The records that keep a published event's receipts alive (pins) are kept while the publishing job is pending.
-    - A finished child job is kept while its parent can run again, or the parent would submit the child a second time.
+    Each write deletes one of the ``due`` records, or postpones the record's expiry. These records are kept:
 
-    This function deletes expired journals itself, and returns no writes for them.
+    - A job's journal and index records, while the job is in the store.
+    - A pin, while its job is pending. A pin keeps the receipts of an event that the job published from expiring.
+    - A finished child job, while its parent can run again. Otherwise, the parent would submit the child twice.
+
+    Expired journals are a special case: this function deletes them directly.
     """
     owned = [(record, owner) for record in due if (owner := _owner_of(record)) is not None]
     jobs = await store.get_records([owner.key for _, owner in owned])

@@ -40,10 +40,10 @@ RETRY_S = 1.0
 FORGET_MESSAGES = OperationSpec[tuple[AgentKey, str], None](
     Operation.FORGET_MESSAGES, tuple[str, str], NoneType, background=True
 )
-"""The request to delete an agent's jobs, reminders and stored events.
+"""The operation that deletes an agent's jobs, reminders and stored events, and interrupts their handlers.
 
-The argument is ``(agent, message_key)``. The handlers of the deleted messages are interrupted, except that of
-``message_key``: the job or reminder that requests the deletion. The key is empty for any other caller.
+The argument is ``(agent, message_key)``. If a job or reminder requests the deletion, ``message_key`` is its key, and
+its handler is not interrupted. Other callers pass an empty string.
 """
 FORGET_USER = OperationSpec[str, int](Operation.FORGET_USER, str, int, background=True)
 
@@ -81,16 +81,16 @@ class StoreWork:
         self._schedulers = [legacy.scheduler] if records is None else [records.scheduler, legacy.scheduler]
         self._seen: object = None
         self._placements: dict[str, object] = {}
-        """A snapshot of each local agent type's hosts from when its queue was last read, used to detect changes."""
+        """The last result of ``_current_placements``, kept to detect changes in each agent type's hosts."""
         self._stale: set[str] = set()
         """The agent types whose hosts have changed, and whose durable work has yet to be reassigned."""
         self._taking_over: asyncio.Task[None] | None = None
         self._is_closed = False
 
     def hosts_changed(self) -> None:
-        """Reload the stored queue of each local agent type whose hosts, or whose connectivity, have changed.
+        """Reload the stored queues that a change of hosts or of network connectivity has affected.
 
-        After such a change, this process may have to schedule messages that another process scheduled before.
+        After such a change, this process may have to take over messages from another process.
         """
         seen = self._view.version, self._view.is_ceded, self._view.is_split, self._view.refutations
         if seen == self._seen or not self._view.is_active:
@@ -111,10 +111,10 @@ class StoreWork:
             self._taking_over = self._services.tasks.spawn(self._take_over(), self._services.tasks.context)
 
     def _current_placements(self) -> dict[str, object]:
-        """Return a snapshot of the hosts and the connectivity for each agent type that this process schedules.
+        """Return a snapshot of the hosts and network connectivity for each locally scheduled agent type.
 
-        Snapshots are only compared for equality. A change means that the type's queue must be read again, since other
-        processes may have stored messages without notifying this process.
+        Snapshots are opaque, and are only compared for equality. If a type's snapshot changes, its queue must be read
+        again: other processes may have stored messages without notifying this process.
         """
         view = self._view
         contact = view.is_split, view.refutations
@@ -139,8 +139,8 @@ class StoreWork:
     async def _take_over(self) -> None:
         """Reassign durable work after a change of hosts has given agents new homes.
 
-        - Wake the requests that wait here for jobs which another process now schedules.
-        - Return unstarted messages to their scheduler if their agents now belong on another host.
+        - Wake the callers that are waiting in this process for a job whose home has changed.
+        - Hand an unstarted message back to its scheduler if its agent now belongs on another host.
         - Load the legacy reminders that this process now schedules.
         """
         while self._stale and not self._is_closed:
@@ -158,9 +158,10 @@ class StoreWork:
                     await asyncio.sleep(RETRY_S)
 
     async def forget(self, agent: AgentKey, spared: str, *, with_state: bool = False) -> None:
-        """Delete an agent's stored messages and related records, and interrupt the handlers that are running them.
+        """Delete an agent's stored messages and related records.
 
-        The handler of the message with the key ``spared`` continues. ``with_state`` also deletes the agent's state.
+        The running handlers of those messages are interrupted. ``spared`` is the key of one message whose handler may
+        continue, or an empty string. If ``with_state`` is True, the agent's state is deleted too.
         """
         await self._services.liveness.require_own()
         records = self.records
@@ -185,10 +186,10 @@ class StoreWork:
             await records.job_server.interrupt_all(running)
 
     async def forget_unhosted(self, agent: AgentKey) -> bool:
-        """Delete an agent whose type has no host, and return whether anything was deleted.
+        """Delete the stored data of an agent whose type has no host.
 
-        Only this process's store is searched, and only if it implements ``RecordStore``. So False doesn't prove that
-        the agent doesn't exist.
+        Return True if data was found and deleted. Return False if this process's store has no data for the agent, or
+        doesn't implement ``RecordStore``. Other stores in the cluster are not searched.
         """
         try:
             if self.records is None or not await owns_anything(self._store, agent):
@@ -199,10 +200,12 @@ class StoreWork:
         return True
 
     async def forget_user(self, user_id: str, drop: Callable[[AgentKey], Awaitable[None]]) -> int:
-        """Delete a user's agents, jobs and events from the store. Raises StateError if the deletion is incomplete.
+        """Delete a user's agents, jobs and events from the store.
 
-        ``drop`` removes an agent's instance from its host. Returns the number of the user's agents, plus the number of
-        the user's jobs and events that were addressed to agents which the user doesn't own.
+        ``drop`` removes an agent's instance from its host. Return the number of deleted items. Each of the user's
+        agents is one item. So is each job or event that the user sent to any other agent.
+
+        Raises StateError if the deletion is incomplete.
         """
         await self._services.liveness.require_own()
         records = self.records
@@ -218,7 +221,7 @@ class StoreWork:
             raise StateError(f"a user's data was not fully deleted: {error}") from error
 
     def _invalidate(self, deleted: list[DurableMessage]) -> None:
-        """Drop the streamed parts of deleted messages, and remove the messages from the scheduler."""
+        """Remove the ``deleted`` messages from the scheduler, and discard their buffered stream output."""
         for message in deleted:
             self._parts.drop(message.key)
             if self.records is not None:
@@ -233,9 +236,9 @@ class StoreWork:
 
 @dataclass(kw_only=True)
 class DurableService:
-    """A started runtime's entry point to jobs, reminders and stored events.
+    """The runtime's interface to jobs, reminders and stored events.
 
-    Their background work runs in ``tasks``, which don't keep the runtime from counting as idle.
+    The service runs its background work in ``tasks``. The runtime can count as idle while that work is running.
     """
 
     view: ClusterView
@@ -261,7 +264,7 @@ class DurableService:
     It is None unless the store is a database server.
     """
     served: list[Handler]
-    """The request handlers that the service's components provide to other processes."""
+    """The components' handlers for operations, which other processes can request from this runtime."""
     delete_instance: Callable[[AgentKey], Awaitable[None]]
     """A function that asks an agent's host to delete the agent's instance and state."""
 
@@ -271,12 +274,15 @@ class DurableService:
         return None if self.stored is None else self.stored.records
 
     def handlers(self) -> list[Handler]:
-        """Return the handlers of all requests about jobs, reminders, stored events and their deletion."""
+        """Return the handlers of all operations that other processes can request from this service."""
         forgetting = [FORGET_MESSAGES.served_by(self._forget_here), FORGET_USER.served_by(self._forget_user_here)]
         return [*forgetting, *self.served]
 
     def backlogs(self) -> list[Backlog]:
-        """Return the last measured numbers of due and blocked messages for each agent type hosted here."""
+        """Return the latest counts of due and blocked messages for each agent type that this process hosts.
+
+        A ``Backlog`` is a statistic for a whole agent type, not one agent's queue of jobs.
+        """
         return [] if self.records is None else self.records.sweeper.backlogs()
 
     # -- start and stop ----------------------------------------------------------------------------------------
@@ -337,10 +343,10 @@ class DurableService:
     # -- forgetting --------------------------------------------------------------------------------------------
 
     async def forget(self, agent: AgentKey) -> bool:
-        """Delete an agent's jobs, reminders and stored events, through the process that schedules them.
+        """Ask an agent's home to delete the agent's jobs, reminders and stored events.
 
-        Returns True if the caller must still ask the agent's host to delete the agent's state. Returns False if the
-        agent has no host, in which case this call has deleted the state too.
+        Return True if the agent's state remains. The caller must then ask the agent's host to delete the state. If the
+        agent has no host, this process deletes both the messages and the state, and returns False.
         """
         try:
             home = await self.view.home_of(agent)
@@ -362,7 +368,10 @@ class DurableService:
             await self.stored.forget(*argument)
 
     async def forget_user(self, user_id: str) -> None:
-        """Have one member delete a user's data from each store of the cluster. Raises StateError if there is none."""
+        """Delete a user's data from every store in the cluster.
+
+        For each store, one member that uses the store does the deletion. Raises StateError if no member has a store.
+        """
         view = self.view
         deleters: dict[str, list[NodeId]] = {}
         for member in (view.node.record, *view.members()):

@@ -1,4 +1,7 @@
-"""Runs and replays the waits of one attempt: for signals, for times, for approvers and for other jobs."""
+"""Runs and replays the durable waits of one job attempt.
+
+A handler can sleep, or wait for a signal, an approval or another job.
+"""
 
 from __future__ import annotations
 
@@ -34,10 +37,10 @@ from zmqagents.state.records import Write
 
 
 def final_timeouts(journal: Journal) -> list[Entry]:
-    """Return the signal waits that timed out and were followed by no other step or wait.
+    """Return the entries of the timed-out signal waits at the end of the journal.
 
-    If a signal arrives late for such a wait, the job can still be replayed to receive the signal. Waits for approvals
-    are left out, since a late approval doesn't count.
+    No step or other wait follows these waits. So if a signal arrives late, a replay of the job can still receive it.
+    Waits for approvals are left out, because a late approval is not valid.
     """
     if journal.mailbox is None:
         return []
@@ -57,10 +60,11 @@ class WaitRunner:
     async def wait(
         self, kind: WaitKind, name: str, deadline_of: Callable[[int], int], asked: ApprovalAsked | None = None
     ) -> Payload | None:
-        """Sleep or wait for a signal, depending on ``kind``. Returns the signal's payload, or None at the deadline.
+        """Run or replay a durable sleep or a wait for a signal, as ``kind`` selects.
 
-        ``deadline_of`` computes the deadline from the time at which the wait first began. ``asked`` is the request to
-        show to approvers, if the wait is for an approval.
+        Return the signal's payload, or None if the deadline is reached. ``name`` is the name of the sleep or signal.
+        ``deadline_of`` maps the wait's original start time to its deadline, both in milliseconds. If the wait is for an
+        approval, ``asked`` is the request to show to approvers.
         """
         with self._asked_to_wait(f"the wait {name!r}") as scope:
             entry, ended = await self._steps.begin(scope, kind, name)
@@ -87,9 +91,10 @@ class WaitRunner:
 
     @contextmanager
     def _asked_to_wait(self, subject: str) -> Iterator[Scope]:
-        """Count a durable wait as in progress during the ``with`` block, and yield the handler's top-level ``Scope``.
+        """Mark a durable wait as in progress for the duration of the ``with`` block.
 
-        Raises RuntimeError inside a step that has not called ``allow_waits``. ``subject`` names the wait in that error.
+        Yield the handler's top-level ``Scope``. Raises RuntimeError if the wait is inside a step, unless that step has
+        called ``allow_waits``. ``subject`` describes the wait in the error message.
         """
         innermost = scope = self._steps.current_scope()
         while scope.outer is not None and scope.on_wait is not None:
@@ -105,9 +110,11 @@ class WaitRunner:
             yield scope
 
     async def _open(self, entry: Entry, stored: Entry | None, deadline_of: Callable[[int], int]) -> Entry:
-        """Return the journal entry of an unfinished wait, appending it if needed.
+        """Begin or resume a wait, and return its journal entry.
 
-        The deadline counts from the first time that any attempt reached the wait.
+        ``stored`` is the wait's entry from an earlier attempt, if any. If that entry has no outcome yet, it is reused.
+        Otherwise, ``entry`` is appended to the journal. ``deadline_of`` computes a new wait's deadline from its start
+        time. A resumed wait keeps its original deadline.
         """
         await self._control.admit()
         # A job that is cleaning up, or whose handler has ended, can't suspend for a wait.
@@ -152,7 +159,10 @@ class WaitRunner:
         return end
 
     async def _file(self, approval: Approval, content: Content) -> None:
-        """Put an approval request into the inbox, unless it is already there: an approver may be deciding it now."""
+        """Store an approval request in the approvers' inbox.
+
+        If the same request is already stored, it is not overwritten, because an approver may be deciding it.
+        """
         try:
             stored = await self._journal.read_request(approval.key)
         except StoreError:
@@ -165,9 +175,10 @@ class WaitRunner:
     # -- other jobs --------------------------------------------------------------------------------------------
 
     async def result(self, key: str, fetch: Callable[[], Awaitable[Payload]]) -> Payload:
-        """Return another job's result without suspending this job.
+        """Wait for the result of the job ``key``, without suspending the calling job.
 
-        ``fetch`` waits for the result. Its return value or exception is stored in the journal for later replays.
+        ``fetch`` does the waiting and returns the result. The journal stores that result, or the exception, for
+        replays.
         """
         if self._control.phase in WINDING_DOWN or not self._control.is_recording:
             return await fetch()
@@ -183,9 +194,11 @@ class WaitRunner:
     async def wait_for_job(
         self, key: str, deadline_of: Callable[[int], int], read: Callable[[WaitEnd], Awaitable[Payload]]
     ) -> Payload:
-        """Await another job, letting this job suspend meanwhile, and store the outcome in the journal.
+        """Wait for the job ``key`` to finish, and return its result.
 
-        Once the wait has ended, ``read`` returns the other job's result or raises its exception.
+        The calling job may be suspended during the wait. ``deadline_of`` computes the deadline from the wait's start
+        time. After the wait, ``read`` is called to return the result or raise the exception. The journal stores that
+        outcome.
         """
         with self._asked_to_wait("wait_for_job") as scope:
             entry, stored = await self._steps.begin(scope, "result", key)
@@ -199,7 +212,10 @@ class WaitRunner:
                 return await self._fetch(scope, entry, partial(read, await self._until_end(wait, entry)))
 
     async def _fetch(self, scope: Scope, entry: Entry, fetch: Callable[[], Awaitable[Payload]]) -> Payload:
-        """Await ``fetch`` and return another job's result, storing the result or exception if the journal has room."""
+        """Call ``fetch`` to wait for another job's result, and return that result.
+
+        If the journal has room, the result or exception is stored as the outcome of ``entry``.
+        """
         control, journal = self._control, self._journal
         # Steps need the rest of the journal. Without an entry, a replay looks the job up again.
         has_capacity = journal.entries.count < MAX_STEPS and journal.entries.size_bytes < MAX_JOURNAL_BYTES // 2

@@ -54,7 +54,7 @@ class QueueOwner(Protocol):
         """Return whether this process schedules the message."""
 
     def passed_over(self, message: DurableMessage) -> None:
-        """Report that the queue skipped a pending message because this process doesn't schedule it."""
+        """Handle a pending message that the queue has skipped because ``is_ours`` returned False."""
 
     def is_home(self, agent: AgentKey) -> bool:
         """Return whether this process schedules the agent's jobs."""
@@ -69,14 +69,15 @@ class QueueOwner(Protocol):
         """Return how many attempts are reading or writing their message's record in the store."""
 
     def share(self, batch: DueBatch) -> None:
-        """Send each other host the messages in the batch that it has to schedule."""
+        """Distribute the batch's messages to the hosts that schedule them."""
 
     def deliver(
         self, storage: MessageStore, key: str, message: DurableMessage | None
     ) -> Awaitable[DurableMessage | None]:
-        """Run a message until it is no longer due, and return its latest version, or None if it is gone.
+        """Run attempts of a message until it is no longer due.
 
-        If ``message`` is None, it is first read from ``storage``.
+        If ``message`` is None, it is read from ``storage`` by ``key``. Return the message's latest version, or None if
+        the message was deleted.
         """
 
 
@@ -101,35 +102,41 @@ class DueQueue:
         self._upcoming: list[tuple[int, int, str]] = []
         """A heap of (due time, creation time, key) for messages that are not yet in their agent's queue.
 
-        An entry is stale unless ``_headers`` has the key with the same due time.
+        An item is valid only if ``_headers[key]`` exists and has the same due time. Other items are skipped.
         """
         self._headers: dict[str, DurableMessage] = {}
         self._timer: asyncio.TimerHandle | None = None
         self._timer_ms = 0
         self._waiting: set[str] = set()
         self._excused: dict[str, int] = {}
-        """The running jobs that are exempt from their agent's in-flight limit, because they are idle in a wait.
+        """The running jobs that are exempt from their agent's limit on messages in flight.
 
-        An example is a job that awaits a child job. Each key maps to the units of capacity that its job would have
-        used.
+        A job becomes exempt when its handler is only waiting, such as for a child job. Each job's key maps to the job's
+        weight (see ``FairShares.weight_of``).
         """
         self._in_flight: dict[str, bool] = {}
-        """The keys of started messages, each mapped to whether another writer has changed the record since."""
+        """The messages being delivered, by key.
+
+        The value is True if the stored message changed during the delivery, and must be read again.
+        """
         self._shares = FairShares(owner.limits, owner.group_of)
         self._unspilled = 0
         self._failed_reads = Lanes()
         self._is_ramping_up = False
         self._lookups: dict[AgentKey, Rank | None] = {}
-        """The agents whose messages are being read individually, because the scan of the type's queue is far behind.
+        """The agents whose messages are being read separately, to bypass a slow scan of the agent type's queue.
 
-        Each value is the (due time, creation time) of the last message that the agent's next read should enqueue, or
-        None if no further read is needed.
+        Each value is a (due time, creation time). The agent's next read enqueues the messages up to that point. None
+        means that no further read is needed.
         """
 
     # -- for the scheduler -------------------------------------------------------------------------------------
 
     def rescan(self) -> None:
-        """Read the stored queue again from its start, because hosts changed or another process stored messages."""
+        """Read the stored queue again from its start.
+
+        Call this when the hosts have changed, or when another process may have stored messages.
+        """
         self._hosts_digest = self._owner.view.hosts_digest(self.agent_type)
         self.reader.rescan()
 
@@ -140,9 +147,10 @@ class DueQueue:
         return self._owner.view.hosts_digest(self.agent_type) != self._hosts_digest
 
     def changed(self, key: str, message: DurableMessage | None, *, in_backlog: bool = False) -> None:
-        """Reschedule a message after its record was written, or drop it if ``message`` is None.
+        """Update the in-memory schedule after the stored message ``key`` has changed.
 
-        ``in_backlog`` means that the record was written to its agent's backlog instead of the type's queue.
+        ``message`` is the new version, or None to unschedule the message. ``in_backlog`` is True if the message was
+        written to its agent's backlog instead of the agent type's queue.
         """
         # The write raced with an attempt. ``_run`` reads the record again once that attempt has ended.
         if key in self._in_flight:
@@ -163,10 +171,10 @@ class DueQueue:
             self.release()
 
     def _excuse(self, job: DurableMessage) -> None:
-        """Stop counting a running job against its agent's in-flight limit, because the job is idle in a wait.
+        """Exempt a running job from its agent's limit on messages in flight.
 
-        For example, the job may be awaiting a child job. It still uses memory, so it keeps counting against the limit
-        of the whole agent type.
+        This is for a job whose handler is only waiting, such as for a child job. The job still uses memory, so it still
+        counts against the agent type's limit.
         """
         agent = self._shares.agents.get(job.agent)
         if agent is not None and job.key not in self._excused:
@@ -185,20 +193,27 @@ class DueQueue:
         return not may_overtake and not self._has_new_hosts() and self._shares.can_start(message.agent)
 
     def start_new(self, job: DurableMessage, storage: MessageStore) -> None:
-        """Start a job that is not stored yet; its first write to ``storage`` inserts it. Check ``can_start`` first."""
+        """Start the first attempt of a job that is not stored yet.
+
+        The attempt's first write to ``storage`` inserts the job. The caller must check ``can_start`` first.
+        """
         self._start(self._shares.agent(job.agent), job.key, self._shares.weight_of(job), job, storage)
 
     def backlog_for(self, job: DurableMessage) -> str | None:
-        """Return the name of the agent's overflow queue (backlog) if a new job should be stored there, else None."""
+        """Return the name of the backlog queue that a new job should be stored in.
+
+        Return None if the job belongs in the agent type's ordinary queue.
+        """
         agent = self._shares.agents.get(job.agent)
         if agent is None or self._backlogs is None or job.due_ms > self._now_ms() or not self._spills(agent, job):
             return None
         return self._backlogs.queue_for(job.agent)
 
     def expedite(self, message: DurableMessage) -> bool:
-        """Start a due message regardless of capacity limits, and return whether it is now in flight.
+        """Start a due message now, ignoring the capacity limits.
 
-        This prevents a deadlock if the handlers that wait for the message hold all the capacity.
+        Return True if the message is in flight afterwards. Ignoring the limits prevents a deadlock: all the capacity
+        may be in use by handlers that are waiting for this message.
         """
         is_startable = message.key not in self._in_flight and message.is_pending and message.due_ms <= self._now_ms()
         if is_startable:
@@ -208,7 +223,10 @@ class DueQueue:
         return message.key in self._in_flight
 
     def is_delivering(self, key: str) -> bool:
-        """Return whether the message is in flight, and no other writer is known to have changed it meanwhile."""
+        """Return whether this queue is delivering the latest known version of the message ``key``.
+
+        The result is False if the message is not in flight, or if ``changed`` was called for it during the delivery.
+        """
         return self._in_flight.get(key) is False
 
     def started_or_waiting(self) -> list[str]:
@@ -216,7 +234,10 @@ class DueQueue:
         return [*self._in_flight, *self._waiting]
 
     def agents_with_backlogs(self) -> set[AgentKey]:
-        """Return the agents that have due jobs in an overflow queue (backlog) in the store, or on their way there."""
+        """Return the agents that have a backlog in the store.
+
+        This includes agents whose backlog is still being written.
+        """
         return {
             key
             for key, agent in self._shares.agents.items()
@@ -224,9 +245,10 @@ class DueQueue:
         }
 
     def adopt_backlog(self, key: AgentKey, due_ms: int, head: Sequence[DurableMessage] = ()) -> None:
-        """Start draining an agent's overflow queue (backlog) in the store, if this process schedules the agent.
+        """Start scheduling the jobs in the stored backlog of the agent ``key``.
 
-        ``due_ms`` is the due time of the backlog's first job. ``head`` holds any jobs already read from its start.
+        Do nothing unless this process is the agent's home. ``due_ms`` is the due time of the backlog's first job.
+        ``head`` holds the backlog's first jobs, if the caller has already read them.
         """
         if self._owner.is_home(key):
             agent = self._shares.agent(key)
@@ -235,7 +257,7 @@ class DueQueue:
                 self._mark_unread(agent, (due_ms, 0))
 
     def close(self) -> None:
-        """Stop reading the store and starting messages. Messages in flight continue."""
+        """Stop reading from the store, and start no more messages. Messages in flight continue."""
         self.reader.closed = True
         self.reader.resume()
         self._shares.close()
@@ -245,9 +267,10 @@ class DueQueue:
     # -- from the reader to an agent's queue -------------------------------------------------------------------
 
     async def prepare(self) -> None:
-        """Prepare for a scan after a change of hosts: drop agents that moved away, and take over those that moved here.
+        """Update which agents this queue schedules, before a first scan or a rescan.
 
-        Blocked jobs and backlogs are loaded before the scan, or later jobs in the type's queue would overtake them.
+        Agents whose home is now another process are dropped. For this process's agents, stored backlogs are loaded, and
+        blocked jobs are requeued if a host may now handle them.
         """
         for agent in list(self._shares.agents.values()):
             if not self._owner.is_home(agent.key):
@@ -255,6 +278,7 @@ class DueQueue:
                 agent.waiting = []
                 agent.backlog = None
                 self._requeue(agent)
+        # Load blocked jobs and backlogs before the scan, or later jobs in the type's queue would overtake them.
         if self._backlogs is not None:
             await self._owner.blocked.release_own(self.agent_type, self._owner.is_ours)
             async for key, due_ms in self._backlogs.heads(self.agent_type):
@@ -270,9 +294,11 @@ class DueQueue:
         return len(self._waiting) >= self._limits.max_waiting or self._unspilled >= self._limits.max_unspilled
 
     def offer(self, message: DurableMessage, *, is_scanned: bool = False) -> None:
-        """Add a pending message to the schedule, unless it is known already, far in the future, or another host's.
+        """Add a pending message to the in-memory schedule.
 
-        ``is_scanned`` means that this host's own scan found it. Call ``release`` afterwards to start what is due.
+        The message is ignored if it is already scheduled, is due far in the future, or belongs to another host. Pass
+        ``is_scanned=True`` if this host's ``QueueReader`` read the message from the store. Call ``release`` afterwards
+        to start the due messages.
         """
         key = message.key
         due_ms = message.due_ms
@@ -298,7 +324,10 @@ class DueQueue:
             heappush(self._upcoming, (due_ms, message.created_us, key))
 
     def release(self) -> None:
-        """Move the messages that are due to their agents' queues, and set the timer for the next."""
+        """Move the messages that have become due into their agents' in-memory queues.
+
+        The messages then start as capacity allows. A timer calls this method again when the next message is due.
+        """
         if self._has_new_hosts():  # earlier messages may have been passed over as another host's
             self.rescan()
         reader = self.reader
@@ -340,10 +369,10 @@ class DueQueue:
         self.release()
 
     def _look_up(self, message: DurableMessage) -> None:
-        """Start reading the stored messages of this message's agent, without waiting for a slow scan of the whole type.
+        """Start a background read of all stored messages for ``message.agent``.
 
-        The agent's jobs can then start sooner, still in order. Do nothing if the jobs would have to wait anyway, or if
-        too many such reads are running.
+        This lets the agent's jobs start in order without waiting for a slow scan of the agent type's queue. The read is
+        skipped if the agent has a backlog, its fairness group is busy, or too many such reads are running.
         """
         key = message.agent
         agent = self._shares.agents.get(key)
@@ -359,10 +388,10 @@ class DueQueue:
             self._tasks.spawn(self._read_agent(key), self._tasks.context)
 
     async def _read_agent(self, key: AgentKey) -> None:
-        """Read one agent's stored messages and enqueue the due ones, without waiting for the scan of the type's queue.
+        """Read the stored messages of the agent ``key``, and enqueue those that are due.
 
-        Only messages up to the (due time, creation time) in ``_lookups[key]`` are enqueued. If the store fails or the
-        agent has too many messages, this gives up, and the scan finds the messages later.
+        ``_lookups[key]`` gives the (due time, creation time) of the last message to enqueue. The read is abandoned if
+        the store fails or the agent has too many messages. The regular scan of the agent type's queue then finds them.
         """
         try:
             while (last := self._lookups[key]) is not None:
@@ -384,7 +413,11 @@ class DueQueue:
             del self._lookups[key]
 
     def _enqueue(self, agent: AgentQueue, message: DurableMessage, *, may_spill: bool = True) -> None:
-        """Add a due message to its agent's in-memory queue or, if it overflows and ``may_spill``, to the backlog."""
+        """Add a due message to its agent's in-memory queue.
+
+        A job may go to the agent's stored backlog instead, if that queue is full or a backlog exists. Pass
+        ``may_spill=False`` to always keep the message in memory.
+        """
         key = message.key
         # A scan, a lookup and a refill can each find the same message.
         if key in self._waiting or key in self._in_flight:
@@ -422,10 +455,10 @@ class DueQueue:
             self._ramp_up()
 
     def _mark_unread(self, agent: AgentQueue, rank: Rank, unspilled: DurableMessage | None = None) -> None:
-        """Move the read cursor of the agent's overflow queue (backlog) back, so that a newly added job gets read.
+        """Rewind the read cursor of the agent's backlog to include a newly added job.
 
-        ``rank`` is the job's (due time, creation time). If the job is not in the stored backlog yet, pass the job as
-        ``unspilled`` to have it written in the background.
+        ``rank`` is the job's (due time, creation time). If the job has yet to be written to the backlog, pass the job
+        as ``unspilled``. A background task then writes it.
         """
         position = rank[0], ""
         agent.backlog = min(agent.backlog or position, position)
@@ -440,11 +473,11 @@ class DueQueue:
         return agent.backlog is not None and len(agent.waiting) <= self._limits.max_waiting_per_agent // 4
 
     def _synchronize(self, agent: AgentQueue) -> list[DurableMessage]:
-        """Start the agent's backlog worker unless it is running, and return its list of jobs to write to the store.
+        """Ensure that a background task is moving the agent's jobs between memory and its stored backlog.
 
-        The caller may append to the list. The worker is an asyncio task that moves jobs between memory and the agent's
-        overflow queue (backlog) in the store. Each agent has one worker, so that every read sees all earlier writes.
+        Return the list of jobs that the task has yet to write to the backlog. The caller may append to that list.
         """
+        # Each agent has at most one such task, so every read of its backlog sees all earlier writes.
         if agent.unspilled is None:
             agent.unspilled = []
             if self._backlogs is not None:
@@ -459,9 +492,10 @@ class DueQueue:
         self._requeue(agent)
 
     async def _synchronize_once(self, backlogs: Backlogs, agent: AgentQueue, unspilled: list[DurableMessage]) -> bool:
-        """Move the ``unspilled`` jobs to the agent's backlog, then refill its in-memory queue if that is running low.
+        """Write the jobs in ``unspilled`` to the agent's stored backlog.
 
-        Return False if there was nothing to do.
+        Then load jobs from the backlog if the agent has few left in memory. Return False if neither action was needed,
+        or if this queue is closed.
         """
         has_work = unspilled or self._needs_refill(agent)
         if self.reader.closed or not has_work:
@@ -483,9 +517,10 @@ class DueQueue:
         return True
 
     async def _refill(self, backlogs: Backlogs, agent: AgentQueue) -> bool:
-        """Load the next jobs of an agent's backlog into its in-memory queue.
+        """Load the next jobs from an agent's backlog into its in-memory queue.
 
-        Return False if some were held back because the unread part of the type's queue may contain earlier jobs.
+        Return False if some jobs must wait until more of the agent type's stored queue has been read. That queue may
+        hold earlier jobs of the agent. Otherwise, return True.
         """
         page = await backlogs.read(agent.key, agent.backlog or START)
         if not self._owner.is_home(agent.key):  # the agent has moved during the read
@@ -514,13 +549,19 @@ class DueQueue:
     # -- starting ----------------------------------------------------------------------------------------------
 
     def _requeue(self, agent: AgentQueue) -> None:
-        """Update the agent's place in the round robin after its messages changed, and refill its queue if needed."""
+        """Update the agent's place in the round robin after its messages have changed.
+
+        If few of the agent's jobs are left in memory, also start loading more from its backlog.
+        """
         self._shares.requeue(agent)
         if self._needs_refill(agent):
             self._synchronize(agent)
 
     def _start_next(self) -> asyncio.Task[None] | None:
-        """Start the first message of the agent whose turn is next. Return its task, or None if nothing can start."""
+        """Start one waiting message, from the next agent in the round robin.
+
+        Return the task that delivers the message, or None if no message can start.
+        """
         while (agent := self._shares.take_next()) is not None:
             _, _, key, weight = heappop(agent.waiting)
             if key in self._waiting:  # else it was changed or deleted while it waited
@@ -533,16 +574,19 @@ class DueQueue:
         return None
 
     def _ramp_up(self) -> None:
-        """Begin starting waiting messages in a background task, if there is capacity and no such task is running."""
+        """Spawn the background task that starts the waiting messages.
+
+        Do nothing if that task is already running, or if no message can start.
+        """
         if not self._is_ramping_up and self._shares.has_next:
             self._is_ramping_up = True
             self._tasks.spawn(self._start_in_bursts(), self._tasks.context)
 
     async def _start_in_bursts(self) -> None:
-        """Start waiting messages in batches of ``BURST``, pausing between batches so that direct calls aren't starved.
+        """Start the waiting messages in batches of ``BURST``.
 
-        A pause lasts until the batch has finished, or ``BURST_S`` seconds have passed. The pause is extended while many
-        attempts are waiting for the store, because direct calls need the store too.
+        A pause between batches lets the process serve ordinary calls. The pause ends when the batch finishes, or after
+        ``BURST_S`` seconds. It lasts longer while many attempts are waiting for the store, which calls need too.
         """
         try:
             while len(burst := [task for _ in range(BURST) if (task := self._start_next()) is not None]) == BURST:
@@ -570,7 +614,11 @@ class DueQueue:
     async def _run(
         self, agent: AgentQueue, key: str, weight: int, message: DurableMessage | None, storage: MessageStore
     ) -> None:
-        """Deliver one message, then free its capacity, start the next, and reschedule the message if still pending."""
+        """Deliver one message, and then start the next waiting message.
+
+        The delivery occupies ``weight`` units of capacity until it ends. If ``message`` is None, it is read from the
+        store by ``key``. A message that is still pending after the delivery is scheduled again.
+        """
         try:
             if message is None:
                 message = await self._read_in_order(agent.key, key)
@@ -594,10 +642,10 @@ class DueQueue:
             self.changed(key, message)
 
     async def _read_in_order(self, agent: AgentKey, key: str) -> DurableMessage | None:
-        """Read a message from the store, returning only after the earlier reads for the same agent have returned.
+        """Read a message from the store, preserving the order of the agent's reads.
 
-        This keeps the agent's messages in order even if a read has to be retried. Return None if the message is gone or
-        could not be read.
+        The call returns only after earlier calls for the same agent have returned, even if those need retries. Return
+        None if the message was deleted or could not be read.
         """
         message = None
         try:
@@ -614,10 +662,11 @@ class DueQueue:
 
 
 def _first_unknown(agent: AgentQueue, page: Page, complete_ms: int) -> Rank:
-    """Return a lower bound on the (due time, creation time) of the agent's jobs that have not been read yet.
+    """Return the earliest rank that an unread job of the agent could have.
 
-    Jobs below the bound can start without overtaking an unread job. ``page`` was just read from the agent's backlog.
-    ``complete_ms`` is the due time up to which the agent type's stored queue has been read.
+    A rank is (due time, creation time). Jobs with an earlier rank can start without overtaking an unread job. ``page``
+    is the page just read from the agent's backlog. The agent type's stored queue has been read up to the due time
+    ``complete_ms``.
     """
     ranks = [(complete_ms + 1, 0)]  # in the part of the type's queue that is yet to be read
     if agent.added is not None:  # on its way to the backlog, or written there during the read

@@ -1,7 +1,8 @@
 """Chooses which agent's due message starts next, so that no tenant or agent can starve the others.
 
-Capacity goes to groups in rotation, and within a group to its agents. A group is a tenant (``fair_by``), an HTTP user,
-or one agent. Half of the capacity is reserved for groups that have nothing in flight.
+*Capacity* is the limit on messages in flight for one agent type. A round robin picks a *group* of agents, and a second
+round robin picks an agent in that group. A group is the agents of one tenant (the ``fair_by`` option), the agents of
+one HTTP user, or a single agent. Half of the capacity is reserved for groups that have no message in flight.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ class WaitingMessage(NamedTuple):
 
 
 class _Group(Struct, eq=False):
-    """The agents that share one turn in the round robin, such as those of one tenant."""
+    """A set of agents that the round robin treats as one participant, such as a tenant's agents."""
 
     name: Hashable
     agents: int = 0
@@ -40,7 +41,10 @@ class _Group(Struct, eq=False):
 
 
 class AgentQueue(Struct, eq=False):
-    """One agent's due messages and the capacity that they use. It exists only while the agent has such messages."""
+    """The in-memory queue of one agent's due messages, with counts of those in flight.
+
+    The queue is discarded once the agent has no waiting or in-flight messages.
+    """
 
     key: AgentKey
     group: _Group
@@ -49,19 +53,28 @@ class AgentQueue(Struct, eq=False):
     in_flight: int = 0
     weight: int = 0
     reading: int = 0
-    """The number of in-flight messages whose records are still being loaded. New messages must not overtake them."""
+    """The number of messages that were chosen to start, but are still being read from the store.
+
+    New messages must not overtake them.
+    """
     backlog: Position | None = None
     """The read cursor of the agent's overflow queue (backlog) in the store; None if the agent has no backlog."""
     added: Rank | None = None
-    """The rank (place in the start order) of the earliest job added to the backlog since its last read started."""
-    adopted: Sequence[DurableMessage] = ()
-    """The first jobs of the agent's backlog, as read when this process became the agent's home.
+    """The earliest (due time, creation time) among the jobs newly added to the backlog; None if there are none.
 
-    An attempt that the previous home started may still move such a job from the backlog to the agent type's queue.
-    Without this copy, a job that moved between the reads of the two queues would be missed.
+    The value is reset before each read of the backlog.
+    """
+    adopted: Sequence[DurableMessage] = ()
+    """A copy of the first jobs in the agent's backlog, taken when this process became the agent's home.
+
+    An attempt started by the previous home may still move one of these jobs to the agent type's queue. This process
+    reads that queue and the backlog at different times, so without the copy it could miss the job in both.
     """
     unspilled: list[DurableMessage] | None = None
-    """The jobs waiting to be written to the agent's backlog; None unless a task is writing or reading the backlog."""
+    """The jobs waiting to be written to the agent's backlog.
+
+    The list exists only while the background task that writes and reads the backlog is running.
+    """
 
 
 class FairShares:
@@ -75,12 +88,15 @@ class FairShares:
         self._idle_groups: OrderedDict[_Group, None] = OrderedDict()
         """The groups that have a message to start and none in flight, in round-robin order."""
         self._busy_groups: OrderedDict[_Group, None] = OrderedDict()
-        """The groups that have a message to start and others already in flight, in round-robin order."""
+        """The groups that have both a message waiting to start and a message in flight, in round-robin order."""
         self._weight = 0
         self._is_closed = False
 
     def agent(self, key: AgentKey) -> AgentQueue:
-        """Return the agent's queue, creating it if needed. Call ``requeue`` afterwards, which drops an unused queue."""
+        """Return the agent's queue, creating it if needed.
+
+        The caller must pass the queue to ``requeue`` afterwards. Otherwise, an empty queue would stay in memory.
+        """
         agent = self.agents.get(key)
         if agent is None:
             name = self._group_of(key)
@@ -90,7 +106,10 @@ class FairShares:
         return agent
 
     def can_start(self, key: AgentKey) -> bool:
-        """Return whether a new message for the agent can start now: none waits before it, and there is capacity."""
+        """Return whether a new message for the agent ``key`` can start now.
+
+        That requires free capacity, and that none of the agent's earlier messages is waiting.
+        """
         agent = self.agents.get(key)
         would_overtake = agent is not None and (agent.waiting or agent.reading or agent.backlog is not None)
         if would_overtake:
@@ -120,7 +139,10 @@ class FairShares:
         return self._next_rotation() is not None
 
     def take_next(self) -> AgentQueue | None:
-        """Remove and return the agent whose turn is next, or None if none can start. Call ``requeue`` afterwards."""
+        """Pop the next agent from the round robin, and return its queue.
+
+        Return None if no agent can start a message. The caller must pass the queue to ``requeue`` afterwards.
+        """
         rotation = self._next_rotation()
         return None if rotation is None else rotation.popitem(last=False)[0].ready.popitem(last=False)[0]
 
@@ -134,9 +156,10 @@ class FairShares:
         return min(1 + message.size_bytes // WEIGHT_BYTES, self._limits.max_in_flight_per_agent)
 
     def account(self, agent: AgentQueue, count: int, weight: int) -> None:
-        """Add ``count`` to the agent's messages in flight, and ``weight`` to the units of capacity that they use.
+        """Update the in-flight totals when one of the agent's messages starts or ends.
 
-        Pass negative numbers when a message ends. Call ``requeue`` afterwards.
+        ``count`` is the change in the number of messages. ``weight`` is the change in the units of capacity used. Both
+        are negative when a message ends. Call ``requeue`` afterwards.
         """
         agent.in_flight += count
         agent.weight += weight
@@ -144,9 +167,10 @@ class FairShares:
         self._weight += weight
 
     def requeue(self, agent: AgentQueue) -> None:
-        """Add the agent to the round robin or remove it, depending on whether it can start a message.
+        """Update the agent's place in the round robin.
 
-        An agent or group that is already in line keeps its place. An agent without any messages is forgotten.
+        The agent takes part only while it has a message that it may start. An agent or group that already takes part
+        keeps its place. If the agent has no messages left, its ``AgentQueue`` is discarded.
         """
         group = agent.group
         if agent.waiting or group.ready:  # else neither is in a rotation, or joins one
@@ -175,7 +199,7 @@ class FairShares:
             rotation.pop(group, None)
 
     def close(self) -> None:
-        """Empty the round robin for good, so that no waiting message starts."""
+        """Shut down the round robin permanently. Waiting messages no longer start."""
         self._is_closed = True
         self._idle_groups.clear()
         self._busy_groups.clear()

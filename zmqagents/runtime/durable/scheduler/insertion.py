@@ -12,14 +12,14 @@ from zmqagents.runtime.durable.store.storage import MessageStore, Swap, versione
 
 
 class Insertion(MessageStore):
-    """A ``MessageStore`` for one new job, which merges storing the job and marking it as running into one write.
+    """A ``MessageStore`` wrapper that can store one new job and mark it as running in a single write.
 
-    The job's first attempt begins while the job is only in memory, with version 0. If the attempt marks the job as
-    running straight away, that write inserts the job. If the attempt has to wait first, the scheduler inserts the job
-    as queued. ``on_written`` is called when the insert has succeeded or failed, before the attempt continues.
+    The job's first attempt begins while the job is only in memory, with version 0. If the attempt can run immediately,
+    its first write inserts the job as running. If the attempt has to wait, the scheduler inserts the job as queued.
+    ``on_written`` is called when the insert has succeeded or failed, before the attempt continues.
 
-    If the insert fails, the attempt ends at once. A lingering attempt would hold up a resubmission of the job, and
-    later jobs would overtake it. If the store already has a job with this key, the stored job is used instead.
+    If the store already has a job with the same key, that job is used instead. If the insert fails, the attempt ends at
+    once. An attempt that stayed alive would delay a resubmission of the job, and later jobs would start first.
     """
 
     def __init__(self, records: MessageStore, job: DurableMessage, on_written: Callable[[Insertion], None]) -> None:
@@ -39,10 +39,11 @@ class Insertion(MessageStore):
         """Whether the job's handler has returned."""
 
     def begin(self, job: DurableMessage | None = None, queue: str | None = None) -> asyncio.Future[Sequence[bool]]:
-        """Start inserting the job into the store, unless already started, and return the future of that write.
+        """Start the write that inserts the job into the store, and return its future.
 
-        The future yields ``[True]`` if the job was stored, or ``[False]`` if its key is taken. If given, ``job`` is
-        written instead of ``self.job``, and ``queue`` replaces the job's default queue in the store.
+        Later calls return the same future. Its result is ``[True]`` if the job was stored, or ``[False]`` if the job's
+        key already exists. ``job`` overrides ``self.job``, and ``queue`` overrides the job's default queue in the
+        store.
         """
         if self._write_ended is None:
             self.job = versioned(job or self.job)
@@ -63,7 +64,10 @@ class Insertion(MessageStore):
             on_written(self)
 
     def note_return(self) -> None:
-        """Record that the job's handler has returned, and that its outcome is about to be committed."""
+        """Set the in-memory flag ``has_returned``.
+
+        This is called after the job's handler returns, before the outcome is committed.
+        """
         self.has_returned = True
 
     async def await_insertion(self) -> None:
@@ -72,14 +76,18 @@ class Insertion(MessageStore):
             await self.begin()
 
     async def get(self, key: str) -> DurableMessage | None:
-        """Wait for the insertion to end, then read a message from the store. Return None if it doesn't exist."""
+        """Read the message ``key`` from the store, or return None if there is no such message.
+
+        The read first waits until the new job's insert has succeeded or failed.
+        """
         await self.await_insertion()
         return await self._records.get(key)
 
     async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
-        """Replace ``old`` with ``new`` by compare-and-set, and return (whether that was applied, the stored message).
+        """Replace the stored job ``old`` with ``new`` by compare-and-set.
 
-        If nothing has been written for the job yet, ``new`` is inserted as the job's first record.
+        If the job is not stored yet, insert ``new`` instead. A ``new`` of None deletes the job. The returned ``Swap``
+        says whether the write was applied, and holds the job's latest version.
         """
         if old.version:
             return await self._records.swap(old, new)

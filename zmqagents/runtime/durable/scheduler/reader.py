@@ -4,7 +4,7 @@ An agent's home learns of most messages by writing them. It needs the store for 
 they are due, or by another process. Each host keeps a watermark, ``complete_ms``: the host has seen all of its messages
 that are due by that time. Messages beyond the watermark wait, which keeps each agent's messages in order.
 
-Every few seconds, one host (the type's *leader*) reads ahead, and sends every other host that host's messages and the
+Every few seconds, one host (the type's *leader*) reads ahead, and tells the other hosts their messages and the
 range of due times covered. A host whose watermark is about to fall behind the clock reads the queue itself. The leader
 is therefore only an optimization: it needs no election, acknowledgement or failover, and may be stalled or run an older
 version. Periodically, a scan from the start of the queue (a *pass*) finds messages whose home was never notified.
@@ -66,44 +66,61 @@ class SchedulerLimits:
     page_size: int = PAGE
     """The number of records read from the store at a time."""
     max_in_flight: int = 8_192
-    """The most messages of one agent type in flight at once.
+    """The maximum number of messages in flight for one agent type.
 
-    A large payload counts as several; see ``WEIGHT_BYTES``.
+    A message with a large payload counts as several messages; see ``WEIGHT_BYTES``.
     """
     max_in_flight_per_agent: int = 256
     max_waiting: int = 100_000
-    """The most due messages that wait in memory (about 25 MiB). At this limit, reading from the store pauses."""
+    """The maximum number of due messages waiting in memory. The default takes about 25 MiB.
+
+    At this limit, reading from the store pauses.
+    """
     max_waiting_per_agent: int = 512
-    """The most due jobs of one agent that wait in memory. Further jobs go to the agent's backlog in the store."""
+    """The maximum number of due jobs waiting in memory for one agent. Further jobs go to its backlog in the store."""
     max_unspilled: int = 1_024
-    """The most jobs that wait to be moved to backlogs in the store. At this limit, reading from the store pauses."""
+    """The maximum number of jobs in memory that have yet to be written to their agents' backlogs.
+
+    At this limit, reading from the store pauses.
+    """
     max_upcoming: int = 50_000
-    """The most messages kept in memory before they are due (about 25 MiB). The rest are read when they are due."""
+    """The maximum number of messages kept in memory before they are due. The default takes about 25 MiB.
+
+    Further messages are read from the store when they are due.
+    """
     sweep_s: float = 5.0
     """The interval at which the store is polled for messages that this process was not notified of."""
     lookahead_ms: int = 12_000
-    """How far into the future a queue is read: two polling intervals, plus time for the result to reach other hosts."""
+    """How long before their due time messages are read from the store.
+
+    The default covers two polling intervals, plus time to send the messages to other hosts.
+    """
     leader_grace_ms: int = 10_000
-    """How late the leader's full scan of a queue may be before another host scans the queue itself.
+    """How long a host waits for an overdue full scan by the leader, before scanning the queue itself.
 
     The leader is the host that reads an agent type's queue for the whole cluster.
     """
     marker_lifetime_ms: int = 300_000
-    """How long the record that marks an agent's backlog is kept after its last renewal, if the backlog is empty.
+    """How long an empty backlog's marker is kept, counted from the marker's last write.
 
-    This must far exceed the time that a write can take.
+    A marker is a record that tells schedulers that an agent has a backlog. Its lifetime must be much longer than the
+    slowest write to the store.
     """
 
     @property
     def retain_ms(self) -> int:
-        """How far in the future a message may be due and still be kept in memory. A later scan finds all others."""
+        """How long before its due time a message may be kept in memory.
+
+        A message that is due later stays only in the store, until a later scan reads it.
+        """
         return self.lookahead_ms * 5 // 4
 
 
 class DueBatch(Struct):
-    """All messages that one host has to schedule with due times in (``after_ms``, ``until_ms``].
+    """The messages that one host must schedule within a range of due times.
 
-    The host that reads the queue for the whole cluster sends this with DUE_MESSAGES.
+    The range is ``after_ms < due time <= until_ms``. One host reads the stored queue for the whole cluster, and sends
+    these batches to the others in DUE_MESSAGES operations.
     """
 
     agent_type: str
@@ -130,26 +147,31 @@ class Sink(Protocol):
         """Return whether this host reads the stored queue on behalf of the other hosts."""
 
     def is_full(self) -> bool:
-        """Return whether the sink is out of room, so that the scan must pause until ``QueueReader.resume``."""
+        """Return whether the sink has no room for more messages.
+
+        If so, the scan pauses until ``QueueReader.resume`` is called.
+        """
 
     def offer(self, message: DurableMessage, *, is_scanned: bool = False) -> None:
-        """Accept a pending message, which may be a duplicate or another host's.
+        """Accept a pending message for scheduling.
 
-        ``is_scanned`` means that this host's own scan found it.
+        The sink must tolerate duplicates, and messages that another host schedules. ``is_scanned`` is True if this host
+        read the message from the store, and False if another host sent it.
         """
 
     def release(self) -> None:
-        """Start the due messages among those passed to ``offer``.
+        """Start the messages that were passed to ``offer`` and are now due.
 
-        The reader calls this after it has read more of the queue, and when a scan turns out to be slow.
+        The reader calls this method whenever it has read more of the queue. It also calls it when a scan becomes slow.
         """
 
 
 class QueueReader:
-    """Scans one agent type's queue in the store, and passes the messages that are due soon to ``sink``.
+    """Scans one agent type's queue in the store for messages that are due soon.
 
-    While this host reads for the whole cluster, each range that it has read is also passed to ``share``.
-    ``is_ours`` tells whether this host schedules a message.
+    The reader passes those messages to ``sink``. One host, the *leader*, scans on behalf of all hosts. The leader's
+    reader also calls ``share`` to forward the messages to the other hosts. ``is_ours`` returns whether this host
+    schedules a given message.
     """
 
     def __init__(
@@ -174,9 +196,12 @@ class QueueReader:
         self._sink = sink
         self._share = share
         self.complete_ms = -1
-        """The due time up to which this host has seen all of its messages; -1 before the first read."""
+        """How far the queue has been read, as a due time; -1 before the first read.
+
+        This host has seen every message that it must schedule up to that time.
+        """
         self.is_lagging = False
-        """Whether the current scan is paused or needs more than one page, and so may take long."""
+        """Whether the current scan is slow. A scan counts as slow once it pauses or needs a second page."""
         self.closed = False
         self._cursor = START
         self._is_scanning = False
@@ -189,10 +214,16 @@ class QueueReader:
         self._pass_began_ms = 0
         self._next_pass_ms = 0
         self._passed: dict[AgentKey, dict[NodeId, str]] = {}
-        """The key of the last event that this scan skipped, by recipient and by the process already delivering it."""
+        """The last events that this scan skipped because a process was already delivering them.
+
+        The layout is ``{recipient: {delivering process: event key}}``.
+        """
 
     def rescan(self) -> None:
-        """Scan the queue again from its start, because this host may have become responsible for other agents."""
+        """Scan the queue again from its start.
+
+        Call this when this host may have become the home of more agents.
+        """
         self._needs_preparation = self._is_rescanning = True
         self.rewind(0)
         self.scan()
@@ -208,10 +239,10 @@ class QueueReader:
         self._resumed.set()
 
     def sweep(self, empty_until_ms: int | None, *, is_leader: bool, interval_ms: int) -> None:
-        """Start a scan of the stored queue if one is needed. Call this every ``interval_ms``.
+        """Run the periodic check that starts a scan of the stored queue when needed.
 
-        ``empty_until_ms``, unless None, says that the queue has no message due by that time, which can save the scan.
-        ``is_leader`` says that this host reads the queue on behalf of all hosts.
+        Call this every ``interval_ms``. If the queue is known to have nothing due up to some time, pass that time as
+        ``empty_until_ms`` to avoid a scan. ``is_leader`` is True if this host reads the queue on behalf of all hosts.
         """
         if self._is_scanning:
             return
@@ -232,10 +263,14 @@ class QueueReader:
             self.scan(is_leading=is_leader)
 
     def receive(self, batch: DueBatch) -> None:
-        """Schedule messages that another host has read from the store for this host, and move the cursor past them.
+        """Schedule a batch of messages that another host has read from the store.
 
-        The batch is ignored if it may lack messages, or if its time range starts beyond what this host has already
-        seen. It is also ignored during this host's own scan, and during a network split.
+        This reader then skips the batch's range of due times. The batch is ignored in these cases:
+
+        - ``batch.is_complete`` is False.
+        - There is a gap between the due times read so far and the batch's range.
+        - This reader is running its own scan.
+        - The network is split.
         """
         is_adjacent = batch.after_ms <= self.complete_ms and not self._is_scanning and not self._needs_preparation
         if is_adjacent and batch.is_complete and not self._view.is_split:
@@ -255,9 +290,9 @@ class QueueReader:
             self._sink.release()
 
     def scan(self, *, is_leading: bool = False) -> None:
-        """Start reading the queue from the cursor in the background, unless a scan is running.
+        """Start a background scan of the queue, continuing from the current read position.
 
-        With ``is_leading``, the results are shared with the other hosts.
+        Do nothing if a scan is already running. If ``is_leading`` is True, the results are shared with the other hosts.
         """
         if not self._is_scanning and not self.closed:
             self._is_scanning = True
@@ -285,9 +320,9 @@ class QueueReader:
         return True
 
     def _lead(self) -> None:
-        """Start a full scan of the queue whose results are shared with the other hosts.
+        """Start a full scan of the queue on behalf of all hosts.
 
-        Do nothing if another host has that duty, a scan is already running, or memory for due messages is full.
+        Do nothing if another host is responsible for such scans, a scan is already running, or the sink is full.
         """
         if not self._is_scanning and not self._sink.is_full() and self._sink.is_leader():
             self._cursor = START
@@ -330,8 +365,7 @@ class QueueReader:
     def _advance(self, page: Page, after_ms: int, horizon_ms: int) -> bool:
         """Schedule the page's messages that are due by ``horizon_ms``, and move the cursor past them.
 
-        ``after_ms`` is the exclusive start of the page's range of due times. Return whether the scan should continue
-        with another page.
+        The page covers due times later than ``after_ms``. Return True if the scan should read another page.
         """
         end = page.end if page.end is not None and page.end[0] <= horizon_ms else None
         messages = [message for message in page.messages if message.due_ms <= horizon_ms]
@@ -359,7 +393,7 @@ class QueueReader:
         return end is not None
 
     def _note_passed(self, messages: Sequence[DurableMessage]) -> None:
-        """Remember the events that are skipped because a process is already delivering them."""
+        """Remember which events in ``messages`` the scan skips because a process is already delivering them."""
         for message in messages:
             is_held_event = message.kind is Kind.EVENT and message.runner
             if is_held_event and not self._is_ours(message):
@@ -367,17 +401,20 @@ class QueueReader:
                 self._passed.setdefault(message.agent, {})[message.runner] = message.key
 
     def _passed_before(self, messages: Sequence[DurableMessage]) -> list[str]:
-        """Return the keys of events that this scan skipped earlier, and that events in ``messages`` might overtake.
+        """Return the keys of previously skipped events that the events in ``messages`` could overtake.
 
-        The scan skips events that some process is already delivering. If that process has since handed them back to the
-        scheduler, they must be delivered first.
+        A scan skips an event while a process is already delivering it. That process may later give the event up. The
+        skipped event must then be delivered before newer events for the same agent.
         """
         later = [one for one in messages if one.kind is Kind.EVENT and one.agent in self._passed]
         agents = dict.fromkeys(one.agent for one in later if self._is_ours(one))
         return [key for agent in agents for key in self._passed[agent].values()]
 
     def _lag(self) -> None:
-        """Mark the scan as slow, so that the scheduler reads individual agents' messages instead of waiting."""
+        """Mark the current scan as slow, and notify the sink.
+
+        The sink then stops waiting for the scan, and reads individual agents' messages from the store itself.
+        """
         if not self.is_lagging:
             self.is_lagging = True
             self._sink.release()
@@ -407,18 +444,19 @@ class Backlogs:
         self._renewed_ms: dict[AgentKey, int] = {}
 
     def queue_for(self, agent: AgentKey) -> str | None:
-        """Return the name of the agent's backlog queue, or None if jobs can't safely be written directly to it.
+        """Return the name of the agent's backlog queue, for inserting a new job.
 
-        Schedulers find a backlog through a marker record, which can expire. Direct writes are therefore safe only if
-        this process has recently renewed the marker.
+        Return None if this process has not recently renewed the backlog's marker record. Schedulers need that marker to
+        find the backlog, and an old marker may expire.
         """
         is_fresh = self._records.clock.now_ms() - self._renewed_ms.get(agent, 0) < MARKER_RENEWAL_MS
         return backlog_of(agent) if is_fresh else None
 
     def release(self, agent: AgentKey) -> None:
-        """Make the next ``add`` rewrite the marker record by which schedulers find the agent's backlog.
+        """Forget that this process has written the agent's backlog marker.
 
-        Call this before that record is deleted.
+        A marker is a record that tells schedulers that the backlog exists. Call this method before deleting the marker.
+        The next ``add`` then writes a new marker.
         """
         self._renewed_ms.pop(agent, None)
 
@@ -436,7 +474,10 @@ class Backlogs:
         await self._move(jobs, backlog_of(agent))
 
     async def _move(self, jobs: Sequence[DurableMessage], queue: str | None) -> bool:
-        """Move jobs to ``queue``, or to their default queues if it is None, and return whether any was moved."""
+        """Move jobs to the stored queue named ``queue``, and return True if any job was moved.
+
+        If ``queue`` is None, each job moves to its default queue.
+        """
         records = [record_of(job.header())._replace(queue=queue or job.queue) for job in jobs]
         return any(
             await self._records.store.transact([Transaction([Write(one.key, one.version, one)]) for one in records])
@@ -447,9 +488,10 @@ class Backlogs:
         return await self._records.page(backlog_of(agent), after, self._limits.page_size)
 
     async def heads(self, agent_type: str) -> AsyncIterator[tuple[AgentKey, int]]:
-        """Yield (agent, due time of its first job in milliseconds) for each agent of this type that has a backlog.
+        """Yield ``(agent, due_ms)`` for each agent of this type that has a backlog.
 
-        Backlogs are found through one marker record per agent. Expired markers of empty backlogs are deleted.
+        ``due_ms`` is the due time of the backlog's first job. Each backlog is found through its marker record. As a
+        side effect, a marker is deleted if it has expired and its backlog is empty.
         """
         store = self._records.store
         async for markers in by_due_time(store, markers_of(agent_type)):
@@ -462,7 +504,10 @@ class Backlogs:
                     await store.transact([Transaction([Write(marker.key, marker.version, None)])])
 
     async def dissolve(self, agent: AgentKey) -> None:
-        """Move an agent's backlog back to its type's queue, the only queue that hosts of release 0.2.0 read."""
+        """Move all jobs from an agent's backlog back to the agent type's queue.
+
+        Hosts of release 0.2.0 need this, because they don't read backlogs.
+        """
         while (jobs := (await self.read(agent, START)).messages) and await self._move(jobs, None):
             pass
 
@@ -495,12 +540,16 @@ class BlockedWork:
         self._hosted: set[str] = set()
         """The agent types that had a host at the last scan for blocked messages."""
         self._rescans_s: dict[str, float] = {}
-        """The event-loop time at which to scan each agent type's blocked messages a second time after a host change."""
+        """The event-loop time of the follow-up scan for blocked messages, by agent type.
+
+        A change of hosts causes one scan at once, and a follow-up scan ``RESCAN_S`` seconds later.
+        """
 
     async def release_own(self, agent_type: str, is_ours: Callable[[DurableMessage], bool]) -> None:
-        """Requeue the blocked messages that this process schedules and that some host may now be able to handle.
+        """Requeue this process's blocked messages if a host may now be able to handle them.
 
-        Call this before reading the type's queue, or later jobs would overtake them. Raises StoreError.
+        ``is_ours`` selects the messages that this process schedules. Call this method before reading the agent type's
+        queue, to keep later jobs from overtaking the blocked messages. Raises StoreError.
         """
         loop = asyncio.get_running_loop()
         until_s = loop.time() + MAX_HOLD_S
@@ -510,9 +559,10 @@ class BlockedWork:
                 break
 
     async def release_runnable(self, agent_types: Collection[str]) -> None:
-        """Requeue messages that were set aside for lack of a capable host, if a change of hosts may let them run now.
+        """Requeue the blocked messages that may be able to run after a change of hosts.
 
-        Unlike ``release_own``, this also covers messages that other processes schedule. Raises StoreError.
+        A message is blocked when no live host can handle it. Unlike ``release_own``, this method includes messages that
+        other processes schedule. Raises StoreError.
         """
         now_s = asyncio.get_running_loop().time()
         hosts = {name: dict(self._view.claimants(name)) for name in agent_types}
@@ -535,9 +585,9 @@ class BlockedWork:
         self._rescans_s.update(dict.fromkeys(changed, now_s + RESCAN_S))
 
     async def release_overdue(self, agent_types: Collection[str]) -> None:
-        """Requeue the blocked messages whose wait has expired, so that they run or become dead letters.
+        """Requeue the messages that have waited too long for a host that can handle them.
 
-        Raises StoreError.
+        Each message then either runs or becomes a dead letter. Raises StoreError.
         """
         now_ms = self._store.clock.now_ms()
         for agent_type in await self._with_work(agent_types, now_ms):
@@ -548,7 +598,10 @@ class BlockedWork:
                     break
 
     async def _with_work(self, agent_types: Collection[str], until_ms: int) -> list[str]:
-        """Return the agent types that have a blocked message whose wait expires by ``until_ms``."""
+        """Return the agent types that have a blocked message with a deadline at or before ``until_ms``.
+
+        The deadline is the time when the message stops waiting for a host that can handle it.
+        """
         if not agent_types:
             return []
         sizes = await self._store.store.queue_sizes(list(map(blocked_queue_of, agent_types)), until_ms)

@@ -70,7 +70,10 @@ class AttemptRouter:
         """The keys of in-flight jobs that a handler is waiting for. They may overtake earlier jobs."""
 
     def let_overtake(self, key: str) -> None:
-        """Let an in-flight job start before its agent's earlier jobs end, since they may be waiting for it."""
+        """Allow the job ``key`` to start before its agent's earlier jobs have ended.
+
+        This prevents a deadlock when an earlier job is waiting for this job.
+        """
         self._awaited.add(key)
 
     def host_of(self, key: str) -> NodeId:
@@ -84,10 +87,12 @@ class AttemptRouter:
         self._awaited.discard(key)
 
     async def attempt(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
-        """Run the message once on its agent's host, or wait for the attempt that is already running.
+        """Run one attempt of the message on its agent's host.
 
-        Return the message's latest version, or None if its record is gone. If running the message now would overtake an
-        earlier message, it is returned unchanged for the caller to retry.
+        If an attempt is already running, wait for that attempt instead. Return the message's latest version, or None if
+        the message was deleted.
+
+        A message that would overtake an earlier one is not run. It is returned unchanged, and the caller must retry.
         """
         agent = message.agent
         if self.order.has_held(agent):
@@ -111,14 +116,20 @@ class AttemptRouter:
         return latest
 
     async def _await_runner(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
-        """Wait for the attempt that the message's record shows as running, and return the message's latest version."""
+        """Wait for the message's running attempt to end in the process ``message.runner``.
+
+        Return the message's latest version, or None if it was deleted.
+        """
         self.order.hold(message)
         if not self._may_go(storage, message, message.runner):
             return message
         return (await self._operations.ask(message.runner, RUN_MESSAGE, self._request(storage, message))).latest
 
     async def _follow_agent(self, storage: MessageStore, message: DurableMessage) -> DurableMessage | None:
-        """Locate the message's agent and run the message there, following redirects if the agent moves."""
+        """Find the host of the message's agent, and run the message on that host.
+
+        Redirects are followed if the agent moves. Return the message's latest version, or None if it was deleted.
+        """
         route = self._client.route_to(message.agent, None, message.type_name)
         self.order.hold(message)
         here = partial(self._run_here, storage, message)
@@ -152,10 +163,13 @@ class AttemptRouter:
         return result
 
     def _may_go(self, storage: MessageStore, message: DurableMessage, host: NodeId) -> bool:
-        """Return whether the message may be sent to ``host`` now, and if so, record it as dispatched.
+        """Return whether the message may be sent to ``host`` now.
 
-        It may not if it would overtake an earlier message, if it is a new job that could not be stored, or if this
-        process no longer schedules the agent.
+        If so, the router remembers the host and calls ``on_dispatched``. The result is False in these cases:
+
+        - The message would overtake an earlier message.
+        - The message is a new job that could not be stored.
+        - This process no longer schedules the agent.
         """
         if is_void(storage, message):  # it only keeps the place in line for a resubmission
             return False

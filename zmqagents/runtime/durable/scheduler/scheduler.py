@@ -62,7 +62,10 @@ def _notify(operations: Operations, tasks: Tasks, node_id: NodeId, spec: Operati
 
 
 def notify_home(view: ClusterView, operations: Operations, tasks: Tasks, message: DurableMessage) -> None:
-    """Tell the message's scheduler, in the background, that a running attempt has changed the message's record."""
+    """Tell the home of the message's agent that a running attempt has changed the stored message.
+
+    The notification is sent in the background.
+    """
     home = view.home(message.agent)
     if home is not None and not view.lacks_replay(home):
         _notify(operations, tasks, home, MESSAGE_STORED, message.key)
@@ -75,10 +78,13 @@ class EventDeliverer(Protocol):
         """Return whether this process is responsible for delivering the stored event."""
 
     def passed_over(self, message: DurableMessage) -> None:
-        """Report that the scheduler skipped a stored event because ``is_ours`` was false."""
+        """Handle a stored event that the scheduler has skipped because ``is_ours`` returned False."""
 
     async def deliver(self, message: DurableMessage) -> DurableMessage | None:
-        """Deliver a stored event, and return its record afterwards, or None if the record was deleted."""
+        """Deliver a stored event to its recipient.
+
+        Return the event's updated record, or None if the record was deleted.
+        """
 
 
 class DelayLog:
@@ -96,9 +102,9 @@ class DelayLog:
 
 
 class Scheduler:
-    """Runs the due messages in ``storage`` that this process is responsible for, with one queue per agent type.
+    """Runs this process's share of the durable messages in ``storage`` when they become due.
 
-    ``relay`` delivers stored events. It is None for a storage that has no events.
+    Each agent type has its own queue. ``relay`` delivers stored events, and is None if ``storage`` holds no events.
     """
 
     def __init__(self, services: SchedulerServices, storage: MessageStore, relay: EventDeliverer | None) -> None:
@@ -147,9 +153,10 @@ class Scheduler:
         return self.is_home(message.agent)
 
     def passed_over(self, message: DurableMessage) -> None:
-        """Start a background check that the process named in a skipped event's record is really delivering the event.
+        """Handle a message that the queue has skipped because another process is responsible for it.
 
-        The queue calls this for each message that it skips as another process's. Jobs and reminders are ignored.
+        For a stored event, check in the background that the other process is really delivering the event. For a job or
+        reminder, do nothing.
         """
         # Jobs and reminders need no check, because their scheduler sends a request to the process that runs them.
         if message.kind is Kind.EVENT and self._relay is not None:
@@ -163,34 +170,41 @@ class Scheduler:
         return queue
 
     def rescan(self, agent_type: str) -> None:
-        """Read the agent type's stored queue again before starting new messages, since others may have added to it."""
+        """Read the agent type's stored queue again, to find messages that other processes have added.
+
+        New messages wait for that read before they start.
+        """
         self.queue(agent_type).rescan()
         self.unfinished.forget(agent_type)
 
     def queues(self) -> list[DueQueue]:
-        """Return the queues of due messages, except those whose initial scan or rescan has not read anything yet."""
+        """Return the agent types' queues of due messages.
+
+        A queue is left out while it awaits the first results of its initial scan or of a rescan.
+        """
         return [queue for queue in self._queues.values() if queue.reader.complete_ms >= 0]
 
     def remove_types(self, agent_types: set[str]) -> None:
-        """Drop the queues of types that are no longer hosted here."""
+        """Close and remove the queues of ``agent_types``, which this process no longer hosts."""
         for agent_type in agent_types & self._queues.keys():
             self._queues.pop(agent_type).close()
 
     # -- the other hosts of a type ------------------------------------------------------------------------------
 
     def is_leader(self, agent_type: str) -> bool:
-        """Return whether this process must poll the agent type's stored queue itself.
+        """Return whether this process must act as the leader for the agent type.
 
-        Normally one host, the leader, polls the queue and shares the results. The result is True if this process is the
-        leader, if there is no leader, or if the leader's version is too old to share results.
+        The leader is the host that polls the type's stored queue and shares the results with the other hosts. Return
+        True if this process is the chosen leader. Also return True if there is no leader, or if the leader runs a
+        release that can't share results.
         """
         leader = self.view.leader(agent_type)
         return leader is None or leader == self.view.own or not self.view.reads_backlogs(leader)
 
     def share(self, batch: DueBatch) -> None:
-        """Split the batch by the host that schedules each message, and send every other host its part.
+        """Distribute the batch's messages to the hosts that schedule them.
 
-        Do nothing unless this process is the leader: the host that reads the agent type's queue for the whole cluster.
+        Do nothing unless this process is the leader. The leader reads the agent type's queue for the whole cluster.
         """
         view = self.view
         if view.leader(batch.agent_type) != self.view.own:
@@ -213,10 +227,12 @@ class Scheduler:
     # -- writes other than those of attempts --------------------------------------------------------------------
 
     def insert(self, job: DurableMessage, then: Callable[[Insertion], None]) -> None:
-        """Store and schedule a new job, unless its key is taken. ``then`` is called when the write succeeds or fails.
+        """Store and schedule a new job, unless a job with the same key exists.
 
-        This doesn't check whether another cluster owns the store. If ``view.is_ceded`` is set, the caller must first
-        make that check by awaiting ``Liveness.require_own``.
+        ``then`` is called once the write has succeeded or failed.
+
+        If another cluster may own the store (``view.is_ceded``), the caller must first await ``Liveness.require_own``.
+        This method doesn't check ownership.
         """
         queue = self.queue(agent_type_of(job.agent))
         self.unfinished.note(job.key, job)
@@ -235,18 +251,18 @@ class Scheduler:
         self._starting.append(insertion)
 
     def _await_first_steps(self) -> None:
-        """Arrange for the just-started jobs to be inserted into the store in the next iteration of the event loop.
+        """Give newly started attempts one iteration of the event loop to store their own jobs.
 
-        The delay gives each job's attempt a chance to insert the job itself, already marked as running, which saves a
-        write. Only the remaining jobs are inserted as queued.
+        An attempt stores its job as already running, which saves a write. After that iteration, a callback stores the
+        remaining jobs as queued. "Steps" in the name are steps of asyncio tasks, not durable steps.
         """
         self._loop.call_soon(_begin_all, self._starting)
         self._starting = []
 
     def _inserted_started(self, then: Callable[[Insertion], None], queue: DueQueue, insertion: Insertion) -> None:
-        """Finish submitting a job whose attempt began before it was stored, and call ``then`` with the insertion.
+        """Handle the result of storing a new job whose first attempt has already begun.
 
-        If the job could not be inserted, its attempt is cancelled.
+        Cancel the attempt if the job could not be stored. In every case, call ``then(insertion)``.
         """
         job = insertion.job
         if not insertion.is_applied:
@@ -256,9 +272,10 @@ class Scheduler:
         then(insertion)
 
     def _inserted_queued(self, then: Callable[[Insertion], None], insertion: Insertion, *, in_backlog: bool) -> None:
-        """Finish submitting a job that was not started at once, after its write to the store has ended.
+        """Handle the result of storing a new job that has not started yet.
 
-        The job is scheduled if the write succeeded and this process is the agent's home. ``then`` is always called.
+        Schedule the job if the write succeeded and this process is the agent's home. In every case, call
+        ``then(insertion)``. ``in_backlog`` is True if the write went to the agent's backlog.
         """
         agent = insertion.job.agent
         self._inserting[agent] -= 1
@@ -270,15 +287,17 @@ class Scheduler:
         then(insertion)
 
     def _is_here(self, agent: AgentKey) -> bool:
-        """Return whether this process schedules the agent's messages, and probably hosts the agent too."""
+        """Return whether this process is both the agent's home and its likely host."""
         host = self.view.node.agents.known(agent)
         is_here = host == self.view.own or (host is None and not self.view.is_keyless(agent))
         return is_here and self.is_home(agent)
 
     def written(self, message: DurableMessage, *, in_backlog: bool = False) -> None:
-        """Update the schedule and notify waiters after a message was written by something other than its own attempt.
+        """Update the schedule after a message was changed in the store, for example by a cancellation.
 
-        A cancellation is an example. ``in_backlog`` means that the message was written to its agent's overflow queue.
+        This method is for writes made outside the message's own attempt. If the message now has an outcome, waiting
+        callers and any parent job are notified. ``in_backlog`` is True if the message was written to its agent's
+        backlog.
         """
         key = message.key
         self.watchers.forget(key)
@@ -305,27 +324,32 @@ class Scheduler:
                 self._notify_peer(parent.runner, CHECK_SIGNALS, parent.key)
 
     async def _notify_runner_of_parent(self, child: DurableMessage) -> bool:
-        """Tell the process that runs the parent job that ``child`` has finished; return whether it acknowledged.
+        """Notify the process running the parent job that ``child`` has finished.
 
-        Naming the child saves the parent from reading all of its children from the store to see which has finished.
+        Return True if that process acknowledged the notification.
         """
         parent = None if child.parent is None else await self.storage.get(child.parent.key)
         if parent is None or not parent.is_pending or not self.view.supports(parent.runner, CHILD_NOTICES):
             return False
+        # Naming the child saves the parent from reading all of its children to see which has finished.
         keys = parent.key, child.key
         return await self._operations.try_ask(parent.runner, CHILD_FINISHED, keys, timeout_s=NOTICE_S) is None
 
     def _withdraw(self, message: DurableMessage) -> None:
-        """Ask the host to which a cancelled job was sent to interrupt the job.
+        """Ask a cancelled job's host to interrupt the job.
 
-        Without this request, a job that is still queued on that host would stay there until it was about to start.
+        Do nothing if the job was not sent to a host.
         """
+        # Without this request, a job that is queued on the host would stay there until it was about to start.
         host = self.router.host_of(message.key)
         if host and message.kind is Kind.JOB:
             self._notify_peer(host, INTERRUPT_JOB, message.key)
 
     async def announce(self, message: DurableMessage) -> None:
-        """Schedule a message that was just written, and notify its agent's scheduler if that is in another process."""
+        """Tell the schedulers about a message that was just written to the store.
+
+        This scheduler is always updated. If the agent's home is another process, that process is notified too.
+        """
         self.written(message)
         home = self.view.home(message.agent)
         if home is None or home == self.view.own or self.view.lacks_jobs(home):
@@ -334,13 +358,19 @@ class Scheduler:
         await self._operations.try_ask(home, MESSAGE_STORED, message.key, timeout_s=NOTICE_S)
 
     def invalidate(self, message: DurableMessage) -> None:
-        """Drop a message that was deleted or replaced in the store from the schedule, and wake its waiters."""
+        """Unschedule a message whose stored record was deleted or replaced.
+
+        Callers that are waiting for the message's outcome are told to read the store again.
+        """
         self.queue(agent_type_of(message.agent)).changed(message.key, None)
         self.unfinished.note(message.key, None)
         self.watchers.notify(message.key, None)
 
     def expedite(self, job: DurableMessage) -> None:
-        """Start a due job out of turn, because a handler is waiting for it and could otherwise deadlock."""
+        """Start a due job now, ahead of the jobs queued before it.
+
+        Call this when a handler is waiting for the job, to prevent a deadlock.
+        """
         if self.is_home(job.agent) and self.queue(agent_type_of(job.agent)).expedite(job):
             self.router.let_overtake(job.key)
 
@@ -356,7 +386,10 @@ class Scheduler:
         return job if is_fresh and self.is_home(agent) and self.queue(agent_type_of(agent)).is_delivering(key) else None
 
     def close(self) -> None:
-        """Stop starting messages, and wake waiting requests so that they turn to the process that takes over."""
+        """Stop starting messages.
+
+        Callers that are waiting for jobs are woken, and can then ask the jobs' new home.
+        """
         self.closed = True
         for queue in self._queues.values():
             queue.close()
@@ -365,9 +398,12 @@ class Scheduler:
     # -- delivery -----------------------------------------------------------------------------------------------
 
     async def deliver(self, storage: MessageStore, key: str, message: DurableMessage | None) -> DurableMessage | None:
-        """Run a message until it is no longer due, then notify its waiters and its parent job.
+        """Run attempts of a message until it is no longer due.
 
-        If ``message`` is None, it is first read from ``storage``. Return its latest version, or None if it is gone.
+        If ``message`` is None, it is read from ``storage`` by ``key``. Afterwards, notify the callers that are waiting
+        for the message. If a child job has finished, notify its parent too.
+
+        Return the message's latest version, or None if the message was deleted.
         """
         self.unfinished.note(key, None)
         try:
@@ -386,9 +422,12 @@ class Scheduler:
     async def _run_while_due(
         self, storage: MessageStore, key: str, message: DurableMessage | None
     ) -> DurableMessage | None:
-        """Attempt a message repeatedly, backing off on errors, while it is due and this process schedules it.
+        """Run attempts of a message until it is no longer due.
 
-        Return the message's latest version, or None if the message is gone or its state is unknown.
+        Errors are retried with backoff. The loop also ends if this process stops scheduling the message. If ``message``
+        is None, it is read from ``storage`` by ``key``.
+
+        Return the message's latest version. Return None if the message was deleted or its state is unknown.
         """
         pause_s = FIRST_PAUSE_S
         while not self.closed:

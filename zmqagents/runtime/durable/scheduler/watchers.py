@@ -1,4 +1,7 @@
-"""Tracks in memory which requests are waiting for jobs, and which jobs are unfinished, to save reads of the store."""
+"""Tracks unfinished jobs, and the callers that are waiting for jobs.
+
+Keeping both in memory saves reads of the store.
+"""
 
 from __future__ import annotations
 
@@ -33,11 +36,14 @@ MAX_RECENT_BYTES = 32 << 10  # of one; a larger job is retained without its body
 RECENT_S = 1.0
 
 OnChange: TypeAlias = Callable[[DurableMessage | None], None]
-"""A callback that receives a job once it has stopped running, or None if the job must be read from the store."""
+"""A callback that receives a watched job when the job stops running.
+
+An argument of None means that the job's state is unknown, and must be read from the store.
+"""
 
 
 class Watcher(Struct, eq=False):
-    """A request's one-time subscription to the next change of a job."""
+    """A one-time subscription to the next change of a job."""
 
     agent: AgentKey
     key: str
@@ -49,9 +55,10 @@ class Watcher(Struct, eq=False):
 
 
 class Watchers:
-    """The registry of requests that are waiting for jobs to change.
+    """The registry of callbacks (watchers) that wait for jobs to change.
 
-    Watchers are notified of every change that this process knows of, so they only rarely need to poll the store.
+    This process notifies the watchers of the changes that it knows of. So waiting callers rarely need to poll the
+    store.
     """
 
     def __init__(self, own: NodeId, home_of: Callable[[AgentKey], NodeId | None]) -> None:
@@ -63,12 +70,16 @@ class Watchers:
         self._recent: OrderedDict[str, tuple[DurableMessage, float]] = OrderedDict()
         self._timer: asyncio.TimerHandle | None = None
         self.stand_ins = 0
-        """The number of watchers that wait for a job which this process does not schedule."""
+        """The number of watchers whose job this process does not schedule.
+
+        For those watchers, this process stands in for the job's home.
+        """
 
     def add(self, agent: AgentKey, key: str, on_change: OnChange, *, dispatch: bool = False) -> Watcher:
-        """Register and return a watcher that calls ``on_change`` once the job has stopped running or must be re-read.
+        """Register a one-time watcher for the job ``key``, and return the watcher.
 
-        With ``dispatch``, the watcher also fires when the job is sent to a host.
+        ``on_change`` receives the job when the job stops running. It receives None instead if the caller must read the
+        job from the store. If ``dispatch`` is True, sending the job to a host also triggers ``on_change(None)``.
         """
         home = self._home_of(agent)
         is_home = home == self._own
@@ -98,7 +109,8 @@ class Watchers:
     def watch(self, agent: AgentKey, key: str, *, dispatch: bool) -> Iterator[asyncio.Future[DurableMessage | None]]:
         """Watch a job during the ``with`` block, yielding a future for its next change.
 
-        The future's result is the job, or None if the job must be read from the store. See ``add`` for ``dispatch``.
+        The future's result is the changed job, or None if the caller must read the job from the store. If ``dispatch``
+        is True, the future also resolves when the job is sent to a host.
         """
         change: asyncio.Future[DurableMessage | None] = self._loop.create_future()
 
@@ -109,14 +121,18 @@ class Watchers:
             self.remove(watcher)
 
     def notify_one(self, watcher: Watcher, message: DurableMessage | None) -> None:
-        """Unregister the watcher and call its ``on_change``, unless it was already notified or removed."""
+        """Unregister the watcher, and pass ``message`` to its ``on_change`` callback.
+
+        Do nothing if the watcher is no longer registered.
+        """
         if self.remove(watcher):
             watcher.on_change(message)
 
     def _recheck(self) -> None:
-        """Make the oldest watcher reread its job from the store if it has waited long enough, and restart the timer.
+        """Tell the oldest watcher to read its job from the store, in case a notification was lost.
 
-        This slow polling recovers from lost notifications.
+        The watcher is told only once its ``recheck_s`` time has passed. A timer repeats this check while watchers
+        exist.
         """
         self._timer = None
         if self._all:
@@ -127,7 +143,7 @@ class Watchers:
                 self.notify_one(oldest, None)
 
     def recent(self, key: str) -> DurableMessage | None:
-        """Return the job from the cache of jobs that succeeded within the last ``RECENT_S`` seconds, or None.
+        """Return the cached job ``key`` if it succeeded within the last ``RECENT_S`` seconds, else None.
 
         The cache saves a store read when a quick job ends before its submitter asks for the result.
         """
@@ -135,13 +151,17 @@ class Watchers:
         return recent[0] if recent is not None and self._loop.time() < recent[1] else None
 
     def forget(self, key: str) -> None:
-        """Drop a job's cached outcome, because its record has been overwritten."""
+        """Remove a job from the cache of recently succeeded jobs.
+
+        Call this when the job's stored record has changed.
+        """
         self._recent.pop(key, None)
 
     def notify(self, key: str, message: DurableMessage | None) -> None:
-        """Pass a job's new state to all its watchers, and cache it briefly if the job has succeeded.
+        """Pass ``message``, the new version of the job ``key``, to all of the job's watchers.
 
-        None tells the watchers to read the job from the store.
+        If ``message`` is None, the watchers must read the job from the store. A job that has succeeded is also cached
+        briefly for ``recent``.
         """
         self._recent.pop(key, None)
         if message is not None and message.phase is JobPhase.SUCCEEDED:
@@ -153,13 +173,19 @@ class Watchers:
             self.notify_one(watcher, message)
 
     def dispatched(self, key: str) -> None:
-        """Wake the watchers that asked to be told when the job is sent to a host."""
+        """Notify watchers that the job ``key`` has been sent to a host.
+
+        Only watchers that were added with ``dispatch=True`` are notified.
+        """
         for watcher in tuple(self._by_key.get(key, ())):
             if watcher.wants_dispatch:
                 self.notify_one(watcher, None)
 
     def homes_changed(self) -> None:
-        """Wake the watchers whose job is now scheduled by a different process, and clear the cached outcomes."""
+        """Wake each watcher whose job has a new home.
+
+        Also clear the cache of recently succeeded jobs.
+        """
         self._recent.clear()
         for watcher in tuple(self._all):
             if self._home_of(watcher.agent) != watcher.home:
@@ -188,7 +214,10 @@ class _Unfinished(Struct, eq=False):
     is_complete: bool = False
     valid_until_s: float = math.inf
     settled: asyncio.Event = field(default_factory=asyncio.Event)
-    """An event that is set once the snapshot is read, or turns out too large for a caller to wait for."""
+    """An event that tells callers to stop waiting for the snapshot to load.
+
+    It is set when loading ends, or earlier if loading needs more than one page.
+    """
 
 
 class UnfinishedJobs:
@@ -202,10 +231,17 @@ class UnfinishedJobs:
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
         self._by_type: dict[str, list[_Unfinished]] = {}
-        """The snapshots of each agent type, newest last. An older snapshot is used while the newest is being read."""
+        """The snapshots of each agent type's unfinished jobs, newest last.
+
+        An older snapshot stays in use while the newest is loading from the store.
+        """
 
     def note(self, key: str, message: DurableMessage | None) -> None:
-        """Update the cache for a job that is being written or was written. None means that its state is unknown."""
+        """Update the cache after a change to the job ``key``.
+
+        ``message`` is the job's new version, which need not be stored yet. Pass None if the job's state is unknown. The
+        job then counts as unfinished.
+        """
         if not self._by_type:
             return
         agent, kind, _ = split_key(key)
@@ -219,7 +255,10 @@ class UnfinishedJobs:
                     del known.keys[agent]
 
     def forget(self, agent_type: str) -> None:
-        """Discard the cache for an agent type, because other processes may have written its jobs."""
+        """Discard the cached job keys of an agent type.
+
+        Call this when other processes may have written jobs of that type.
+        """
         self._by_type.pop(agent_type, None)
 
     async def keys_of(self, agent: AgentKey, queue: DueQueue) -> list[str] | None:
@@ -236,14 +275,17 @@ class UnfinishedJobs:
         return None if known is None or agent in known.unknown else list(known.keys.get(agent, ()))
 
     def _reads_of(self, agent_type: str) -> list[_Unfinished]:
-        """Return the snapshots of the agent type's unfinished jobs that were taken since the hosts last changed.
+        """Return the cached snapshots of the agent type's unfinished jobs.
 
-        Older snapshots may lack jobs that other hosts have written.
+        Snapshots from before the last change of hosts are left out, because they may lack jobs that other hosts wrote.
         """
         return [one for one in self._by_type.get(agent_type, ()) if one.hosts_version == self._view.version]
 
     async def _read(self, known: _Unfinished, queue: DueQueue) -> None:
-        """Fill a snapshot from memory and from the agent type's stored queues, and schedule its expiry."""
+        """Load an agent type's unfinished jobs into the snapshot ``known``.
+
+        The jobs come from the in-memory ``queue`` and from the store. A timer discards the snapshot later.
+        """
         agent_type = queue.agent_type
         # Attempts and spills move jobs between the queues during the read, so it could miss them in each.
         in_memory = queue.started_or_waiting()
