@@ -37,7 +37,8 @@ class _Snapshot(NamedTuple):
 class TimeSkipper:
     """Fast-forwards the store's clock in a test, running durable work as it falls due.
 
-    ``records`` gives access to the store. ``services`` returns the service of each runtime that uses that store.
+    ``skipped`` holds the offset that is added to the clock. ``records`` gives access to the store. ``services`` returns
+    the ``DurableService`` of each runtime that uses that store.
     """
 
     def __init__(
@@ -49,9 +50,10 @@ class TimeSkipper:
         self._now_ms = records.clock.now_ms
 
     async def advance(self, duration_ms: int, timeout_s: float) -> None:
-        """Move the clock forward by the duration, running all work that falls due on the way.
+        """Move the store's clock forward by ``duration_ms``, running all work that falls due on the way.
 
-        Raises TimeoutError if some work is still in progress after ``timeout_s`` of real time.
+        The clock stops at each due time until that work is done. Raises TimeoutError if one such stop lasts longer than
+        ``timeout_s`` of real time.
         """
         snapshot = await self._settled(timeout_s)  # a wait that is about to begin must not begin after the jump
         # The time that the work takes comes on top, or two sleeps of a day would not end within two days.
@@ -96,7 +98,11 @@ class TimeSkipper:
         return _Snapshot(messages, min((at_ms for at_ms, _ in times), default=math.inf), busy)
 
     def _next_ms(self, message: DurableMessage, messages: Mapping[str, DurableMessage]) -> int:
-        """Return the time at which a pending message next needs to run; a past time if it is due or working now."""
+        """Return the time at which a pending message next needs to run.
+
+        The time is not in the future if the message is already due or its handler is busy. ``messages`` holds all
+        stored messages by key, for looking up the jobs that ``message`` awaits.
+        """
         pause_ends_ms = self._skipped.pause_ends_ms(message.key)
         if not message.waits:
             return min(pause_ends_ms, default=0) if message.is_running else message.due_ms
@@ -112,13 +118,19 @@ class TimeSkipper:
         return min([*pause_ends_ms, *(wait.deadline_ms for wait in message.waits)])
 
     async def _retain_outcomes(self, snapshot: _Snapshot, target_ms: int) -> None:
-        """Extend the retention of finished messages beyond ``target_ms``, so that the test can still read them."""
+        """Keep finished messages from expiring while the clock is advanced to ``target_ms``.
+
+        The test can then still read their outcomes.
+        """
         for one in snapshot.messages.values():
             if not one.is_pending and one.due_ms < target_ms + MIN_RETENTION_MS:
                 await self._records.apply(one, Retained(target_ms + 2 * MIN_RETENTION_MS))
 
     async def _wake(self, snapshot: _Snapshot) -> None:
-        """Make schedulers and running jobs recheck their deadlines, since their timers predate the clock's jump."""
+        """Make schedulers and running jobs recheck their deadlines after the store's clock has jumped.
+
+        Their timers run on the event loop's clock, which doesn't jump.
+        """
         for service in self._services():
             if service.records is None:
                 continue

@@ -99,23 +99,28 @@ class Core(Struct, frozen=True, kw_only=True):
     background: Tasks
     store: GroupCommit | None
     record_store: GroupCommit | None
-    """The same object as ``store`` if that supports records, which jobs and stored events need; otherwise None."""
+    """The same object as ``store``, or None if the store doesn't support records.
+
+    Jobs and stored events need a store with records.
+    """
+    # The next two functions are passed in, because ``legacy/reminders.py`` imports this package.
     create_legacy: Callable[[GroupCommit, SchedulerServices, Housekeeper, Scheduler | None], LegacyReminders]
     """A factory for the component that handles reminders in the format of release 0.1.0."""
     send_as_call: Callable[[RpcClient, Codec, RunningHandler, Delivery], Awaitable[Outcome]]
-    """A function that delivers a reminder as an ordinary call, for hosts that can't run durable messages.
-
-    It is passed in, like ``create_legacy``, because ``legacy/reminders.py`` imports this package.
-    """
+    """A function that delivers a reminder as an ordinary call, for hosts that can't run durable messages."""
 
 
 def wire_durable(core: Core) -> DurableService:
-    """Build the service for jobs, reminders and stored events for a runtime that is starting."""
+    """Build the service that handles a runtime's jobs, reminders and stored events."""
     return _Wiring(core).service()
 
 
 class _Wiring:
-    """A builder for ``DurableService``. The constructor creates the shared components, and ``service`` the rest."""
+    """Builds a ``DurableService``.
+
+    The constructor creates the components that other components share. ``service()`` creates the remaining components
+    and returns the service.
+    """
 
     def __init__(self, core: Core) -> None:
         config = core.config
@@ -283,9 +288,10 @@ class _Wiring:
     # -- with records ------------------------------------------------------------------------------------------
 
     def _refusing_ceded(self, handler: Handler) -> Handler:
-        """Wrap a request handler so that it raises StateError while the store belongs to another cluster.
+        """Wrap a handler to refuse requests while the store is ceded, meaning owned by another cluster.
 
-        Only the handlers that cancel, retry, resume or signal a job are wrapped. Any other is returned unchanged.
+        A refused request raises StateError. Only the handlers that cancel, retry, resume or signal a job are wrapped.
+        Any other handler is returned unchanged.
         """
         # Submissions of new jobs are checked separately.
         if handler.spec not in (CANCEL_JOB, RETRY_JOB, RESUME_JOB, SIGNAL_JOB):

@@ -1,12 +1,16 @@
-"""Hands this process's work to other hosts while they can reach the store and it can't (SPEC.md section 8.4.6).
+"""Moves this process's work to other hosts when this process loses access to the store (SPEC.md section 8.4.6).
 
-The process *withdraws* from an agent type by announcing a placement weight of 0, which makes peers of any release
-choose other homes for the type's agents. First it asks another host of the type to make a test write, so nothing moves
-if the store is down for everyone. Persisted agents migrate at once. Agents that are not persisted would lose their
-in-memory state, so they stay until durable work arrives for them.
+The process first asks another host of each agent type to make a test write. If that write fails too, nothing moves.
+Otherwise the process *withdraws* from the type: it announces a placement weight of 0. Peers of any release then choose
+other homes for the type's agents.
 
-*Rejected:* unregistering the types, which would hide the remaining agents from a census; and skipping the test write
-for peers that have reported no failure, since an idle or hung peer may not have noticed the outage.
+Persisted agents migrate at once. Other agents would lose their in-memory state, so they stay until durable work arrives
+for them.
+
+*Rejected:* unregistering the types. A census would then miss the agents that stay.
+
+*Rejected:* skipping the test write for a peer that has reported no failure. An idle or hung peer may not have noticed
+the outage.
 """
 
 from __future__ import annotations
@@ -43,17 +47,24 @@ CHECK_STORE = OperationSpec[None, None](Operation.CHECK_STORE, NoneType, NoneTyp
 
 
 class StoreHealth:
-    """Decides from periodic samples whether the store is unreachable, with hysteresis and without I/O."""
+    """Tracks whether the store is unreachable, based on health samples that the caller supplies.
+
+    ``is_lost`` holds the answer. It changes only after several samples, so a brief failure has no effect. This class
+    does no I/O.
+    """
 
     def __init__(self) -> None:
         self.is_lost = False
         self._score = self._good_ticks = self._withdrawals = 0
 
     def record(self, *, failed: bool, is_needed: bool) -> None:
-        """Add one periodic sample of whether the store has ``failed``, and update ``is_lost``.
+        """Add one health sample, and update ``is_lost``.
 
-        After repeated outages, more and more good samples are normally required to clear ``is_lost``. Pass
-        ``is_needed`` if no other host can do this process's work: the minimum number of good samples then suffices.
+        ``failed`` means that a store request failed or hung. ``is_needed`` means that no other host can do this
+        process's work.
+
+        Several good samples in a row clear ``is_lost``. The required number grows after repeated outages, but stays at
+        its minimum while ``is_needed`` is True.
         """
         self._score = min(self._score + 1, FAILED_TICKS) if failed else max(self._score - 1, 0)
         self._good_ticks = 0 if failed else self._good_ticks + 1
@@ -66,15 +77,19 @@ class StoreHealth:
             self._withdrawals = 0
 
     def withdrew(self) -> None:
-        """Record that this process has handed its work to other hosts because it lost the store.
+        """Count one withdrawal: this process lost access to the store and gave its work to other hosts.
 
-        To prevent flapping, each further call doubles how long the store must stay healthy to count as recovered.
+        Each withdrawal after the first doubles the number of good samples needed to clear ``is_lost``, up to a limit.
+        This keeps work from moving back and forth.
         """
         self._withdrawals += 1
 
 
 class Withdrawal:
-    """Monitors the store, and hands this process's work to peers while they can reach the store and it can't."""
+    """Moves this process's work to peers when this process loses access to the store.
+
+    Work moves only if a peer can still write to the store. This process resumes hosting when its access returns.
+    """
 
     def __init__(
         self,
@@ -104,7 +119,10 @@ class Withdrawal:
         self._types: set[str] = set()
 
     def handlers(self) -> list[Handler]:
-        """Return the handler for a peer's request to test whether this process can write to the store."""
+        """Return the handlers of the operations that this object serves to peers.
+
+        The only operation is ``CHECK_STORE``, which tests whether this process can write to the store.
+        """
         return [CHECK_STORE.served_by(self._check)]
 
     async def _check(self, _: None) -> None:
@@ -138,7 +156,10 @@ class Withdrawal:
                 self._tasks.spawn(self._probe(), self._tasks.context)
 
     def _observe(self) -> bool:
-        """Sample the store's health, and return whether a request has failed or hung since the last tick."""
+        """Update the store's health from the store requests made since the previous check.
+
+        Return True if a request has failed. Also return True if requests are pending and the store has answered none.
+        """
         store, (responses, failures) = self._store, self._counts
         self._counts = store.responses, store.failures
         has_responded = store.responses > responses
@@ -157,7 +178,10 @@ class Withdrawal:
             await self._store.outcomes([("@probe", "")])
 
     def _peers(self, agent_type: str | None) -> list[NodeId]:
-        """Return the other active hosts of ``agent_type`` (or all members, for None) that reach our store."""
+        """Return the active peers that advertise access to the same store as this process.
+
+        If ``agent_type`` is not None, return only the peers that host that type.
+        """
         view = self._view
         records = view.members() if agent_type is None else filter(None, map(view.member, view.hosts(agent_type)))
         return [
@@ -169,7 +193,7 @@ class Withdrawal:
     async def _confirm_peers(self) -> set[NodeId]:
         """Ask peers to make a test write to the store, and return the peers that succeeded.
 
-        The peers are chosen to include another host of each agent type that this process still hosts, where possible.
+        For each agent type that this process still hosts, at least one other host is asked, if one is available.
         """
         asked: set[NodeId] = set()
         for agent_type in [*self._node.record.types.keys() - self._types, *([] if self._is_withdrawn else [None])]:
@@ -182,7 +206,11 @@ class Withdrawal:
         return None if isinstance(response, NoResponse) else node_id
 
     def _withdraw(self, confirmed: set[NodeId]) -> None:
-        """Give up hosting the agent types that one of the ``confirmed`` peers can take over."""
+        """Mark agent types as withdrawn, so that other hosts will take over their agents.
+
+        ``confirmed`` holds the peers that have just passed a test write to the store. A type is marked only if one of
+        those peers hosts it. ``_announce`` then tells the cluster.
+        """
         self._types.update(name for name in self._node.record.types if not confirmed.isdisjoint(self._peers(name)))
         if not self._is_withdrawn:
             self._is_withdrawn = True
@@ -196,10 +224,11 @@ class Withdrawal:
     def _announce(self) -> None:
         """Tell the cluster whether this process can reach the store.
 
-        If this process has stopped hosting some agent types because it lost the store, also abandon their running
-        durable work and migrate their persisted agents.
+        For each agent type that this process has given up, also abandon the running attempts and migrate the persisted
+        agents to other hosts.
         """
         hosted = self._node.record.types
+        # A withdrawn host announces weight 0, so standby hosts announce weight 1 to take over all of its agents.
         standing_in = frozenset(name for name, how in hosted.items() if how.weight <= 1 and self._needs_standby(name))
         access = StoreAccess(not self._health.is_lost, self._is_withdrawn, frozenset(self._types), standing_in)
         self._record.set_store_access(access)
@@ -214,10 +243,10 @@ class Withdrawal:
             self._driver.schedule_flush()
 
     def _needs_standby(self, agent_type: str) -> bool:
-        """Return whether the agent type's standby hosts (those configured with weight 0) should announce weight 1.
+        """Return whether the agent type needs its standby hosts to take over agents.
 
-        They should if some host has lost the store and no host has a weight above 1. A host that has lost the store
-        announces weight 0, so the standby hosts need a higher weight to take over all of its agents.
+        A standby host is one configured with placement weight 0. Standby hosts are needed when both of these hold: a
+        host has given up the type because it can't reach the store, and no host has a weight above 1.
         """
         hosts = self._view.hosts(agent_type)
         has_withdrawn = any(self._view.supports(host, WITHDRAWN + agent_type) for host in hosts)

@@ -69,7 +69,10 @@ _TURN_MESSAGE = "ConversationTurn"
 
 
 class JobRun(Struct, frozen=True, array_like=True, gc=False):
-    """Identifies one run of a job, which spans all of its attempts until ``retry()`` starts the job over."""
+    """Identifies one run of a job.
+
+    A run can include many attempts. It begins when the job is submitted, or when ``retry()`` starts the job over.
+    """
 
     key: str
     created_us: int
@@ -82,7 +85,7 @@ class JobRun(Struct, frozen=True, array_like=True, gc=False):
 
 
 class Verdict(Struct, frozen=True, array_like=True, gc=False):
-    """Records who decided an approval request, and when."""
+    """The user who decided an approval request, the time of the decision, and a hash of the answer."""
 
     user: str
     decided_ms: int
@@ -97,7 +100,10 @@ class Approval(Struct, frozen=True, omit_defaults=True, gc=False):
     guard: Guard
     kind: Literal["signal", "approval", "question"]
     name: str
-    """The name of the signal that the job awaits, or the id of the request within its conversation."""
+    """The name by which the asking job or conversation knows this request.
+
+    For a job, this is the name of the awaited signal. For a conversation, it is the conversation's own request id.
+    """
     is_editable: bool = False
     deadline_ms: int = NEVER_MS
     job: JobRun | None = None
@@ -113,7 +119,10 @@ class Approval(Struct, frozen=True, omit_defaults=True, gc=False):
 
     @property
     def id(self) -> str:
-        """The request id shown to approvers. It locates the record in a queue without revealing the agent."""
+        """The request id that is shown to approvers.
+
+        The id is enough to find the request, and doesn't reveal which agent asked.
+        """
         return self.guard.id
 
     @property
@@ -124,33 +133,40 @@ class Approval(Struct, frozen=True, omit_defaults=True, gc=False):
         return COLLECTED.name if self.stage == "collected" else DECIDED.name
 
     def write(self, content: Content | None = None, *, is_conditional: bool = True) -> Write:
-        """Return the write that stores this request, by default only if its record is unchanged since it was read.
+        """Build a ``Write`` that stores this request.
 
-        If ``content`` is None, the stored body is kept.
+        If ``content`` is None, the request keeps its stored content. With ``is_conditional``, the write applies only if
+        the stored request is unchanged since it was read.
         """
         body = None if content is None else msgspec.json.encode(content)
         record = StoredRecord(self.key, new_version(), self.queue, opened_ms(self.id), encode(self), body)
         return Write(self.key, self.version if is_conditional else None, record)
 
     def deletion(self) -> Write:
-        """Return the write that deletes this request, unless its record has changed since it was read."""
+        """Build a ``Write`` that deletes this request.
+
+        The write applies only if the stored request is unchanged since it was read.
+        """
         return Write(self.key, self.version, None)
 
 
 class Precedent(Struct, frozen=True):
     """An earlier decision on an approval request, kept because the agent may already have run the approved tools.
 
-    A request reopens if the turn that acts on its decision fails. Approvers can then only repeat that decision, and the
-    new turn reuses the failed turn's stored steps so that no finished tool runs twice.
+    A request reopens if the turn that acts on its decision fails. If the request has a precedent, approvers can only
+    repeat that decision. The new turn then reuses the failed turn's stored steps, and no finished tool runs twice.
 
-    A precedent is stored before the agent runs, to survive a crash, and is removed if the turn fails before any tool
-    has finished.
+    A precedent is stored before the agent runs, in case the process crashes. It is removed if the turn fails before any
+    tool has finished.
     """
 
     verdict: Verdict
     answer: Any
     job: JobRun | None
-    """The latest job that acted on the decision; None if the conversation's turn did not run as a job."""
+    """The most recent job that continued the conversation with this decision.
+
+    None if the conversation was continued by a plain call instead of a job.
+    """
 
 
 class Content(Struct, frozen=True, omit_defaults=True):
@@ -170,26 +186,36 @@ class Content(Struct, frozen=True, omit_defaults=True):
 
 
 class OpenRequest(Struct):
-    """An approval request's header together with its content, as listed in an approver's inbox."""
+    """An approval request's header together with its content.
+
+    Despite the class's name, the request may already be decided.
+    """
 
     approval: Approval
     content: Content
 
 
 class ApprovalAsked(Struct):
-    """Describes the approval that a job's ``wait_for_signal`` requests from a group, before it is stored."""
+    """The details of an approval that a job asks for with ``wait_for_signal``.
+
+    ``approval_for`` turns these details into an ``Approval`` that can be stored.
+    """
 
     group: str
     requester: User | None
     content: Content
     identity: Any
-    """JSON data that identifies what is being approved, and is hashed into the request's id.
+    """JSON data that identifies what is being approved.
 
-    If a replay passes different data, it makes a new request, which no earlier decision covers.
+    The data is hashed into the request's id. So different data in a replay creates a new request, which needs a new
+    decision.
     """
 
     def approval_for(self, job: DurableMessage, entry: Entry) -> Approval:
-        """Build the approval request for a wait's journal entry. Every attempt of the job gets the same request."""
+        """Build the approval request for one ``wait_for_signal`` call of ``job``.
+
+        ``entry`` is that call's journal entry. The request has the same id in every attempt of the job.
+        """
         run = JobRun.of(job)
         identifier = approval_id(entry.started_ms, msgspec.to_builtins(run), entry.path, self.group, self.identity)
         guard = Guard(identifier, self.group, self.requester, job.agent)
@@ -198,7 +224,11 @@ class ApprovalAsked(Struct):
 
 
 class Answer(Struct):
-    """An approver's answer to a request, with the options for the job that delivers it to a conversation."""
+    """An approver's answer to an approval request.
+
+    If the request comes from a conversation, a new job delivers the answer. ``retry`` and ``retention_ms`` configure
+    that job.
+    """
 
     id: str
     user: User
@@ -223,12 +253,18 @@ def to_json(value: Any) -> Any:
 
 
 def digest_of(*values: Any) -> str:
-    """Return a hexadecimal hash of JSON data that doesn't depend on the order of keys."""
+    """Return a hexadecimal hash of the JSON-compatible ``values``.
+
+    The order of keys in a dict doesn't affect the hash.
+    """
     return hashlib.blake2b(json.dumps(values, sort_keys=True).encode(), digest_size=16).hexdigest()
 
 
 def approval_id(now_ms: int, *identity: Any) -> str:
-    """Return a request id made of the time and a hash of ``identity``, so that ids sort by creation time."""
+    """Build an approval request's id from ``now_ms`` and a hash of ``identity``.
+
+    ``identity`` is JSON data that distinguishes the request from other requests. The ids sort by creation time.
+    """
     return f"{now_ms:013d}-{digest_of(*identity)}"
 
 
@@ -238,7 +274,10 @@ def opened_ms(identifier: str) -> int:
 
 
 def check_group(group: object) -> str:
-    """Validate and return the group name passed as ``approvers``. Raises TypeError or ValueError."""
+    """Check that ``group`` is a valid name for a group of approvers, and return the name.
+
+    Raises TypeError if it is not a string, or ValueError if it is empty or has unprintable characters.
+    """
     if not isinstance(group, str):
         raise TypeError(f"approvers={group!r:.80}: write the name of a group, such as 'managers'")
     if not group or not group.isprintable():
@@ -301,7 +340,10 @@ async def _header_of(store: RecordStore, key: str) -> DurableMessage | None:
 
 
 async def job_of(store: RecordStore, run: JobRun | None) -> DurableMessage | None:
-    """Read the header of the job that ``run`` refers to. Return None if it is gone, even if a new job has its id."""
+    """Read the job that ``run`` refers to, without its body.
+
+    Return None if ``run`` is None or the job no longer exists. A newer job that reuses the id is not returned.
+    """
     if run is None:
         return None
     job = await _header_of(store, run.key)
@@ -309,7 +351,11 @@ async def job_of(store: RecordStore, run: JobRun | None) -> DurableMessage | Non
 
 
 async def is_open(records: MessageStore, approval: Approval) -> bool:
-    """Return whether an approval request still awaits a decision, which also depends on the state of its job."""
+    """Return whether an approval request still awaits a decision.
+
+    This also reads the request's job from the store. A request from ``wait_for_signal`` closes when the waiting job
+    ends. A conversation's request reopens if the job that delivers its answer fails.
+    """
     if approval.stage != "inbox":
         return False
     job = await job_of(records.store, approval.job)
@@ -323,7 +369,10 @@ async def is_open(records: MessageStore, approval: Approval) -> bool:
 
 
 async def _open_among(records: MessageStore, approvals: Sequence[Approval]) -> list[Approval]:
-    """Return the requests that are still open, and delete the requests of jobs that no longer wait for them."""
+    """Return the requests in ``approvals`` that still await a decision.
+
+    If a job has stopped waiting for an undecided request, also delete that request from the store.
+    """
     are_open = await asyncio.gather(*(is_open(records, one) for one in approvals))
     over = [one for one, is_it in zip(approvals, are_open, strict=True) if not is_it and one.kind == "signal"]
     if deletions := [Transaction([one.deletion()]) for one in over if one.stage == "inbox"]:
@@ -332,7 +381,10 @@ async def _open_among(records: MessageStore, approvals: Sequence[Approval]) -> l
 
 
 async def _with_contents(store: RecordStore, approvals: Sequence[Approval]) -> list[OpenRequest]:
-    """Read the contents of these approval requests, omitting requests that were deleted or replaced meanwhile."""
+    """Read the content of each approval request, and return the requests with their contents.
+
+    A request is omitted if it was deleted or replaced after the caller read ``approvals``.
+    """
     found = await read_requests(store, [one.key for one in approvals])
     # A record that has changed meanwhile may hold another request.
     return [new for old, new in zip(approvals, found, strict=True) if new is not None and new.approval.id == old.id]
@@ -341,9 +393,12 @@ async def _with_contents(store: RecordStore, approvals: Sequence[Approval]) -> l
 async def read_inbox(
     records: MessageStore, user: User, after: str, limit: int, max_bytes: int
 ) -> tuple[list[OpenRequest], str | None]:
-    """Read a page of the open requests that the user may decide, oldest first, starting after the id ``after``.
+    """Read one page of the open approval requests that the user may decide, oldest first.
 
-    Return the requests and the ``after`` for the next page, which is None on the last page.
+    The page starts after the request with the id ``after``. ``limit`` caps the number of requests, and ``max_bytes``
+    caps their total size.
+
+    Return the requests and a cursor to pass as ``after`` for the next page. On the last page, the cursor is None.
     """
     by_group = await asyncio.gather(*(_read_group(records, user, group, after, limit) for group in user.groups))
     found = sorted((one for group in by_group for one in group), key=lambda one: one.id)
@@ -355,9 +410,11 @@ async def read_inbox(
 
 
 async def _read_group(records: MessageStore, user: User, group: str, after: str, limit: int) -> list[Approval]:
-    """Read a group's open approval requests that the user may decide, starting after the id ``after``.
+    """Read the open approval requests in a group's inbox that the user may decide.
 
-    The list has more than ``limit`` requests if that many exist. The caller must sort it by id and truncate it.
+    Only requests with ids greater than ``after`` are read. ``limit`` is the caller's page size. Reading continues past
+    ``limit`` requests, so the caller can tell whether another page follows. The caller must sort the result by id and
+    truncate it.
     """
     found: list[Approval] = []
     position: Position = (opened_ms(after) if after else 0, "")
@@ -410,15 +467,16 @@ async def find(store: RecordStore, groups: Iterable[str], identifier: str) -> Ap
 
 
 def already_decided(approval: Approval) -> AlreadyDecidedError:
-    """Return the error for an attempt to decide a request that is already decided."""
+    """Build the error to raise when someone answers a request that is already decided."""
     by = "" if approval.verdict is None else f" by {approval.verdict.user!r}"
     return AlreadyDecidedError(f"the request was decided{by} already, and the first decision stands")
 
 
 def steps_are_lost(precedent: Precedent) -> AlreadyDecidedError:
-    """Return the error for answering a reopened approval request when the earlier turn's tool results are gone.
+    """Build the error to raise when a failed turn can't continue because its stored steps are gone.
 
-    Without those stored results, a new turn could repeat tool calls that have already run.
+    ``precedent`` is the approver's decision that started the failed turn. Without the stored steps, answering the
+    request again could repeat tool calls that have already run.
     """
     return AlreadyDecidedError(
         f"{described(precedent)}. Its steps are no longer stored, so it can't continue without repeating them: check"
@@ -427,7 +485,10 @@ def steps_are_lost(precedent: Precedent) -> AlreadyDecidedError:
 
 
 def described(precedent: Precedent) -> str:
-    """Return text for an error message that tells an approver who answered earlier, and that tools may have run."""
+    """Describe an earlier decision on an approval request, for use in an error message.
+
+    The text names the approver and the answer, and warns that tools may already have run.
+    """
     return (
         f"{precedent.verdict.user!r} has answered {json.dumps(precedent.answer):.200}, and tools may have finished"
         " before that turn failed or was cancelled"
@@ -435,10 +496,10 @@ def described(precedent: Precedent) -> str:
 
 
 def _effect_of(approval: Approval, answer: Any) -> Any:
-    """Return the part of an answer that matters when comparing two decisions.
+    """Reduce an answer to the values that matter when comparing two decisions.
 
-    For a yes-or-no approval, this is ``(approved, arguments)``, without the reason. Other answers are returned
-    unchanged.
+    For a yes-or-no approval, return ``(approved, edited tool arguments or None)``. The approver's stated reason is
+    dropped. For other kinds of request, return the answer unchanged.
     """
     if approval.kind != "approval":
         return answer
@@ -446,10 +507,10 @@ def _effect_of(approval: Approval, answer: Any) -> Any:
 
 
 def decided(request: OpenRequest, user: User | None, answer: Any, now_ms: int) -> OpenRequest:
-    """Validate the user's answer to a conversation's request, and return a copy of the request with that decision.
+    """Return a copy of a conversation's request with the user's decision added. Nothing is stored.
 
-    Nothing is stored. Raises NotApproverError, InvalidAnswerError, or AlreadyDecidedError if the answer contradicts an
-    earlier decision under which tools may have run.
+    Raises NotApproverError if the user may not decide, and InvalidAnswerError if the answer doesn't fit the request.
+    Raises AlreadyDecidedError if the answer contradicts an earlier decision that may already have made tools run.
     """
     approval = request.approval
     approver = approval.guard.check(user)
@@ -466,7 +527,10 @@ def decided(request: OpenRequest, user: User | None, answer: Any, now_ms: int) -
 
 
 async def decide(records: MessageStore, answer: Answer) -> DurableMessage | None:
-    """Store an approver's decision, and return the job to wake or start, or None if the decision was already stored.
+    """Store an approver's decision on a request.
+
+    Return the job that will act on the decision: either the job that was waiting, or a new turn of the conversation.
+    Return None if this user's identical decision was already stored.
 
     Raises:
         JobNotFoundError: The user's groups have no such request.
@@ -504,9 +568,12 @@ def _not_found(identifier: str) -> JobNotFoundError:
 
 
 async def _decide_wait(records: MessageStore, approval: Approval, signal: Signal, digest: str) -> DurableMessage | None:
-    """Close a waiting job's approval request and store the deciding signal, in one transaction.
+    """Store an approver's decision on the request of a waiting job.
 
-    Return the job, or None if the request has changed since it was read.
+    One transaction closes the request and adds ``signal`` to the job's mailbox. ``digest`` is a hash that identifies
+    the answer.
+
+    Return the job. If the stored request has changed since ``approval`` was read, store nothing and return None.
     """
     verdict = Verdict(approval.guard.check(signal.user).id, records.clock.now_ms(), digest)
     closing = replace(approval, verdict=verdict, stage="closed").write(Content())
@@ -518,9 +585,10 @@ async def _decide_wait(records: MessageStore, approval: Approval, signal: Signal
 
 
 async def _decide_turn(records: MessageStore, approval: Approval, answer: Answer) -> DurableMessage | None:
-    """Store the decision on a conversation's request and a new job that delivers it, in one transaction.
+    """Store an approver's decision on a conversation's request.
 
-    Return the job, or None if the request has changed since it was read.
+    The same transaction stores a new job, which delivers the answer to the conversation. Return that job. If the stored
+    request has changed since ``approval`` was read, store nothing and return None.
     """
     [request] = await read_requests(records.store, [approval.key])
     if request is None or request.approval.version != approval.version:
@@ -538,10 +606,11 @@ async def _decide_turn(records: MessageStore, approval: Approval, answer: Answer
 def _answering_job(approval: Approval, answer: Answer, now_us: int) -> DurableMessage:
     """Build the job that delivers an approver's answer to a conversation.
 
-    The job is an ordinary turn that runs as the user who asked for approval, so that user's client can follow it. The
-    host takes the decision from the stored approval request, rather than trusting the job's message.
+    The job is an ordinary turn. It runs as the user who asked for approval, so that user's client can watch its
+    progress.
     """
     turn_id = f"decision-{environment.current.token_hex(12)}"
+    # The host doesn't trust this message. It takes the decision from the stored approval request.
     turn = msgspec.json.encode({"input": {"answers": {approval.name: answer.value}}, "id": turn_id})
     body = Body((_TURN_MESSAGE, "application/json", turn), trace=add_user(None, approval.guard.requester))
     return DurableMessage(
@@ -559,12 +628,13 @@ def _answering_job(approval: Approval, answer: Answer, now_us: int) -> DurableMe
 
 
 async def send_signal(records: MessageStore, key: str, signal: Signal) -> DurableMessage:
-    """Store a signal and return its job. If the job has an open approval request for the signal, also decide it.
+    """Store a signal for the job with this key, and return the job.
 
-    Raises NotApproverError or AlreadyDecidedError if the sender can't decide that request. Access control doesn't
-    depend on this check, because the waiting job also ignores signals that don't come from an approver.
+    If the job has an open approval request with the signal's name, the signal also decides that request. Raises
+    NotApproverError if the sender may not decide it, or AlreadyDecidedError if someone else has just decided it.
     """
     job = await _header_of(records.store, key)
+    # Access control doesn't depend on this check: the waiting job also ignores signals from anyone but an approver.
     if job is not None and job.has_approvals:
         approvals = [
             approval

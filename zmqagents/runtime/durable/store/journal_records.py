@@ -1,19 +1,14 @@
 """Reads and writes a job's journal and signals (SPEC.md section 8.4.7). Store failures raise StoreError.
 
-The *journal* is a sequence of records, whose length is in the job's header. A later entry supersedes an earlier entry
-with the same kind and path, so finished entries are ordered by when the handler saw them finish. The *mailbox* is one
-record with all of the job's signals. The journal is purged with the mailbox, so only one record per job needs an expiry
-check.
+The *journal* has one record per entry, and the job's header holds the number of entries. A later entry for the same
+step or wait supersedes the earlier entry. So finished entries are in the order in which the handler saw them finish.
+
+The *mailbox* is one record with all of the job's signals. Deleting an expired mailbox also deletes the journal, so
+entries need no expiry checks of their own.
 
 Sending a signal normally leaves a running job's record unchanged, because a change would make the attempt's commit
-fail. To avoid a lost wake-up, the sender and a job that suspends both write the mailbox by compare-and-set. If they
-race, the loser rereads and sees the winner's write.
-
-Entries that release 0.3.0 doesn't know are hidden from it, so its hosts can continue the job, although they rerun
-failed steps. Hiding the whole job instead would make it vanish for that release's clients.
-
-To mark a failed step for another run, its entry is overwritten. An appended entry could be lost, because ``retry()``
-truncates the journal.
+fail. A signal may arrive just as its job suspends. So the sender and the job both write the mailbox by compare-and-set.
+The loser of that race rereads the mailbox, and no wake-up is lost.
 """
 
 from __future__ import annotations
@@ -54,9 +49,9 @@ MAX_SIGNAL_BYTES = 16 << 20  # of all of them together: each signal rewrites the
 
 
 class _Envelope(Struct, gc=False):
-    """Wraps a journal entry that release 0.3.0 can't decode, so that hosts of that release skip the entry.
+    """A wrapper that hides a journal entry from zmqagents 0.3.0, which can't decode the entry.
 
-    To those hosts, the wrapper looks like the entry of a sleep that no longer applies.
+    A 0.3.0 host reads the wrapper as an obsolete sleep entry, and skips it.
     """
 
     entry: Entry | None = None
@@ -67,7 +62,10 @@ class _Envelope(Struct, gc=False):
 
 
 class StepOutput(Struct, omit_defaults=True, gc=False):
-    """The body of a journal entry: the result of a step or an awaited job, and the parts that the step streamed."""
+    """The body of a journal entry, which holds the result of a step or of an awaited job.
+
+    If a step streamed a response, ``parts`` holds the streamed items.
+    """
 
     result: Payload
     """The serialized result. For a failure, this holds the exception, and the payload's type name is ``FAILURE``."""
@@ -99,8 +97,9 @@ class Guard(Struct, frozen=True, array_like=True, gc=False):
     def admits(self, user: User | None) -> bool:
         """Return whether the user may decide the approval request.
 
-        None is always refused: servers of release 0.3.0 don't pass on the caller's identity, so None could be anyone.
+        Return False if ``user`` is None, because an unidentified caller could be anyone.
         """
+        # Servers of release 0.3.0 don't pass on the caller's identity, so their callers arrive as None.
         if user is None or self.group not in user.groups:
             return False
         # A request made through a 0.3.0 server names no requester, so only the agent's key shows its owner.
@@ -120,16 +119,21 @@ class Guard(Struct, frozen=True, array_like=True, gc=False):
 
 
 class GuardedWait(Wait, frozen=True, kw_only=True):
-    """A job's wait for a signal that only approvers may send; ``guard`` says who they are.
+    """A job's wait for a signal that only approvers may send.
 
-    When the job is read back from the store, this decodes as a plain ``Wait`` without ``guard``.
+    ``guard`` defines who the approvers are. A job that is read from the store has a plain ``Wait`` in place of this
+    object, without ``guard``.
     """
 
     guard: Guard
 
 
 def ends_wait(signal: Signal, wait: Wait) -> bool:
-    """Return whether a signal satisfies a wait: it has the right name, came in time, and has a permitted sender."""
+    """Return whether a signal ends a job's wait.
+
+    The signal must have the awaited name, and must have been sent by the wait's deadline. If the wait is for an
+    approval, the sender must also be an approver.
+    """
     if signal.name != wait.name or signal.sent_ms > wait.deadline_ms:
         return False
     if isinstance(wait, GuardedWait):
@@ -145,7 +149,10 @@ class Mailbox(NamedTuple):
 
 
 class Ownership(Struct):
-    """The header of a record that belongs to the job ``parent`` and expires with it, such as the job's mailbox."""
+    """The header of a record that is owned by a job.
+
+    ``parent`` identifies that job. An owned record, such as a mailbox, expires with its job.
+    """
 
     parent: JobReference
 
@@ -154,7 +161,10 @@ class JobHistory(NamedTuple):
     """A job's journal entries and signals, for display. For data on attempts, read the job's header instead."""
 
     entries: list[tuple[Entry, Payload | None]]
-    """The journal entries by start time, each with its step's result or exception, or its signal's value."""
+    """The journal as ``(entry, value)`` pairs, sorted by start time.
+
+    The value is a serialized result, exception or signal value. It is None if the entry has none of these.
+    """
     signals: list[Signal]
 
 
@@ -165,10 +175,14 @@ _decode_mailbox = msgspec.msgpack.Decoder(tuple[int, int, list[Signal]]).decode
 
 
 def entry_write(prefix: str, entry: Entry, body: bytes | None) -> Write:
-    """Return the write that stores a journal entry. If ``body`` is None, the stored body is kept.
+    """Build a ``Write`` that stores a journal entry.
 
-    The write is unconditional, so it must share a transaction with a conditional write of the job's record.
+    ``prefix`` is the journal's key prefix, from ``journal_of``. If ``body`` is None, the entry keeps its stored body.
+
+    The write checks no version. Commit it together with a compare-and-set of the job's record.
     """
+    # Entries that release 0.3.0 doesn't know are hidden from it. Its hosts can then continue the job, although they
+    # rerun failed steps. Hiding the whole job instead would make it vanish for that release's clients.
     is_plain_step = entry.kind == "step" and entry.outcome == "done"
     is_known_to_0_3_0 = (is_plain_step or entry.is_wait or entry.kind == "job") and not entry.released
     key = f"{prefix}{entry.index}"
@@ -177,17 +191,22 @@ def entry_write(prefix: str, entry: Entry, body: bytes | None) -> Write:
 
 
 def owned_write(key: str, job: DurableMessage, now_ms: int, expected: int | None, body: bytes | None = None) -> Write:
-    """Return the write that stores a record which expires with ``job``, such as the record of its signals.
+    """Build a ``Write`` that stores a record owned by ``job``, such as the job's mailbox.
 
-    ``expected`` is the version that the record must have, or None for any. The record is first checked for expiry after
-    the job's retention time.
+    The record expires with the job. The write applies only if the stored record has the version ``expected``. Pass
+    ``expected=None`` to write unconditionally.
     """
     header = encode(Ownership(job.reference))
+    # The record is first checked for expiry after the job's retention time.
     return Write(key, expected, StoredRecord(key, new_version(), OWNED.name, now_ms + job.retention_ms, header, body))
 
 
 def mailbox_of(job: DurableMessage, record: StoredRecord | None) -> Mailbox:
-    """Decode a job's mailbox, ignoring signals sent before its last ``retry()`` or to an earlier job with its id."""
+    """Decode a job's mailbox from ``record``.
+
+    The mailbox is empty if ``record`` is None. Signals sent before the job's last ``retry()`` are omitted. So are
+    signals sent to an earlier job with the same id.
+    """
     if record is None or not record.body:
         return Mailbox(ABSENT if record is None else record.version, [])
     created_us, epoch, signals = _decode_mailbox(record.body)
@@ -195,7 +214,11 @@ def mailbox_of(job: DurableMessage, record: StoredRecord | None) -> Mailbox:
 
 
 async def read_journal(store: RecordStore, job: DurableMessage) -> tuple[list[tuple[Entry, bytes]], Mailbox]:
-    """Read a job's journal entries with their bodies, and its mailbox. Superseded entries are omitted."""
+    """Read a job's journal and mailbox from the store.
+
+    Return a list of ``(entry, body)`` pairs, and the mailbox. If a step or wait was stored several times, the list has
+    only its latest entry.
+    """
     prefix = journal_of(job.key)
     keys = [prefix + MAILBOX, *(f"{prefix}{index}" for index in range(job.entries))]
     records: list[StoredRecord | None] = []
@@ -220,11 +243,13 @@ async def read_journal(store: RecordStore, job: DurableMessage) -> tuple[list[tu
 async def resumption_of(
     store: RecordStore, job: DurableMessage, rerun: Collection[str] = ()
 ) -> tuple[Resumed, list[Write]]:
-    """Return the ``Resumed`` event for a failed job, and the journal writes that make its failed steps run again.
+    """Prepare the changes that resume a failed job, without storing them.
 
-    Commit both in one transaction: a host of release 0.4.0 learns only from the journal which steps to rerun. Raises
-    JobError if a name in ``rerun`` matches no failed step, or if later steps have reacted to a failure that ``rerun``
-    doesn't name.
+    ``rerun`` names failed steps that should run again. Return the ``Resumed`` life-cycle event, and the journal writes
+    that mark steps to run again. The caller must commit both in one transaction.
+
+    Raises JobError if a name in ``rerun`` matches no failed step. If the job has already reacted to a step's failure,
+    for example with a refund, rerunning that step also raises JobError unless ``rerun`` names the step.
     """
     entries = [entry for entry, _ in (await read_journal(store, job))[0]]
     event = Resumed(released_by_resuming(job, entries, rerun))
@@ -236,13 +261,16 @@ async def resumption_of(
         for one in entries
         if not one.released and (one.index in indexes or (one.has_failed and one.path[0][0] in awaited))
     ]
+    # A host of release 0.4.0 learns only from the journal which steps to rerun. The entries are overwritten, because an
+    # appended entry could be lost when ``retry()`` truncates the journal.
     return event, [entry_write(journal_of(job.key), one, None) for one in released]
 
 
 async def _read_named_children(store: RecordStore, job: DurableMessage) -> list[DurableMessage | None]:
-    """Read the child jobs listed in a job's journal, with None for each that is missing.
+    """Read the child jobs that are listed in the journal of ``job``.
 
-    Children that the job submitted while cleaning up after its cancellation are left out.
+    The list has None for each child that is missing from the store. If ``job`` was cancelled, the list omits the
+    children that its clean-up code submitted.
     """
     entries = [entry for entry, _ in (await read_journal(store, job))[0]]
     cancelled_at = min((entry.index for entry in entries if entry.kind == "cancel"), default=job.entries)
@@ -259,7 +287,10 @@ async def lacks_a_child(store: RecordStore, job: DurableMessage) -> bool:
 
 
 async def read_children(store: RecordStore, job: DurableMessage) -> list[str]:
-    """Return the keys of the jobs that this job has submitted, except during its clean-up after a cancellation."""
+    """Return the keys of the child jobs that ``job`` has submitted.
+
+    If ``job`` was cancelled, the list omits the children that its clean-up code submitted.
+    """
     children = await _read_named_children(store, job)
     # The journal also lists jobs that it has only awaited, or found submitted by someone else.
     return [child.key for child in children if child is not None and job.reference.matches(child.parent)]
@@ -307,10 +338,16 @@ def _job_in(record: StoredRecord | None, key: str) -> DurableMessage:
 async def store_signal(
     records: MessageStore, key: str, signal: Signal, decision: Write | None = None
 ) -> DurableMessage:
-    """Store a signal for the job with this key, wake the job if it awaits the signal, and return the job.
+    """Add a signal to the mailbox of the job with this key, and return the job.
 
-    ``decision`` is a write of an approval record to commit in the same transaction; AlreadyDecidedError is raised if
-    that record has changed. Also raises JobNotFoundError, JobFinishedError, or JobError if the mailbox is full.
+    If the job is waiting for the signal, the same transaction wakes the job. ``decision`` is an optional write that
+    closes an approval request in that transaction.
+
+    Raises:
+        AlreadyDecidedError: Another writer changed the approval request first.
+        JobNotFoundError: The job is missing or unreadable.
+        JobFinishedError: The job has already finished.
+        JobError: The mailbox is full.
     """
     mailbox_key = journal_of(key) + MAILBOX
     loop = asyncio.get_running_loop()
@@ -351,10 +388,11 @@ def _is_woken_by(job: DurableMessage, signal: Signal) -> bool:
 
 
 async def recheck(store: RecordStore, job: DurableMessage, now_ms: int) -> Transition | None:
-    """Check whether a suspended job that has come due can keep waiting for other jobs without running its handler.
+    """Check whether a suspended job can keep waiting for other jobs.
 
-    If all awaited jobs are still unfinished, return the transition that schedules the next check. Return None if the
-    handler has to run, for example because a wait has timed out.
+    Such a job falls due periodically for this check. If all awaited jobs are still unfinished, return the transition
+    that schedules the next check. Return None if the job's handler has to run, for example because a wait has timed
+    out.
     """
     if job.phase is not JobPhase.WAITING or min(wait.deadline_ms for wait in job.waits) <= now_ms:
         return None
@@ -370,10 +408,12 @@ async def recheck(store: RecordStore, job: DurableMessage, now_ms: int) -> Trans
 
 
 async def wake_parent(records: MessageStore, child: DurableMessage) -> DurableMessage | None:
-    """Wake the parent of the finished job ``child`` in the store, if the parent is suspended and waiting for the child.
+    """Wake the parent job if it is suspended and waiting for the finished job ``child``.
 
-    Return the parent if the caller should notify the parent's process, and otherwise None. That applies to a parent
-    that was woken, and to a running parent with a journal, whose handler may be awaiting the child.
+    Waking only updates the parent's stored record. If a job is returned, the caller must notify that job's process.
+
+    Return the parent if it was woken. Also return the parent if it is running and has a journal, because its handler
+    may be awaiting the child. Otherwise return None.
     """
     while child.parent is not None:
         parent = await records.get(child.parent.key)
@@ -388,7 +428,11 @@ async def wake_parent(records: MessageStore, child: DurableMessage) -> DurableMe
 
 
 def _check_accepted(job: DurableMessage, signals: list[Signal]) -> None:
-    """Raise JobFinishedError if the job has finished, or JobError if the signals exceed the mailbox's limits."""
+    """Check that the job can accept a new signal.
+
+    ``signals`` holds the job's stored signals, followed by the new one. Raises JobFinishedError if the job has
+    finished, or JobError if the signals are too many or too large.
+    """
     refusal = f"the signal {signals[-1].name!r} was not stored"
     if job.has_outcome:
         raise JobFinishedError(f"{refusal}: {job.label} has finished ({job.status})")

@@ -35,12 +35,18 @@ def has_open_occurrence(reminder: DurableMessage, now_ms: int) -> bool:
 
 
 def is_movable(reminder: DurableMessage) -> bool:
-    """Return whether the reminder can simply be moved to another time: it is one-time, and has never been attempted."""
+    """Return True if the reminder is a one-time reminder whose delivery has never been attempted.
+
+    Such a reminder can be moved to another time without interrupting a delivery.
+    """
     return not (reminder.repeats or reminder.starts or reminder.failures)
 
 
 def detached(reminder: DurableMessage) -> DurableMessage:
-    """Return a copy of the reminder's current occurrence as a one-time reminder with its own key."""
+    """Return a one-time copy of the reminder, which stands for its current delivery.
+
+    The copy has its own key, so it can be stored beside the reminder.
+    """
     return replace(reminder, id=f"{reminder.id}{DETACHED}{reminder.created_us}", every_ms=0, cron=None)
 
 
@@ -51,11 +57,13 @@ async def replace_reminder(
     occurrence: DurableMessage | None,
     guards: Sequence[Write] = (),
 ) -> list[DurableMessage]:
-    """Replace the reminder ``old`` with ``new``, and return the messages that were stored.
+    """Replace the stored reminder ``old`` with ``new``.
 
-    ``occurrence`` is an outstanding delivery of ``old``, to be stored as a separate reminder. ``guards`` are extra
-    conditional writes for the same transaction. If a write's condition fails or ``old`` has changed since it was read,
-    nothing is stored and the list is empty.
+    ``old`` is None if the reminder doesn't exist yet. ``occurrence`` is an unfinished delivery of ``old``, and is
+    stored as a separate reminder. ``guards`` are extra conditional writes for the same transaction.
+
+    Return the reminders that were stored. If ``old`` is out of date or a guard fails, store nothing and return an empty
+    list.
     """
     if storage.is_legacy:
         return await _replace_row(storage, old, new, occurrence)
@@ -96,7 +104,11 @@ async def _replace_row(
 
 
 def dead_letter_of(given_up: DurableMessage) -> DurableMessage:
-    """Return the dead letter for a failed occurrence of a repeating reminder, under a key unique to the occurrence."""
+    """Build a dead letter for one failed delivery of a repeating reminder.
+
+    ``given_up`` is the reminder after that delivery's last attempt. The dead letter gets its own key, so storing it
+    doesn't overwrite the reminder.
+    """
     own_id = f"{given_up.id}{DETACHED}{given_up.planned_ms}"
     # With the reminder's ``created_us``, its retry would be mistaken for an attempt that began before a detachment.
     return replace(given_up, id=own_id, created_us=given_up.changed_ms * 1_000, every_ms=0, cron=None)
@@ -130,11 +142,13 @@ async def end_detached(
 ) -> DurableMessage | None:
     """Store the outcome of an attempt whose reminder was replaced while the attempt ran.
 
-    Replacing a reminder moves its running delivery to a separate record. This function deletes that record if the
-    delivery is over, and otherwise updates it, for example for a retry. ``running`` is the old reminder during the
-    attempt, and ``after`` is what the attempt would have stored, with None meaning deletion.
+    The replacement *detached* the running delivery: it moved that delivery to a separate record. This function deletes
+    that record if the delivery is over. Otherwise it updates the record, for example to schedule a retry.
 
-    Return the updated record, or None if no record was updated.
+    ``running`` is the old reminder during the attempt. ``after`` is the old reminder with the outcome applied, or None
+    if the outcome would delete the reminder.
+
+    Return the updated delivery. Return None if its record was deleted or left unchanged.
     """
     occurrence = await storage.get(detached(running).key)
     if occurrence is None or (occurrence.starts, occurrence.state) != (running.starts, running.state):

@@ -17,7 +17,11 @@ REPAIR_S = 10.0  # between the tries of a rejected request that can't be given u
 
 
 def pause_after(error: Exception, usual_s: float) -> float:
-    """Return the seconds to wait before a retry. A permanent store error needs an operator, so it is retried rarely."""
+    """Return the number of seconds to wait before retrying after ``error``.
+
+    This is normally ``usual_s``. A permanent store error gets the long pause ``REPAIR_S``, because an operator has to
+    repair the store first.
+    """
     return REPAIR_S if isinstance(error, StoreError) and error.is_permanent else usual_s
 
 
@@ -42,8 +46,8 @@ async def retrying(
         errors: The exception types to retry. Add network errors for a request that goes through another process.
         pause_s: The pause before the first retry; ``RETRY_S`` by default.
         max_pause_s: If greater than ``pause_s``, the pause doubles after each retry up to this limit.
-        essential_for: A label for work, such as a job, that giving up would lose or repeat. If set, permanent errors
-            are logged with this label and retried until an operator repairs the store.
+        essential_for: The name of a job or other work that depends on this request. If set, permanent errors
+            are logged with this name and retried until an operator repairs the store.
     """
     pause_s = pause_s or RETRY_S
     while True:

@@ -30,17 +30,26 @@ class Expiry(Enum):
     NEVER = auto()
     """The records never expire, because they hold outstanding work or its progress."""
     WHEN_DUE = auto()
-    """A record is deleted once it is overdue by its queue's grace period, ``RecordQueue.grace_ms``."""
+    """A record expires ``RecordQueue.grace_ms`` milliseconds after its due time, and is then deleted."""
     UNLESS_PINNED = auto()
     """An event's deduplication record is deleted when due, unless a job may still publish that event again."""
     WITH_JOB = auto()
-    """A due record is purged if the job that owns it no longer needs it, and is postponed otherwise."""
+    """A record is kept for as long as its job needs it.
+
+    The periodic purge checks each record at the record's due time. A record that is still needed gets a later due time.
+    """
     WITH_MAILBOX = auto()
     """The records are deleted when their job's mailbox (the record of its signals) is purged."""
     WITH_AGENT = auto()
-    """The records are deleted atomically with their agent's state, once the agent was unused for ``expire_s``."""
+    """The records are deleted in the same transaction as their agent's expired state.
+
+    The state expires when the agent has been unused for ``expire_s`` seconds.
+    """
     BY_READER = auto()
-    """The module that reads the records deletes them, because only it knows whether they are still needed."""
+    """The periodic purge ignores these records.
+
+    The code that reads them also deletes them, because only that code knows whether they are still needed.
+    """
 
 
 class RecordQueue(NamedTuple):
@@ -53,13 +62,17 @@ class RecordQueue(NamedTuple):
     expiry: Expiry
     grace_ms: int = 0
     by_sweep: bool = True
-    """Whether hosts delete the queue's expired records when they poll the store for due messages.
+    """Whether hosts delete the queue's expired records in each sweep (a poll of the store for due messages).
 
-    If False, a single member does so about once a minute. Ignored for queues that are not purged.
+    If False, a single member deletes the expired records about once a minute. This setting matters only if ``expiry``
+    is ``WHEN_DUE``, ``UNLESS_PINNED`` or ``WITH_JOB``.
     """
 
     def matches(self, name: str) -> bool:
-        """Return whether ``name`` is this queue's name or, for a family of queues, starts with its prefix."""
+        """Return whether the queue name ``name`` matches ``self.name``.
+
+        If ``self.name`` ends with a slash, any name with that prefix matches. Otherwise the names must be equal.
+        """
         return name.startswith(self.name) if self.name.endswith("/") else name == self.name
 
 
@@ -108,9 +121,9 @@ def blocked_queue_of(agent_type: str) -> str:
 
 
 def backlog_of(agent: AgentKey) -> str:
-    """Return the name of the queue of an agent's backlog of unstarted jobs.
+    """Return the name of the queue that holds an agent's backlog of unstarted jobs.
 
-    It is also the key of the backlog's ``MARKER`` record.
+    The same string is the key of the ``MARKER`` record, which tells schedulers that this queue exists.
     """
     return BACKLOG.name + agent
 
@@ -124,7 +137,10 @@ def inbox_of(group: str) -> str:
 
 
 def markers_of(agent_type: str) -> str:
-    """Return the name of the queue whose ``MARKER`` records list the agents of this type that have a backlog."""
+    """Return the name of the queue that holds an agent type's ``MARKER`` records.
+
+    Each of those records names one agent that has a backlog.
+    """
     return MARKERS.name + agent_type
 
 
@@ -135,11 +151,14 @@ class Owner(Enum):
     """The kind of entity that a record belongs to, which determines what deletes the record."""
 
     AGENT = auto()
-    """The record belongs to the agent named in its key, and is deleted when that agent is forgotten."""
+    """The record belongs to the agent named in the record's key. ``runtime.forget(agent)`` deletes the record."""
     JOB = auto()
-    """The record belongs to the job named in its header, and is purged after the job. It holds no application data."""
+    """The record belongs to the job named in the record's header, and is deleted after that job.
+
+    Such a record holds no application data.
+    """
     ROW = auto()
-    """The record belongs to an agent's state row, and the store deletes the two together."""
+    """The record belongs to the row that holds an agent's state. Deleting that row also deletes the record."""
     TYPE = auto()
     PROCESS = auto()
 
@@ -148,11 +167,17 @@ class AgentInKey(Enum):
     """The ways in which an agent's key is encoded in a record's key, after the prefix of the record's kind."""
 
     ESCAPED = auto()
-    """The agent's key has U+001E and U+001F escaped, and is terminated by U+001F."""
+    """The agent's key is followed by the separator U+001F.
+
+    Inside the agent's key, that separator and the escape character U+001E are escaped.
+    """
     COUNTED = auto()
     """The agent's key is prefixed with its length, as in ``LENGTH/AGENT/``."""
     ALONE = auto()
-    """The agent's key is appended unchanged and ends the record's key, so an agent has at most one such record."""
+    """The record's key is just the kind's prefix followed by the agent's key.
+
+    An agent can therefore have only one record of that kind.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,11 +189,17 @@ class RecordKind:
     """The queues that can hold a record of this kind. They determine when it expires."""
     owner: Owner
     agent_in_key: AgentInKey | None = None
-    """The encoding of the owning agent in the record's key; None unless the owner is an agent."""
+    """The format in which a record's key names the agent that owns the record.
+
+    None if ``owner`` is not ``Owner.AGENT``.
+    """
     is_exported: bool = True
 
     def of(self, agent: AgentKey) -> str:
-        """Return the key prefix of this agent's records of this kind; the whole key if an agent can have only one."""
+        """Return the key prefix shared by all records of this kind that belong to ``agent``.
+
+        If this kind allows only one record per agent, the result is that record's whole key.
+        """
         if self.agent_in_key is AgentInKey.ESCAPED:
             return f"{self.prefix}{_escaped(agent)}\x1f"
         if self.agent_in_key is AgentInKey.COUNTED:
@@ -178,11 +209,10 @@ class RecordKind:
     def of_agents(self, start: str) -> str:
         """Return a key prefix that covers the records of all agents whose ids begin with ``start``.
 
-        If this kind's keys begin with the length of the agent's id (``AgentInKey.COUNTED``), no prefix can select those
-        agents alone. The result then covers every agent, and the caller must filter.
+        For a kind that uses ``AgentInKey.COUNTED``, the prefix covers all other agents too, so the caller must filter.
         """
         if self.agent_in_key is AgentInKey.COUNTED:
-            return self.prefix
+            return self.prefix  # the id's length comes first in these keys, so no prefix selects by ``start``
         return self.prefix + (_escaped(start) if self.agent_in_key is AgentInKey.ESCAPED else start)
 
     def agent_in(self, key: str) -> AgentKey:
@@ -204,9 +234,9 @@ POSITION = RecordKind("position/", (POSITIONS,), Owner.AGENT, AgentInKey.ESCAPED
 They are left out of exports, and rebuilt when the jobs are imported.
 """
 TALLY = RecordKind("tally/", (POSITIONS,), Owner.AGENT, AgentInKey.ESCAPED, is_exported=False)
-"""Index records that list a user's jobs, for quotas; see ``jobs/tally.py``.
+"""Index records that each count one job towards its user's quotas; see ``jobs/tally.py``.
 
-Each is deleted once its job has finished, and the job's size has been added to the user's total of stored bytes.
+After a job finishes, its size is added to the user's total of stored bytes. Its index record is then deleted.
 """
 JOURNAL = RecordKind("journal/", (ENTRIES, OWNED), Owner.AGENT, AgentInKey.ESCAPED)
 """Records that hold an entry of a job's journal, or the job's mailbox of signals; see ``journal_of``."""
@@ -216,37 +246,48 @@ WAIT_APPROVAL = RecordKind("approval/wait/", (WAIT_INBOXES, DECIDED), Owner.AGEN
 """Records that hold the approval request of a job's ``wait_for_signal``; see ``approvals_of``."""
 APPROVALS = (TURN_APPROVAL, WAIT_APPROVAL)
 RECEIPT = RecordKind("receipt/", (RECEIPTS,), Owner.AGENT, AgentInKey.COUNTED)
-"""Deduplication records that show that an agent has handled an event, or a resent request to set a reminder.
+"""Records that each show that an agent has handled one event, so duplicates can be ignored.
 
-The key ends with the unique token of the event or the request.
+Requests to set a reminder are deduplicated in the same way. The key ends with the unique token of the event or the
+request.
 """
 USAGE = RecordKind("@expire/", (LAST_USES,), Owner.AGENT, AgentInKey.ALONE)
 """Records that hold the time at which an agent with ``expire_s`` was last used."""
 PIN = RecordKind("pin/", (OWNED,), Owner.JOB)
-"""Records that keep an event's deduplication records from expiring while a job may still republish the event.
+"""Records that each keep one event's receipts from expiring.
 
-The key ends with the token that uniquely identifies the event.
+The receipts are needed for as long as a job may publish the event again. A pin's key ends with the event's unique
+token.
 """
 MARKER = RecordKind("backlog/", (MARKERS,), Owner.TYPE, is_exported=False)
-"""Records that tell schedulers that an agent has a separate backlog queue of jobs.
+"""Records that each tell schedulers that one agent has a backlog queue.
 
-When an agent is deleted, its marker is kept for as long as its home may still add jobs to the backlog.
+A marker can outlive a deleted agent. It is kept for as long as the agent's home may still add jobs to that queue.
 """
 USAGE_SCAN = RecordKind("@expire-scan/", (USAGE_SCANS,), Owner.TYPE)
-"""Records that hold the time at which an agent type was last scanned for states that lack a ``USAGE`` record."""
-RATE = RecordKind("rate/", (RECEIPTS,), Owner.TYPE)
-"""Records that hold the schedule of an agent type's ``per_minute`` rate limit.
+"""Records that each hold the time of one agent type's last usage scan.
 
-They share the ``RECEIPTS`` queue so that earlier releases, which purge that queue, also delete them when they expire.
+That scan looks for stored agents that lack a ``USAGE`` record (their time of last use).
 """
+# The ``RECEIPTS`` queue is used because earlier releases purge it, and so delete these records too when they expire.
+RATE = RecordKind("rate/", (RECEIPTS,), Owner.TYPE)
+"""Records that each hold the shared state of one agent type's ``per_minute`` rate limit."""
 ANNOUNCEMENT = RecordKind("announced/", (ANNOUNCED,), Owner.TYPE)
-"""Records that name a message class that some host of an agent type handles, or used to handle."""
-SUBSCRIPTIONS = RecordKind("subscriptions/", (SUBSCRIBED,), Owner.TYPE)
-"""Records that hold an agent type's subscriptions, so that these are known while the type has no host."""
-HEARTBEAT = RecordKind("heartbeat/", (HEARTBEATS,), Owner.PROCESS)
-"""Heartbeat records, which show that a process is alive even to peers that can reach only the store.
+"""Records that each say that an agent type handles a certain message class.
 
-One special record shares the prefix: it names the cluster that may run the stored work (see ``ownership.py``).
+A record can outlive the hosts that handled the class.
+"""
+SUBSCRIPTIONS = RecordKind("subscriptions/", (SUBSCRIBED,), Owner.TYPE)
+"""Records that each hold one agent type's subscriptions.
+
+They let publishers find the subscriptions even while the type has no host.
+"""
+HEARTBEAT = RecordKind("heartbeat/", (HEARTBEATS,), Owner.PROCESS)
+"""Records that each show that one process is alive.
+
+Peers can read a heartbeat from the store even when they can't reach the process.
+
+One record with this key prefix is not a heartbeat. It names the cluster that owns the store; see ``ownership.py``.
 """
 NOTICE = RecordKind("notice/", (NOTICES,), Owner.PROCESS, is_exported=False)
 """Records that tell hosts that a message was changed directly in the store, for example by the command line.
@@ -255,12 +296,17 @@ The key ends with the message's key.
 """
 # The keys of these are internal, so that no release exports them.
 SUMMARY = RecordKind(CHUNKS, (CHANGED_SUMMARIES, COUNTED_SUMMARIES), Owner.ROW, is_exported=False)
-"""Index records that summarize a conversation for listings; see ``summary_keys_of``."""
+"""Index records that each hold one conversation's summary, used to list conversations; see ``summary_keys_of``."""
 BACKFILL = RecordKind(f"{INTERNAL}backfill/", (BACKFILLS,), Owner.TYPE, is_exported=False)
-"""Records that track the indexing of an agent type's older jobs or conversations; see ``hosts/backfill.py``."""
-TOTAL = RecordKind(f"{INTERNAL}total/", (TOTALS,), Owner.TYPE, is_exported=False)
-"""Records that hold only the total size in bytes of a user's jobs or conversations."""
+"""Records that each hold the progress of one backfill; see ``hosts/backfill.py``.
 
+A backfill indexes the jobs or conversations that an earlier release stored without index records.
+"""
+TOTAL = RecordKind(f"{INTERNAL}total/", (TOTALS,), Owner.TYPE, is_exported=False)
+"""Records that each hold one number: the total size in bytes of a user's jobs, or of a user's conversations."""
+
+# Index records come before messages, or a job submitted during the deletion could survive without its index records.
+# Messages come before journals and receipts, or a running attempt could write those again.
 KINDS = (
     POSITION,
     TALLY,
@@ -282,20 +328,22 @@ KINDS = (
     BACKFILL,
     TOTAL,
 )
-"""All kinds of records, in the order in which an agent's records are deleted.
-
-Index records come before messages, so that a job submitted during the deletion can't survive without its index records.
-Messages come before journals and receipts, so that no running attempt can write those again.
-"""
+"""All kinds of records, in the order in which an agent's records are deleted."""
 
 
 def kind_of(key: str) -> RecordKind | None:
-    """Return the kind of the record with this key, or None for an unknown prefix, such as a later release's."""
+    """Return the kind of the record with this key.
+
+    Return None if the key's prefix is unknown, for example because a newer release wrote the record.
+    """
     return next((kind for kind in KINDS if key.startswith(kind.prefix)), None)
 
 
 def owned_by_agents() -> list[RecordKind]:
-    """Return the kinds of records that belong to an agent, in deletion order."""
+    """Return the kinds of records that belong to agents.
+
+    When an agent is deleted, its records must be deleted in the order of this list.
+    """
     return [kind for kind in KINDS if kind.owner is Owner.AGENT]
 
 
@@ -335,12 +383,18 @@ def split_key(key: str) -> tuple[AgentKey, str, str]:
 
 
 def position_of(agent: AgentKey, created_us: int, job_id: str) -> str:
-    """Return the key of a job's index record. These keys sort an agent's jobs from newest to oldest."""
+    """Return the key of a job's record in the ``POSITION`` index.
+
+    In key order, that index lists an agent's jobs from newest to oldest.
+    """
     return f"{POSITION.prefix}{_escaped(agent)}\x1f{max(_LAST_US - created_us, 0):014x}{job_id}"
 
 
 def split_position(key: str) -> tuple[str, int]:
-    """Return the job's key and creation time in microseconds, given an index key from ``position_of``."""
+    """Parse an index key that ``position_of`` built.
+
+    Return the key of the indexed job, and the job's creation time in microseconds.
+    """
     agent, _, rest = key.removeprefix(POSITION.prefix).partition("\x1f")
     return f"{MESSAGE.prefix}{agent}\x1fjob\x1f{rest[14:]}", _LAST_US - int(rest[:14], 16)
 
@@ -366,10 +420,12 @@ def job_key_of_tally(key: str) -> str:
 
 
 def summary_keys_of(agent: AgentKey) -> dict[str, str]:
-    """Return the keys of a conversation's summary records, as a dict from a listing's agent id prefix to the key.
+    """Return the keys of a conversation's summary records.
 
-    Every conversation has a summary in the listing ``TYPE/``, which apps without authentication use. A conversation
-    that belongs to a user has a second summary in the listing ``TYPE/USER_PREFIX``.
+    A conversation has one summary for each listing that shows it. The result maps each listing's name to a record key.
+
+    The listing ``TYPE/`` shows all conversations of an agent type, for apps without authentication. The listing
+    ``TYPE/USER_PREFIX`` shows only one user's conversations.
     """
     prefix = chunk_prefix(agent)
     keys = {f"{agent_type_of(agent)}/": f"{prefix}summary/type"}
@@ -390,10 +446,10 @@ def approvals_of(key: str) -> str:
 
 
 def reminder_row_of(agent: AgentKey, name: str) -> str:
-    """Return the key of a reminder in the legacy row format.
+    """Return a reminder's key in the storage format of release 0.1.0.
 
-    With an empty ``name``, the result is the key prefix of all the agent's reminders. Separator characters in ``agent``
-    and ``name`` are not escaped.
+    With an empty ``name``, the result is the key prefix of all the agent's reminders. The character U+001F separates
+    ``agent`` from ``name``, and is not escaped if either contains it.
     """
     return f"{REMINDER_ROWS}{agent}\x1f{name}"
 

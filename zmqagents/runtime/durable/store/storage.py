@@ -96,7 +96,11 @@ async def by_prefix(
 async def by_due_time(
     store: RecordStore, queue: str, until_ms: int = MAX_NUMBER, size: int | None = None
 ) -> AsyncIterator[list[StoredRecord]]:
-    """Yield pages of a queue's records that are due by ``until_ms``. The caller may delete or move them."""
+    """Yield pages of a queue's records that are due by ``until_ms``.
+
+    ``size`` is the number of records per page. While iterating, the caller may delete the records or move them to
+    another queue.
+    """
     size = size or PAGE
     after = START
     while due := [record for record in await store.queued_records(queue, after, size) if record.due_ms <= until_ms]:
@@ -162,14 +166,20 @@ class MessageStore:
     """Reads and writes durable messages in a ``RecordStore``."""
 
     name = "records"
-    """Identifies this storage in requests to peers, as opposed to the storage of legacy reminders."""
-    is_legacy = False
-    """Whether this storage is the adapter for reminders stored in the row format of release 0.1.0.
+    """The name that tells a peer which ``MessageStore`` holds a message.
 
-    That format has no lookup by agent, and no queue for reminders that no current host can handle.
+    A process can have two: this one, and a subclass for reminders in the format of release 0.1.0.
+    """
+    is_legacy = False
+    """Whether this object stores reminders in the old format of release 0.1.0.
+
+    That format can't look up reminders by agent. It also lacks a separate queue for reminders that no host can handle.
     """
     has_rejected = False
-    """Always False here. The subclass ``Insertion`` sets it to True if its new job could not be stored."""
+    """Whether the write that inserts a new job has failed.
+
+    Only the subclass ``Insertion``, which stores a single new job, ever sets this flag.
+    """
 
     def __init__(self, store: RecordStore) -> None:
         self.store = store
@@ -177,15 +187,21 @@ class MessageStore:
         self.has_index = isinstance(store, GroupCommit) and store.engine is not None
         """Whether each job is stored with index records, which list jobs by submission time and by user.
 
-        Only built-in stores are indexed, because only they can detect that an earlier release has left the index
-        incomplete.
+        True only for built-in stores. Earlier releases store jobs without indexing them, and a custom store can't
+        detect that its index is incomplete.
         """
 
     async def await_insertion(self) -> None:
-        """Do nothing. The subclass ``Insertion`` overrides this to wait for the write that stores its new job."""
+        """Wait until the write that inserts a new job has ended.
+
+        This is a hook for the subclass ``Insertion``, which stores a single new job. The base class returns at once.
+        """
 
     def note_return(self) -> None:
-        """Do nothing. The subclass ``Insertion`` overrides this to record that its new job's handler has returned."""
+        """Tell this object that a job's handler has returned.
+
+        This is a hook for the subclass ``Insertion``, which sets an in-memory flag. The base class does nothing.
+        """
 
     async def get(self, key: str) -> DurableMessage | None:
         """Read a message with its body. Return None if it is missing or unreadable."""
@@ -207,21 +223,26 @@ class MessageStore:
         return await retrying(read, lambda _: is_needed(), pause_s=FIRST_PAUSE_S, max_pause_s=MAX_PAUSE_S)
 
     async def insert(self, message: DurableMessage) -> Swap:
-        """Store a message unless its key is taken."""
+        """Store a message unless its key is taken.
+
+        The result says whether the message was inserted, and which message the store now holds under that key.
+        """
         message = versioned(message)
         return await self._write(Write(message.key, ABSENT, record_of(message)), message)
 
     def insert_job(self, job: DurableMessage, queue: str | None = None) -> asyncio.Future[Sequence[bool]]:
-        """Start storing a new job.
+        """Start storing a new job, and return a future for the result.
 
-        The future yields ``[True]`` if it was stored, or ``[False]`` if its key is taken.
+        The result is ``[True]`` if the job was stored, or ``[False]`` if its key is taken. If ``queue`` is given, the
+        job is stored in that queue instead of ``job.queue``.
         """
         return self.submit(self.insertion_of(job, queue))
 
     def insertion_of(self, job: DurableMessage, queue: str | None = None) -> list[Write]:
-        """Return the writes that store and index a new job, provided that its key is free.
+        """Build the writes that store and index a new job.
 
-        The job must already have a version. ``queue`` overrides the queue in which it is stored.
+        The writes apply only if no record has the job's key. ``job`` must already have a version from ``versioned``. If
+        ``queue`` is given, the job is stored in that queue instead of ``job.queue``.
         """
         record = record_of(job) if queue is None else record_of(job)._replace(queue=queue)
         insertion = Write(record.key, ABSENT, record)
@@ -249,19 +270,28 @@ class MessageStore:
         return message
 
     async def swap(self, old: DurableMessage, new: DurableMessage | None) -> Swap:
-        """Replace ``old`` with ``new``, or delete it if ``new`` is None, unless it has changed since it was read."""
+        """Replace the stored message ``old`` with ``new`` by compare-and-set.
+
+        Pass ``new=None`` to delete the message. Nothing is written if the stored message has changed since ``old`` was
+        read. The result says whether the write was applied, and which message the store now holds.
+        """
         return await self._write(*replacement(old, new))
 
     async def apply(self, message: DurableMessage, event: JobEvent, others: Sequence[Write] = ()) -> Swap:
-        """Apply a life-cycle event and store the result, unless the message has changed since it was read.
+        """Apply a life-cycle event to a message, and store the updated message by compare-and-set.
 
-        The writes in ``others`` are part of the same transaction.
+        ``others`` are extra writes for the same transaction. Nothing is written if the stored message has changed since
+        ``message`` was read. The result says whether the write was applied, and which message the store now holds.
         """
         new = apply(message, event, now_ms=self.clock.now_ms()).message
         return await self._write(*replacement(message, new), [*others, *self._tally_if_retried(message, new)])
 
     def _tally_if_retried(self, old: DurableMessage, new: DurableMessage | None) -> list[Write]:
-        """Return the writes that count a job towards its user's quotas again, if it was finished and is requeued."""
+        """Build the writes that make a retried job count towards its user's quotas again.
+
+        ``old`` and ``new`` are the job before and after a change. The list is empty unless that change requeues a
+        finished job.
+        """
         if new is None or old.is_pending or not new.is_pending:
             return []
         return tally_writes(new) if self.has_index else []
@@ -279,20 +309,23 @@ class MessageStore:
         return await self.page(queue_of(agent_type), after, size)
 
     async def oldest(self, queues: Sequence[str], until_ms: int) -> list[int | None]:
-        """Return each queue's earliest due time, or None for a queue with nothing due by ``until_ms``.
+        """Return the earliest due time in each queue, in milliseconds.
 
-        A built-in store answers this without counting the queue's records.
+        The list has None for a queue in which nothing is due by ``until_ms``.
         """
         store = self.store
+        # With ``limit=1``, a built-in store answers without counting the queue's records.
         measuring = partial(store.queue_sizes, limit=1) if isinstance(store, GroupCommit) else store.queue_sizes
         return [size.oldest_due_ms for size in await measuring(queues, until_ms)]
 
     async def page(self, queue: str, after: Position, size: int) -> Page:
         """Read about ``size`` messages of a queue, starting after the cursor ``after``.
 
-        Messages with the same due time stay on one page, up to ``MAX_TIED``. The store orders them by key, so they can
-        be sorted by submission time only once all of them have been read.
+        The page may be shorter or longer than ``size``, because messages with the same due time are kept on one page.
+        Such a group is split only if it exceeds ``MAX_TIED`` messages.
         """
+        # The store orders messages with the same due time by key. They can be sorted by submission time only once all
+        # of them have been read.
         records: list[StoredRecord] = []
         while True:
             more = await self.store.queued_records(queue, after, size)
@@ -323,18 +356,20 @@ class MessageStore:
     async def swap_with_notice(
         self, old: DurableMessage, new: DurableMessage | None, others: Sequence[Write] = ()
     ) -> bool:
-        """Replace ``old`` with ``new`` by compare-and-set, notify the hosts, and return whether the change was applied.
+        """Replace the stored message ``old`` with ``new``, and store a notice of the change.
 
-        If ``new`` is None, the message is deleted. This is for admin tools outside the cluster, so the notification is
-        a record that the hosts find when they next poll the store.
+        Admin tools outside the cluster use this method. Hosts find the notice when they next poll the store.
+
+        Pass ``new=None`` to delete the message. ``others`` are extra writes for the same transaction. Return True if
+        the transaction was applied, or False on a conflict with another writer.
         """
         writes = [replacement(old, new)[0], self._notice_of(old), *others, *self._tally_if_retried(old, new)]
         return all(await self.store.transact([Transaction(writes)]))
 
     async def notify_hosts(self, outdated: Iterable[DurableMessage]) -> None:
-        """Store a notice for each message, telling the hosts that their in-memory copy is outdated.
+        """Tell the hosts that their in-memory copies of these messages are outdated.
 
-        The hosts find the notices when they next poll the store.
+        This stores one notice record per message. The hosts find the notices when they next poll the store.
         """
         await self.store.transact([Transaction([self._notice_of(message)]) for message in outdated])
 
@@ -346,7 +381,8 @@ class MessageStore:
 def new_version() -> int:
     """Return a random version number for a record's compare-and-set.
 
-    A counter would restart when a record is deleted and recreated, so a stale write could match the new record.
+    The number is random because a counter would restart when a record is deleted and recreated. A stale write could
+    then match the new record's version.
     """
     return environment.current.random.getrandbits(52) + 1
 
@@ -363,13 +399,19 @@ def record_of(message: DurableMessage, *, with_body: bool = True) -> StoredRecor
 
 
 def position_write(job: DurableMessage, expected: int | None) -> Write:
-    """Return the write that adds a job to its agent's index by submission time."""
+    """Build a ``Write`` that adds a job to its agent's job index, which is sorted by submission time.
+
+    Pass ``expected=ABSENT`` to require that the index record is new, or None to allow overwriting it.
+    """
     key = position_of(job.agent, job.created_us, job.id)
     return Write(key, expected, StoredRecord(key, 1, POSITIONS.name, _first_check_ms(job), b"", b""))
 
 
 def tally_writes(message: DurableMessage) -> list[Write]:
-    """Return the writes that index a job for its user's quotas, or an empty list if it isn't a user's job."""
+    """Build the writes that add a job to the index used for per-user quotas.
+
+    The list is empty if ``message`` is not a job, or if its agent belongs to no user.
+    """
     if message.kind is not Kind.JOB or user_scope_of(message.agent) is None:
         return []
     key = tally_of(message.agent, message.id)
@@ -378,18 +420,21 @@ def tally_writes(message: DurableMessage) -> list[Write]:
 
 
 def _first_check_ms(job: DurableMessage) -> int:
-    """Return when a purge first checks a job's index records: late enough that most jobs have expired by then."""
+    """Return the time at which a job's index records are first checked for expiry."""
+    # Late enough that most jobs have expired, so one check usually suffices.
     return min(job.due_ms + job.retention_ms + min(job.retention_ms, USUAL_RUN_MS), MAX_NUMBER)
 
 
 def replacement(old: DurableMessage, new: DurableMessage | None) -> tuple[Write, DurableMessage | None]:
-    """Return the conditional write that replaces ``old``, together with a newly versioned copy of ``new``.
+    """Build a compare-and-set ``Write`` that replaces the stored message ``old`` with ``new``.
 
-    If ``new`` is None, the write deletes the record. An unchanged body is not rewritten.
+    Return the write, and a copy of ``new`` with the version that the write will store. If ``new`` is None, the write
+    deletes the message, and the copy is None.
     """
     if new is None:
         return Write(old.key, old.version, None), None
     new = versioned(new)
+    # An unchanged body is not rewritten.
     record = record_of(new, with_body=new.body is not old.body)
     return Write(record.key, old.version, record), new
 
@@ -422,7 +467,8 @@ ITEM_VALUE = "@item"
 class Codec:
     """Converts messages, results and exceptions to their stored form, and back.
 
-    Payloads are limited to half of ``max_message_bytes``, because they grow when sent to peers as Base64 in JSON.
+    A payload may use at most half of ``max_message_bytes``. The other half leaves room for Base64 encoding when the
+    payload is sent to a peer.
     """
 
     def __init__(self, payloads: PayloadRegistry, exceptions: ExceptionRegistry, max_message_bytes: int) -> None:
@@ -432,18 +478,19 @@ class Codec:
         self.max_bytes = max_message_bytes // 2
 
     def encode(self, message: Any, reader: Record | None = None) -> Payload:
-        """Serialize a message for storage. If ``reader`` is given, use a format that this peer can decode.
+        """Serialize a message for storage.
 
-        Raises SerializationError or MessageTooLargeError.
+        ``reader`` is the member record of the peer that will decode the message, if known. The result then has a format
+        and size that the peer accepts. Raises SerializationError or MessageTooLargeError.
         """
         type_name, content_type, payload = self._payloads.encode(message, {} if reader is None else reader.readable)
         check_fits(len(payload), limit_bytes(self._max_message_bytes, reader) // 2)
         return type_name, content_type, bytes(payload)
 
     def encode_own(self, value: Any) -> Payload:
-        """Serialize a value for a job's journal, such as a step's result. ``decode_own`` reads it back.
+        """Serialize a value for a job's own journal, such as a step's result.
 
-        Unlike ``encode``, this accepts not only messages but anything that agent state can hold, such as a date.
+        The value may be a message, or anything that agent state can hold, such as a date. ``decode_own`` reads it back.
         """
         try:
             payload = self.encode(value)
@@ -458,9 +505,10 @@ class Codec:
         return payload
 
     def _encode_as_item(self, value: Any, error: SerializationError) -> Payload:
-        """Serialize a value as a one-item list, and raise ``error`` if that fails too.
+        """Serialize a value by wrapping it in a one-item list.
 
-        This covers named tuples and sets of messages, which are valid neither as messages nor as agent state.
+        This is the last resort for values that can't be serialized directly, such as a named tuple or a set of
+        messages. ``error`` is the exception from serializing the value directly. It is raised if the list fails too.
         """
         try:
             payload = self.encode([value])
@@ -472,7 +520,8 @@ class Codec:
     def decode(self, payload: Payload, *, response: bool = False) -> Any:
         """Deserialize a message. Raises SerializationError if the payload is invalid or its class is unknown.
 
-        If the class was redefined, as in a notebook, ``response=True`` selects its newest definition.
+        Pass ``response=True`` for a result rather than a handler's input. A result is decoded with the newest
+        definition of its class, which matters if a notebook has redefined the class.
         """
         message = self._payloads.decode_response(*payload) if response else self._payloads.decode(*payload)
         if type(message) is UnknownPayload:
@@ -485,8 +534,8 @@ class Codec:
     def decode_own(self, payload: Payload, module: str) -> Any:
         """Deserialize a value that ``encode_own`` serialized, such as a step's result.
 
-        ``module`` names the module that defines the value's class. If that module is already imported, the class is
-        registered automatically.
+        ``module`` names the module that defines the value's class. If that module is already imported, this method also
+        registers the class as a message type.
         """
         if payload[0] == STATE_VALUE:
             return decode_state(payload[2])["value"]
@@ -499,9 +548,10 @@ class Codec:
             return self.decode(payload, response=True)
 
     def _moved_class(self, name: str, module: str) -> type[Any] | None:
-        """Find an unregistered class that a deploy has moved out of ``module``.
+        """Find the message class ``name`` after a code change has moved it out of ``module``.
 
-        Return None unless exactly one loaded class fits.
+        The search covers all loaded classes. Return None unless there is exactly one candidate. Also return None if
+        ``name`` is already a registered message type.
         """
         if name in VALUE_NAMES.values() or name in self._payloads.readable():
             return None
@@ -510,7 +560,10 @@ class Codec:
         return moved[0] if len(moved) == 1 else None
 
     def decode_or_unknown(self, payload: Payload) -> Any:
-        """Deserialize a payload for display, returning an ``UnknownPayload`` if its class is unknown here."""
+        """Deserialize a payload for display.
+
+        Return an ``UnknownPayload`` if this process doesn't know the payload's class.
+        """
         if payload[0] == STATE_VALUE:
             return decode_state(payload[2], lenient=True)["value"]
         if payload[0] == ITEM_VALUE:
@@ -519,14 +572,20 @@ class Codec:
         return self._payloads.decode_response(*payload)
 
     def are_equal(self, one: Payload, other: Payload) -> bool:
-        """Return whether two payloads hold equal messages, even if their bytes differ, as in the order of a set."""
+        """Return whether two payloads hold equal messages.
+
+        Equal messages can have different bytes. For example, a set's items may be serialized in any order.
+        """
         try:
             return one == other or (one[0] == other[0] and bool(self.decode(one) == self.decode(other)))
         except ValueError:  # one is unreadable, or has arrays, whose comparison has no truth value
             return False
 
     def encode_error(self, error: BaseException) -> tuple[str, str, bytes]:
-        """Serialize an exception as its class name, text and detail, masking the secrets in HTTP errors."""
+        """Serialize an exception as ``(class name, message text, encoded details)``.
+
+        If the exception is an HTTP error, any secrets in it are masked.
+        """
         frame = self._exceptions.encode(0, ErrorCode.RAISED, error, self.max_bytes // 2)
         mask = masker_of(error)
         return frame.exception, mask(frame.text)[: self.max_bytes // 16], mask(frame.payload.decode()).encode()
