@@ -110,7 +110,7 @@ class StepRunner:
         self._has_finished_step = False
         self._undelivered: dict[Path, bytes] = {}
         self.running: dict[Scope, Entry] = {}
-        """The steps that are running now, which may not be in the journal yet. Used for inspecting the job."""
+        """The steps that are running now, which may not be in the journal yet."""
 
     # -- steps -------------------------------------------------------------------------------------------------
 
