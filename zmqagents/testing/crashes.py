@@ -46,7 +46,8 @@ async def crash_test(
         scenario: Takes a client's runtime and the ``AgentCluster``, and returns the result to compare. Each run has a
             new cluster and an empty store.
         check: Replaces the comparison. It gets each ``CrashOutcome``, and fails by raising or returning False.
-        ignore: Paths of values not to compare, such as ``"result[*]['created']"``.
+        ignore: Paths of values not to compare, such as ``"result[*]['created']"``. The special value
+            ``"no_effects"`` only silences the warning about a scenario without effects.
         faults: The greatest number of crashes in one run.
         max_runs: The limit for each number of crashes. Beyond it, a random sample is tried.
         seed: Chooses that sample.

@@ -81,8 +81,9 @@ class CrashRun(AgentCluster):
         __tracebackhide__ = True
         async with AsyncExitStack() as stack:
             stack.enter_context(freezable_loop())
-            get_logger().addFilter(self._is_worth_logging)
-            stack.callback(get_logger().removeFilter, self._is_worth_logging)
+            for logger in (get_logger(), logging.getLogger("autogen_core")):
+                logger.addFilter(self._is_worth_logging)
+                stack.callback(logger.removeFilter, self._is_worth_logging)
             effects.listeners.append(self._on_effect)
             stack.callback(effects.listeners.clear)
             stack.push_async_callback(self._end)
@@ -117,7 +118,8 @@ class CrashRun(AgentCluster):
             raise self.failure(
                 f"the run did not end within timeout_s={self._subject.timeout_s:g}",
                 "Skip durable waits with cluster.advance(). Create locks and connection pools in setup, since a killed"
-                " worker never releases those that it shares with the next.",
+                " worker never releases those that it shares with the next. Nor does it close its connections, so a"
+                " fake server must accept several at once, as ThreadingHTTPServer does.",
             )
         if (error := ended.exception()) is None:
             return
@@ -244,7 +246,7 @@ class CrashRun(AgentCluster):
             self._effects[name].append(details)
             return "without a key" if key is None else f"with key {key!r}"
         if self._requests[name, key] == request:
-            return f"with key {key!r}: a harmless repeat"
+            return f"with key {key!r}: a repeat, which the service ignores"
         self._conflict = f"effect {name!r} got two different requests with the key {key!r}"
         return f"with key {key!r}: ANOTHER REQUEST HAD THIS KEY"
 

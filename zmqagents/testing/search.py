@@ -109,10 +109,10 @@ class Search:
     def gaps(self) -> Iterator[str]:
         """Yield a warning for each thing that the search has left unproven, with the way to close or accept the gap."""
         yield from self._gaps
-        if "effects" not in self._ignore and not self._baseline.snapshot["effects"]:
+        if {"effects", "no_effects"}.isdisjoint(self._ignore) and not self._baseline.snapshot["effects"]:
             yield (
                 "no fake called effect(), so a repeated or lost external action would go unnoticed. If the scenario has"
-                " none, pass ignore=['effects']"
+                " none, pass ignore=['no_effects']; an effect after a crash then still fails the test"
             )
         if all(fault.startswith(("kill@after-effect", "stop")) for fault in self._baseline.next_faults):
             yield "the worker stored nothing, so no recovery was tested: submit a job, or use a persisted agent"
@@ -133,7 +133,7 @@ class Search:
             f"effects: {', '.join(self._baseline.snapshot['effects']) or 'none'}",
             self._ignore and f"ignored: {', '.join(self._ignore)}",
             self._baseline.has_conversations and "conversations: history only",
-            self._unreached and f"{len(self._unreached)} more ended before their crash point",
+            self._unreached and f"{len(self._unreached)} more had no crash, since timing varies the number of writes",
             outcome.failures and f"failed without a crash too: {outcome.failures}",
         ]
         return "; ".join(str(part) for part in parts if part)

@@ -78,29 +78,32 @@ def _contrast(*values: object) -> list[str]:
 
 
 def advice_for(difference: Difference) -> str:
-    """Return the rule whose violation usually causes such a difference."""
+    """Return a list of the usual causes of such a difference."""
     path, expected, actual = difference
     if _EFFECT_PATH.fullmatch(path) and len(actual) > len(expected) > 0:
-        rule = (
-            "A step or tool that is cut off runs again, and so does all code outside steps. Put the effect into a step,"
-            " with an idempotency key that is the same in every attempt: build it from ctx.message_id, or in a tool"
-            " from current_turn().idempotency_key."
-        )
-    elif path.startswith("states"):
-        rule = (
-            "A replay skips finished steps, and repeats all other code. Change an agent's state with"
-            " step.options(commit=True), and put calls to other agents into steps."
-        )
+        causes = [
+            (
+                "The idempotency key is missing, or differs in the next attempt. Build it from ctx.message_id, or in a"
+                " tool from current_turn().idempotency_key."
+            ),
+            "Code outside steps runs again. Put effects, calls to agents, timestamps and random values into steps.",
+        ]
     else:
-        rule = (
-            "A replay skips finished steps, and repeats all other code. Give each action, read and random value a step"
-            " of its own, also in except and finally blocks, and pass data on only through the steps' results."
-        )
-    return f"{rule} If both outcomes are correct, pass check= or ignore=."
+        causes = [
+            "A job reads data, draws a value or calls an agent outside a step, so its replay does that again.",
+            (
+                "A step, a tool, or the handler of a reminder or event is cut off and starts over. It may then mistake its"
+                " own partial work for finished work, or apply it twice."
+            ),
+            "Data was only in memory. Return it from save_state, and in a step change it with commit=True.",
+        ]
+    lines = ["Common causes:", *(f"- {cause}" for cause in causes)]
+    return "\n".join([*lines, "If both outcomes are correct, pass check= or ignore=."])
 
 
 def report(problem: str, timeline: Timeline, advice: str, schedule: Sequence[str]) -> str:
     """Return the text of a failed crash test."""
     title = "The earliest failing run:" if schedule else "This run had no crash:"
     repeat = f"Repeat this run with only={' '.join(schedule)!r}" if schedule else ""
-    return "\n\n".join(filter(None, [problem, title, str(timeline), textwrap.fill(advice, 100), repeat]))
+    wrapped = "\n".join(textwrap.fill(line, 100, subsequent_indent="  ") for line in advice.splitlines())
+    return "\n\n".join(filter(None, [problem, title, str(timeline), wrapped, repeat]))

@@ -141,7 +141,7 @@ async def test_saga_of_the_manual_survives():
 )
 async def test_job_of_the_manual_keeps_its_result(page, name, scenario):
     setup = setup_of(app=printed(page, name), researcher=printed("jobs.md", "Researcher"))
-    await crash_test(setup, scenario, ignore=["effects"])
+    await crash_test(setup, scenario, ignore=["no_effects"])
 
 
 async def test_cancelled_job_of_the_manual_releases_its_seat():
@@ -192,4 +192,4 @@ async def test_chat_example_writes_each_section_once(chat_backend, max_runs):
         turn = await Conversation(runtime, "researcher", "ann").submit("tea", turn_id="t1")
         assert (await turn.result()).text.count("You wrote") == 4
 
-    await crash_test(chat_backend, scenario, ignore=["effects"], max_runs=max_runs)
+    await crash_test(chat_backend, scenario, ignore=["no_effects"], max_runs=max_runs)

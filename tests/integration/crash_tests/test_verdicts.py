@@ -124,7 +124,7 @@ async def test_work_that_the_scenario_does_not_await_ends_before_the_check(progr
         setup,
         scenario,
         check=lambda one: one.states["ledger/ann"]["items"] in (["event"], ["call"] * 2),
-        ignore=["effects"],
+        ignore=["no_effects"],
     )
 
 
@@ -138,9 +138,20 @@ async def test_call_passes_only_if_the_scenario_retries_it():
         except PeerLost:
             return await call(runtime, cluster)
 
-    await crash_test(setup, call_again, ignore=["effects"])
+    await crash_test(setup, call_again, ignore=["no_effects"])
     with pytest.raises(AssertionError, match=r"(?s)PeerLost.*Use submit"):
         await crash_test(setup, call)
+
+
+async def test_effect_that_only_a_crash_causes_fails_a_scenario_without_effects():
+    async def refund_if_lost(runtime, cluster):
+        try:
+            await runtime.send_message("debit", LEDGER)
+        except PeerLost:
+            effect("refund")
+
+    with pytest.raises(AssertionError, match="'refund' happened once instead of 0 times"):
+        await crash_test(setup, refund_if_lost, ignore=["no_effects", "states"])
 
 
 async def test_mock_that_is_not_reset_is_not_blamed_on_the_crash(monkeypatch):
