@@ -92,7 +92,7 @@ def advice_for(difference: Difference) -> str:
         causes = [
             "A job reads data, draws a value or calls an agent outside a step, so its replay does that again.",
             (
-                "A step, a tool, or the handler of a reminder or event is cut off and starts over. It may then mistake its"
+                "A step, a tool, or the handler of a reminder or event is cut off and starts over. It may mistake its"
                 " own partial work for finished work, or apply it twice."
             ),
             "Data was only in memory. Return it from save_state, and in a step change it with commit=True.",

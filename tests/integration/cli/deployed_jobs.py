@@ -20,6 +20,7 @@ V2 = "-v2" if IS_NEW else ""
 MAILER = AgentId("mailer", "ann")
 WORKFLOWS = {}
 hanging = set()
+undeployed = set()
 
 
 class Receipt(BaseModel):
@@ -330,6 +331,16 @@ async def retried_after_report(agent):
         await steps("report")
 
 
+@workflow(unchanged="unchecked:unreached")
+async def added_by_an_earlier_deploy(agent):
+    is_first_attempt = agent.id.type in undeployed
+    await steps(*"a" if is_first_attempt else "xa")
+    if is_first_attempt:
+        undeployed.remove(agent.id.type)
+        raise ConnectionError
+    await step("slow", hang, agent)
+
+
 @workflow(unchanged="unchecked:empty")
 async def without_steps(agent):
     await hang(agent)
@@ -398,6 +409,10 @@ async def fill_and_crash(url):
     await setup(runtime)
     retry = Retry(attempts=2, backoff_s=3_600)
     await until_at_rest(await runtime.submit("tea", AgentId("added_before_the_last_step", "bob")))
+    undeployed.add(early := "added_by_an_earlier_deploy")
+    await runtime.submit("tea", AgentId(early, "ann"), job_id="o-1", retry=Retry(backoff_s=0.001))
+    while early not in hanging:  # noqa: ASYNC110
+        await asyncio.sleep(0.02)
     jobs = {name: await runtime.submit("tea", AgentId(name, "ann"), job_id="o-1", retry=retry) for name in WORKFLOWS}
     await asyncio.gather(*map(until_at_rest, jobs.values()))
     await jobs["cancelled"].cancel()

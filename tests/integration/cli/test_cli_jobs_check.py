@@ -65,7 +65,7 @@ def test_change_is_found(changed, workflow):
 
 def test_every_unfinished_job_is_counted(unchanged):
     counts = [unchanged.document[name] for name in ("jobs", "broken", "unchecked")]
-    assert (counts, unchanged.stderr) == ([len(WORKFLOWS) + 2, 0, 5], "")  # with a child, and Bob's job
+    assert (counts, unchanged.stderr) == ([len(WORKFLOWS) + 2, 0, 6], "")  # with a child, and Bob's job
 
 
 @pytest.mark.parametrize("workflow", ["renamed_in_loop", "renamed_wait", "other_arguments", "raising"])

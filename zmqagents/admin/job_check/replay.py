@@ -102,6 +102,8 @@ class DryRun(AttemptHandler):
         self.findings: list[JobFinding] = []
         self._after_stand_in: list[JobFinding] = []
         """The findings that a stand-in may have caused. They are left out if the new step may be a renamed one."""
+        self.withholds_outcome = False
+        """Whether the handler has reached an outcome that no stored entry follows, and so doesn't receive it."""
         self._parked: list[Site | None] = []
         """The line of each parked task."""
         self._obstacle: _Request | None = None
@@ -255,6 +257,10 @@ class DryRun(AttemptHandler):
         stored, site = label_of(missing[0]), self._parked[-1] if self._parked else None
         if all(map(self._follows_rerun, missing)):
             return [JobFinding("unchecked", "rerun", f"{stored} followed a failure whose step runs again", site)]
+        # A step that an earlier deploy added is stored last, although older entries follow it in the code.
+        if self.withholds_outcome and missing[0] in self._ahead():
+            text = f"the replay ends at the last stored step, without having reached {stored}"
+            return [JobFinding("unchecked", "unreached", text, site)]
         return [JobFinding("error", "skipped", f"{stored} is stored, but the handler skips it", site)]
 
     def _added_or_renamed(self, new: list[_Request], missing: list[Entry]) -> list[JobFinding]:
@@ -354,6 +360,7 @@ class _DrySteps(StepRunner):
     async def has_replayed(self, scope: Scope, stored: Entry) -> bool:
         # A job that was suspended has acted on all of its outcomes.
         is_last = stored.index > self.attempt.horizon and not self.journal.job.was_suspended
+        self.attempt.withholds_outcome |= is_last
         if not await super().has_replayed(scope, stored) or is_last:
             await self.attempt.park()
         return True

@@ -43,12 +43,15 @@ def _position_of(steps: StepRunner) -> int:
     The handler has certainly got past every entry up to that index. Returns -1 if no progress is certain.
     """
     control = steps.control
-    # A failed attempt may have stored steps in an ``except`` block, which this attempt will never reach.
-    if steps.journal.job.failures and control.unreached_wait() is None:
+    entries = list(steps.journal.entries.directly_in(()))
+    # A failed attempt may have stored steps in an ``except`` block, which this attempt will never reach. If a step
+    # caused the failure, its retry is stored after those steps. Otherwise nothing marks them as passed.
+    has_failed_outside_steps = steps.journal.job.failures and not any(one.is_rerun for one in entries)
+    if has_failed_outside_steps and control.unreached_wait() is None:
         return control.order.seen
     # A step that a deploy has added is stored last, although it precedes older entries in the code. So a step's own
     # index proves nothing. That of a wait or a retried step does, and so does that of a skipped step with a successor.
-    ended = (one for one in steps.journal.entries.directly_in(()) if one.has_ended and one.kind not in ("job", "note"))
+    ended = (one for one in entries if one.has_ended and one.kind not in ("job", "note"))
     delivered = [one for one in ended if one.index <= control.order.seen and control.identities.is_claimed(one)]
     possibly_added = {one.index for one in delivered if one.kind == "step" and one.seen and not one.is_rerun}
     passed = {index for one in delivered for index in (one.index, *one.seen)}

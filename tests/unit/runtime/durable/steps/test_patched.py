@@ -58,7 +58,7 @@ def after_crash(host, start_host, kill):
 
     async def run(old, new):
         await reach(await host.submit(script(child), OTHER, job_id="bystander"), "waiting")
-        job = await host.submit(script(old), ACTOR)
+        job = await host.submit(script(old), ACTOR, retry=Retry(backoff_s=0.01))
         await eventually(lambda: calls["hang"])
         kill(host)
         scripts["old"] = new
@@ -167,6 +167,21 @@ async def test_patch_is_false_after_added_steps_in_a_job_that_had_passed_it(afte
         return await patched("before"), await old(agent), await patched("after")
 
     assert await after_crash(old, new) == "(False, None, True)"
+
+
+async def test_patch_is_false_after_an_added_step_in_a_job_that_was_retried(after_crash):
+    async def old(agent):
+        await step("draft", flaky, "draft")
+        await step("charge", paid, "charge")
+        await step("cut off", hang)
+
+    async def new(agent):
+        await step("draft", flaky, "draft")
+        await step("audit", paid, "audit")
+        return await step("pay" if await patched("billing") else "charge", paid, "charge")
+
+    await after_crash(old, new)
+    assert (calls["draft"], calls["charge"]) == (2, 1)
 
 
 async def test_waiting_job_is_not_charged_again_after_an_added_step(host):
