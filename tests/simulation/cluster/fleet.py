@@ -103,6 +103,11 @@ class Fleet:
             if not view.is_split
         )
 
+    @property
+    def has_events_in_memory(self):
+        """Whether a worker has yet to handle or retry an event, which the store may no longer show."""
+        return any(running.dispatcher._inbox.queues for running in _services_of(self.workers))
+
     def new_client(self, name):
         machine = self._new_machine()
         return Node(machine, Process(self._kernel, name, machine))
@@ -199,5 +204,9 @@ class Fleet:
 
 
 def _views_of(nodes):
+    return [running.view for running in _services_of(nodes)]
+
+
+def _services_of(nodes):
     started = (lifecycle_of(one.runtime).running for one in nodes if one.process.is_alive and one.runtime)
-    return [running.view for running in started if running is not None]
+    return [running for running in started if running is not None]

@@ -151,7 +151,8 @@ class World:
             if self.is_calm and self.unfinished.keys() <= self.calendar.awaited.keys() and not self._open_work():
                 if not self.unfinished:
                     return
-                self.calendar.advance()
+                if not self.fleet.has_events_in_memory:  # or a back-off of seconds would outlast its receipt
+                    self.calendar.advance()
 
     def _open_work(self):
         by_rule = {
