@@ -232,6 +232,9 @@ async def patched(name: str) -> bool:
     job. It is stored per job and name, so that replays take the same branch. Delete the call and the old branch once no
     job needs that branch.
 
+    If a deploy has removed a job's last stored step without a guard, the job seems to be ahead of the code. It then
+    gets False until it has passed a wait.
+
     Args:
         name: Identifies the change. Call this before the first step or wait that the change adds.
 
