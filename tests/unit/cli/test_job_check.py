@@ -40,7 +40,7 @@ async def check(tmp_path):
         finally:
             await runtime.close()
             await source.close()
-        assert checker.counts.total() == 3
+        assert checker.counts().total() == 3
         return [(group.level, group.kind, group.count) for group in checker.groups.values()]
 
     async with AgentCluster() as cluster, cluster.runtime(state=cluster.store) as worker:
