@@ -44,5 +44,5 @@ async def test_waiting_jobs_pass_and_turns_are_not_checked(package_of, release, 
     url = f"sqlite://{tmp_path}/state.db"
     fill(package_of(release), url, tmp_path / "earlier")
     report = await check("host_all", url, tmp_path / "log")
-    assert {one["kind"] for one in report["findings"]} == ({"turn", "undecided"} if release == "0.3.0" else {"turn"})
+    assert {one["kind"] for one in report["findings"]} == ({"turn", "old_journal"} if release == "0.3.0" else {"turn"})
     assert report["passed"] >= len(claims.OUTCOMES)
