@@ -192,7 +192,11 @@ class CallTimeoutError(DeliveryError, TimeoutError):
 
 
 class BackpressureError(DeliveryError):
-    """The peer's window stayed full for the send timeout, or ``max_queued`` was reached. The handler did not run."""
+    """The peer's window stayed full for the send timeout, or ``max_queued`` was reached. The handler did not run.
+
+    From each peer, a process accepts up to 16,384 concurrent calls, and 8,192 events or 32 MiB. Beyond that, senders
+    wait. Small messages don't queue behind large ones, and nested calls don't queue behind the calls that await them.
+    """
 
     executed = False
 
@@ -258,6 +262,8 @@ class RemoteCallError(DeliveryError):
 
     ``type_name`` is the qualified name of that class and ``message`` its text; the remote traceback is a note of this
     exception and is also in ``remote_traceback``.
+
+    ``SystemExit``, ``StopIteration`` and ``CancelledError``, for example, arrive as a plain ``RemoteCallError``.
     """
 
     executed = True

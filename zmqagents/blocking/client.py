@@ -38,6 +38,9 @@ class BlockingClient:
     Create one and share it between threads. It joins the cluster on first use, separately in each process, so it may
     be created before a fork. It is closed when the process exits.
 
+    It ignores the environment variables for ``port``, ``gossip_port``, ``advertise`` and ``metrics``, because all
+    processes of a web server share them.
+
     Args:
         serializers: Replaces ``ZmqAgentRuntime.add_message_serializer``.
         exceptions: Exception classes that keep their class when a remote handler raises them.

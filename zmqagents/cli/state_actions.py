@@ -1,4 +1,8 @@
-"""``zmqagents state list``, ``show``, ``forget`` and ``claim``: the persisted states of agents, and their owner."""
+"""``zmqagents state list``, ``show``, ``forget`` and ``claim``: the persisted states of agents, and their owner.
+
+``forget`` waits up to 8 seconds for running jobs, or 30 seconds after a backlog. An active agent can't undo the
+deletion, but its next call may fail.
+"""
 
 from __future__ import annotations
 

@@ -18,6 +18,8 @@ A node announces one instance, named by its node id, and queries the others. ``a
 
 zeroconf limits its cache (10,000 records) and packet sizes; what is stored in addition is limited in ``advert`` and
 below.
+
+With over 300 processes on one link, discovery slows down, so groups that have never met take longer to merge.
 """
 
 from __future__ import annotations

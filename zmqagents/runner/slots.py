@@ -1,4 +1,8 @@
-"""Gives each worker an instance id and ports of its own. There is one slot per worker, and a spare for reloads."""
+"""Gives each worker an instance id and ports of its own. There is one slot per worker, and a spare for reloads.
+
+With the instance id ``shop``, the workers are ``shop-1``, ``shop-2`` and so on. Without mDNS or a forwarder, each
+worker gets its siblings as seeds.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,8 @@
-"""Runs the application's runtime in a worker process, and reports its state."""
+"""Runs the application's runtime in a worker process, and reports its state.
+
+A full garbage collection visits every open turn. To make collections rarer, a worker raises the collector's first
+threshold to 5,000 (``zmqagents serve`` uses 20,000), unless the application has changed it or called ``gc.disable``.
+"""
 
 from __future__ import annotations
 

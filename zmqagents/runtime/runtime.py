@@ -157,6 +157,12 @@ class ZmqAgentRuntime(AgentRuntime):
     async def stop(self) -> None:
         """Shut down gracefully: refuse new work, drain handlers for up to ``drain_timeout_s``, and leave.
 
+        A handler may call this, and a stopped runtime can be started again.
+
+        While it drains, a busy agent still answers quick calls. Events, and calls of a class that has taken over a
+        second, wait for the agent's next host. Since a running handler might depend on them, they are admitted at
+        growing intervals: after 3, 8 and 18 seconds, and so on.
+
         Raises:
             RuntimeError: The runtime is not started.
             Exception: The first exception of an event handler, with ``ignore_unhandled_exceptions=False``.
@@ -166,7 +172,8 @@ class ZmqAgentRuntime(AgentRuntime):
     async def stop_when_idle(self) -> None:
         """Stop once local handlers have finished, as has the remote work that this process caused.
 
-        The wait for that remote work is limited by ``idle_timeout_s``.
+        Once this process is idle, it waits up to ``idle_timeout_s`` for that remote work, and then stops with a
+        warning.
         """
         await self._lifecycle.stop_when(self._is_idle)
 
@@ -362,6 +369,20 @@ class ZmqAgentRuntime(AgentRuntime):
         durable: bool = False,
     ) -> None:
         """Publish an event to all subscribed agents in the cluster, except its sender. Returns once it is sent.
+
+        If a subscriber or its store fails:
+
+        - If the factory or ``load_state`` raises, the agent's events wait in order during about 6 seconds of retries. A
+          stored event then counts as failed, and a plain one becomes a dead letter. For the next minute, the agent's
+          events fail without waiting.
+        - If the store rejects the commit, the handler runs eight times in about 6 seconds, which counts as one attempt.
+          The event then becomes a dead letter.
+        - In both cases, the backoff is skipped while 256 events are waiting, so that publishers aren't slowed.
+        - While the store is down or full, events for persisted agents wait in order. With ``@concurrency``, they hold
+          their agent's lock, so calls queue behind them.
+
+        Causal order covers the last eight events in a chain, a handler's own events on up to three topics, and 256
+        subscribers of each event.
 
         Args:
             message: What ``send_message`` accepts.

@@ -32,6 +32,8 @@ _ENGINES = {
 def open_store(state: str | Store | type[Store], *, timeout_s: float = TIMEOUT_S) -> GroupCommit:
     """Create a store, which connects on first use.
 
+    ``sqlite:///:memory:`` is refused.
+
     Args:
         state: A URL, a custom store, or a class of one, which is called without arguments.
         timeout_s: The time limit of one call to the store.

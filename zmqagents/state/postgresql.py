@@ -2,6 +2,9 @@
 
 It commits optimistically, with one statement for each kind of write: checking first would lock and visit each row
 twice. If a condition fails, the function of earlier releases, which has to stay for them, decides the batch.
+
+PostgreSQL rejects an agent id and a message id that together exceed about 2,600 bytes. A call is retried for up to 10
+seconds if its row is locked, or if it exceeds the server's ``statement_timeout``.
 """
 
 # ruff: noqa: S608 - only constants are interpolated

@@ -9,7 +9,10 @@ the store shows finished jobs as unfinished, so nobody may use it:
 3. One process replays all logs (replay.py), and commits the result together with their deletion.
 
 A process that has lost nothing can't see a failover, only a broken connection. So after each reconnection it asks its
-peers too, before it reads anything.
+peers too, before it reads anything. It waits up to 4 seconds for their responses.
+
+For the repair, each process keeps a copy of its agents' states and its last 8 MB of commits, typically some thousands.
+After a repair, finished jobs are still finished.
 
 *Rejected:* each process retrying its own writes until their conditions hold, which can't order unconditional ones.
 """

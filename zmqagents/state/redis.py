@@ -2,6 +2,9 @@
 
 All keys have one hash tag, so a cluster stores them on one node. Outcomes are in a hash for each agent and period of
 time, which Redis deletes after the next period.
+
+A URL whose database isn't a number is refused, unless database 0 already holds a store. That store is then used, with a
+warning.
 """
 
 from __future__ import annotations

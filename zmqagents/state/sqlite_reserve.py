@@ -3,6 +3,8 @@
 A deletion must first be appended to the write-ahead log, and the log can be reused only after a checkpoint, which may
 extend the database. Both need space. So while the disk is nearly full, a file beside the database holds some. Once that
 has been released, the database may reuse its free pages but not grow, until the reserve fits on the disk again.
+
+The file is named ``NAME-reserve``, takes up to 8 MiB, and is created when less than 1 GiB is free.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""The limit on open files, and so on connections."""
+"""The limit on open files, and so on connections.
+
+A connection takes four file descriptors in the process that dialled, and one in its peer.
+"""
 
 from __future__ import annotations
 

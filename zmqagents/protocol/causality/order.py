@@ -8,6 +8,8 @@ earlier, so waits form no cycle.
 The event may never come: the agent handled it on another node and moved, or it was a dead letter. So the waiting node
 asks the publisher and the type's other hosts. Marks are therefore only a cache, and can be evicted.
 
+The wait counts against a call's deadline. It ends if the publisher is lost, or with a warning after 30 seconds.
+
 Rejected: holding a handler's messages until all recipients have the event, which lets one blocked subscriber stall the
 others; vector clocks, which grow with the cluster and make unrelated conversations wait for each other.
 """

@@ -3,6 +3,9 @@
 Both ends have to agree, because a ROUTER doesn't report a closed connection: the other end would send probes into it,
 and take the lost connection as a sign of death. It agrees only once it has dialled this node itself, so a node behind
 NAT or a firewall keeps the connections that are its only paths.
+
+In a cluster of more than eight processes, a connection closes after two idle minutes, so the next call includes a
+handshake. Connections with seeds and C# hosts stay open.
 """
 
 from __future__ import annotations

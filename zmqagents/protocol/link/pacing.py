@@ -15,6 +15,14 @@ A subnet is rarely slow, so its first window is large. Where that overloads the 
 the link's later paths start with the small one. Rejected: small segments in the large window; with several senders,
 more calls failed.
 
+Limits:
+
+- A new connection sends 128 KiB at once within a subnet, and 4 KiB through a router, tunnel or forwarder. The rest
+  needs round trips, which a blocked event loop delays.
+- Messages for other agents can overtake a message of over 64 KiB. Smaller messages cross in order.
+- A process's list of subscriptions isn't paced. At 256 kbit/s, joining with more than about 400 causes reconnects.
+- With C# at one end, a message that takes over a second causes a reconnect.
+
 Rejected: longer timeouts, which would delay every failover. Rejected: pacing only after a lost connection; the first
 large message would break all connections of its machine. Rejected: smaller fragments alone; they would let calls
 overtake each other, and can't shrink a frame that was sent whole before its path became slow.

@@ -56,6 +56,16 @@ def persistent(
 
     By default, the state of a class with ``save_state`` and ``load_state`` is committed before the response is sent.
 
+    A frozen process that resumes after a failover can't overwrite its successor's state. If it froze during an SQLite
+    write, other writers get ``StateError`` after ten seconds.
+
+    A rollback creates a new instance, which resets the attributes that ``save_state`` doesn't save. The instance is
+    kept if a call or reminder left the state unchanged. A registered instance gets ``load_state`` instead. For
+    registered instances and ``every_s`` agents, each call or reminder that could be rolled back costs an extra
+    ``save_state``.
+
+    Expiry can be late by a fifth of ``expire_s``. For existing states, the period starts when ``expire_s`` is set.
+
     Args:
         kept: False to never write the state to the store.
         every_s: Write the state this long after a change. A killed process loses the changes not yet written.

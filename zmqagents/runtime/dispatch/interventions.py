@@ -1,4 +1,11 @@
-"""Intervention handlers: each may change a message, drop it, or raise (AutoGen's InterventionHandler)."""
+"""Intervention handlers: each may change a message, drop it, or raise (AutoGen's InterventionHandler).
+
+A message passes the sender's handlers, then the receiver's. An event's recipients in one process share one decision,
+unless they receive the event more than a second apart.
+
+Incoming messages for an agent queue behind a pending decision, but messages from the agent's own process can overtake
+them. The wait counts against a call's deadline, and an expired call does not run.
+"""
 
 from __future__ import annotations
 

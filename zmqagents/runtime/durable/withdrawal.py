@@ -7,6 +7,9 @@ other homes for the type's agents.
 Persisted agents migrate at once. Other agents would lose their in-memory state, so they stay until durable work arrives
 for them.
 
+The process takes work again once the store has worked for 5 seconds. That period doubles with each withdrawal, up to
+about 5 minutes.
+
 *Rejected:* unregistering the types. A census would then miss the agents that stay.
 
 *Rejected:* skipping the test write for a peer that has reported no failure. An idle or hung peer may not have noticed

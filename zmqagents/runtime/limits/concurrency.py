@@ -43,6 +43,10 @@ def concurrency(
 
     The arguments are those of ``Concurrency``. What is left out is inherited from the base class.
 
+    ``per_minute`` spaces the starts evenly, and reaches at least 96% of the limit. Retries and re-entrant calls count
+    against it. Without a store, the oldest host keeps the count: starts pause while that host is blocked, and a
+    partition or a full restart resets the count.
+
     Raises:
         ConfigError: A limit is invalid.
         TypeError: It has a positional argument, or does not decorate a class.
@@ -71,6 +75,14 @@ def interleave(handler: HandlerT) -> HandlerT:
     """Handler decorator: its messages skip the queue of ``@concurrency``, and count against no limit.
 
     Use it for status, cancellation and approval, above or below ``@message_handler``, ``@rpc`` or ``@event``.
+
+    When a call or reminder is rolled back, an interleaved handler that has responded keeps its changes. One that is
+    still running gets ``StateError`` if it may have changed the state; it is never rolled back alone. Nothing is rolled
+    back, and a warning is logged, if the two handlers' changes can't be separated:
+
+    - both changed the same value, other than by adding to a collection;
+    - a task changed the state while the other handler was waiting; or
+    - ``save_state`` awaits.
     """
     if not inspect.isfunction(handler):
         raise TypeError("@interleave is for handler methods: write it, without parentheses, above @rpc or @event")

@@ -7,6 +7,8 @@ lost, or a delayed write may have recreated a deleted record. Nobody would deliv
 So if an event is still held after a few seconds, the scheduler asks the holder about it. The scheduler requeues the
 event if the holder isn't delivering it. At worst the event is delivered twice. Persisted agents use their receipts to
 discard the duplicate.
+
+A stuck event is redelivered, with a warning, after about 20 seconds, or later if it is behind a long queue.
 """
 
 from __future__ import annotations

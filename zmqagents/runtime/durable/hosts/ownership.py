@@ -4,6 +4,12 @@ Stored messages don't name their cluster, so that a cluster can be renamed. Inst
 in a record called the *claim*. The claim is stored among the heartbeat records, so reading it takes no extra request.
 Older zmqagents versions ignore it as an unreadable heartbeat.
 
+A process warns if another cluster has started on its store within the last 30 days.
+
+A running process notices another cluster's claim within ten seconds. It still handles calls and its own events, but
+starts no stored work. ``submit``, ``remind``, ``forget`` and changes to jobs raise ``StateError`` there. If a job gets
+that error, the owning cluster continues it.
+
 *Rejected:* making the first cluster to use the store its owner. A second cluster could be a staging system, which must
 not take over, or a renamed cluster or blue-green successor, which must. The runtime can't tell these apart.
 """
