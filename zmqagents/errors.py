@@ -17,6 +17,7 @@
         │   ├── JobCancelledError    the job was cancelled, and has no result
         │   └── JobFailedError       the job is a dead letter; the text says why
         ├── InputRequiredError       the conversation waits for the answers to its open requests
+        ├── SharedStateError         (also ValueError) a client's value for the shared state is invalid
         ├── InvalidAnswerError       (also ValueError) the answers don't match those requests; nothing has changed
         │   ├── NotApproverError     the user may not decide this request
         │   ├── QuestionChangedError a graph's question keeps changing, so no answer applies
@@ -143,6 +144,10 @@ class InputRequiredError(ZmqAgentsError):
 
 class InvalidAnswerError(ZmqAgentsError, ValueError):
     """The answers don't match the conversation's open requests. Nothing has changed."""
+
+
+class SharedStateError(ZmqAgentsError, ValueError):
+    """A client's value for a key in ``shared_state`` is invalid. Nothing has changed."""
 
 
 class NotApproverError(InvalidAnswerError):

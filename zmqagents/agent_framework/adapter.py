@@ -6,7 +6,7 @@ import base64
 import json
 import logging
 import uuid
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeAlias
 
 from agent_framework import (
@@ -99,6 +99,15 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
         """See Adapter."""
         return why_unguarded(self.agent, tool)
 
+    def shareable_keys(self) -> Collection[str] | None:
+        """Any key of ``session.state``. A workflow's agents have sessions of their own."""
+        return () if isinstance(self.agent, WorkflowAgent) else None
+
+    def shared_values(self, state: Any, keys: Collection[str]) -> Mapping[str, Any]:
+        """See Adapter."""
+        stored = state["session"]["state"] if state else {}
+        return {key: stored[key] for key in keys if key in stored}
+
     def unrecorded(self) -> Iterable[str]:
         """See Adapter."""
         return [calls for agent in self._agents for calls in steps.unrecorded(agent)]
@@ -185,6 +194,8 @@ class FrameworkAdapter(Adapter[SupportsAgentRun]):
         cached, self._cached = self._cached, None
         is_cached = cached is not None and cached[0] is state["session"]
         session = cached[1] if cached is not None and is_cached else AgentSession.from_dict(copied(state["session"]))
+        if (turn := current_context()) is not None:
+            session.state.update(copied(turn.client_state))
         response = await self.respond(messages, session, _with_options(arguments), send)
         requests = dict(self._requests_of(response))
         check_keys(self.agent.name or "", session)

@@ -10,52 +10,87 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
-from agent_framework import AgentContext, AgentResponse, AgentResponseUpdate, ChatContext, WorkflowAgent
+from agent_framework import AgentContext, AgentResponse, AgentResponseUpdate, ChatContext, Message, WorkflowAgent
 
 from zmqagents.agent_framework.compat import AgentMiddlewarePipeline, ChatMiddlewarePipeline, intercept, named_arguments
 from zmqagents.conversations.context import TurnContext
-from zmqagents.conversations.messages import TextDelta
+from zmqagents.conversations.history.message_log import StoredMessage
+from zmqagents.conversations.messages import ReasoningDelta, TextDelta, TextEdit, unstreamed_message
 
 current_text: ContextVar[TurnText | None] = ContextVar("zmqagents_turn_text", default=None)
 """None within a tool: the text of an agent in it is not streamed."""
 
 
 class TurnText:
-    """Emits the text of a response."""
+    """Emits the text and the reasoning of a response."""
 
     def __init__(self, turn: TurnContext, agent: object) -> None:
         self._turn = turn
         self._is_workflow = isinstance(agent, WorkflowAgent)
         self._sent: list[str] = []
-        self._held: list[TextDelta] = []
+        self._held: list[TextDelta | ReasoningDelta] = []
         self._message_ids: dict[str, str] = {}
         """Of each source's latest text."""
+        self._dialogue: list[str] = []
         self.is_guarded = False
 
     async def send(self, update: AgentResponseUpdate) -> None:
         """Emit the text of an update, or hold it back."""
-        if not update.text:
+        source, reasoning = self._source_of(update), self._reasoning_of(update)
+        if not (update.text or reasoning):
             return
-        source = (update.author_name or "") if self._is_workflow else ""
         if source and update.message_id and update.message_id != self._message_ids.get(source):
             self._message_ids[source] = update.message_id
             await self._send(TextDelta("", source))
-        await self._send(TextDelta(update.text, source))
+        if reasoning:
+            await self._send(ReasoningDelta(reasoning, source))
+        if update.text:
+            await self._send(TextDelta(update.text, source))
 
-    async def _send(self, part: TextDelta) -> None:
+    async def _send(self, part: TextDelta | ReasoningDelta) -> None:
         if self.is_guarded:
             self._held.append(part)
         else:
-            self._sent.append(part.text)
+            self._sent.append(part.text if isinstance(part, TextDelta) else "")
             await self._turn.emit(part)
+
+    async def show_dialogue(self, text: str, source: str) -> None:
+        """Show a message that the workflow's response may not include."""
+        self._dialogue.append(text)
+        await self._turn.emit(unstreamed_message(text, source))
+        await self._turn.emit(TextEdit(text, source))
 
     async def finish(self, response: AgentResponse[Any]) -> None:
         """The response has passed all middleware. That of a workflow consists of its updates."""
         if self._is_workflow:
             for part in self._held:
                 await self._turn.emit(part)
-        elif self._held and (rest := response.text.removeprefix("".join(self._sent))):
-            await self._turn.emit(TextDelta(rest))
+        elif self._held:
+            await self._turn.emit(ReasoningDelta("\n\n".join(filter(None, map(self._reasoning_of, response.messages)))))
+            if rest := response.text.removeprefix("".join(self._sent)):
+                await self._turn.emit(TextDelta(rest))
+        self._turn.messages.reconcile(self._accepted(response), self._dialogue)
+
+    def _accepted(self, response: AgentResponse[Any]) -> list[StoredMessage]:
+        own_calls = {one["id"] for one in self._turn.messages.within() if "arguments" in one}
+        accepted: list[StoredMessage] = []
+        for message in (one for one in response.messages if one.role == "assistant"):
+            texts = {"reasoning": self._reasoning_of(message), "text": message.text}
+            accepted += [{"kind": kind, "source": self._source_of(message), "text": texts[kind]} for kind in texts]
+            calls = [content.call_id for content in message.contents if content.type == "function_call"]
+            accepted += [{"kind": "tool", "id": call_id} for call_id in calls]
+            is_of_paused_turn = self._turn.notes.answers and calls and own_calls.isdisjoint(calls)
+            if is_of_paused_turn:  # which has it in the history already, with all before it
+                accepted.clear()
+        return accepted
+
+    def _source_of(self, said: AgentResponseUpdate | Message) -> str:
+        return (said.author_name or "") if self._is_workflow else ""
+
+    def _reasoning_of(self, said: AgentResponseUpdate | Message) -> str:
+        """Signatures and encrypted reasoning are in ``protected_data``, which is left out."""
+        contents = said.contents if self._turn.shows_reasoning else ()
+        return "".join(content.text or "" for content in contents if content.type == "text_reasoning")
 
 
 def install_patches() -> None:

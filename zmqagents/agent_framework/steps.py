@@ -29,7 +29,7 @@ from zmqagents.agent_framework.effects import Holder, StepEffects, dump_record, 
 from zmqagents.agent_framework.unfinished import counted_once
 from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.context import TurnContext
-from zmqagents.conversations.messages import ToolCall, ToolResult, Usage, shows_dialogue, unstreamed_message
+from zmqagents.conversations.messages import TextEdit, ToolCall, ToolResult, Usage, shows_dialogue
 from zmqagents.conversations.model_streams import may_require_stream, warn_of_missing_usage
 from zmqagents.conversations.turn import digest_of
 
@@ -89,10 +89,10 @@ class _ModelCall:
 
     async def _show(self, response: ChatResponse[Any], *, is_streamed: bool) -> None:
         """Add the response of a workflow's agent to the dialogue, unless the caller gets it as updates."""
-        is_team_member = bool(executors.path.get()) and guardrails.current_text.get() is not None  # not in a tool
+        text = guardrails.current_text.get()  # None in a tool
         has_updates = is_streamed and executors.is_forwarded.get()
-        if is_team_member and not has_updates and shows_dialogue() and response.text:
-            await self._turn.emit(unstreamed_message(response.text, executors.source.get()))
+        if text is not None and executors.path.get() and not has_updates and shows_dialogue() and response.text:
+            await text.show_dialogue(response.text, executors.source.get())
 
     async def _request(self) -> Any:
         try:
@@ -179,6 +179,10 @@ def arguments_of(call: Content) -> Any:
 async def _announce_calls(turn: TurnContext, process: partial[Any]) -> Any:
     """Here the model's response has passed the middleware, which may have removed calls from it."""
     response = named_arguments(process)["response"]
+    would_stream = guardrails.current_text.get() is not None and executors.is_forwarded.get()
+    is_in_dialogue = shows_dialogue() and bool(executors.path.get())
+    if would_stream and not (turn.is_streaming or is_in_dialogue):  # if a tool asks, no final response follows
+        await turn.emit(TextEdit(response.text, executors.source.get()))
     for call in (content for message in response.messages for content in message.contents):
         if call.type == "function_call":
             await turn.emit(ToolCall(call.call_id or "", call.name or "", arguments_of(call), executors.source.get()))
@@ -205,6 +209,9 @@ async def _record_tool_call(turn: TurnContext, invoke: partial[Any]) -> Any:
         is_error = result.exception is not None  # it is the text of the exception, which may be empty
         source = executors.source.get()
         await turn.emit(ToolResult(call.call_id or "", call.name or "", result.result, is_error, source))
+    is_own_session = guardrails.current_text.get() is not None and options["invocation_session"] is not None
+    if is_own_session:
+        await turn.share(options["invocation_session"].state)
     if is_last:
         raise MiddlewareTermination(result=result)
     return result

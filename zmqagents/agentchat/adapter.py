@@ -5,46 +5,33 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from typing import Any, TypeVar
 
 from autogen_agentchat.base import ChatAgent, Response, TaskResult, Team
 from autogen_agentchat.messages import (
     BaseAgentEvent,
     BaseChatMessage,
-    ModelClientStreamingChunkEvent,
     MultiModalMessage,
     StructuredMessage,
     TextMessage,
-    ThoughtEvent,
-    ToolCallExecutionEvent,
-    ToolCallRequestEvent,
 )
 from autogen_core import CancellationToken, Image
-from pydantic import BaseModel
-from pydantic_core import PydanticSerializationError
 
 from zmqagents._tasks import setting
 from zmqagents.agentchat import gaps, steps
 from zmqagents.agentchat.compat import Participant, is_shipped, resources_of, speaker
 from zmqagents.agentchat.images import file_of, image_of
+from zmqagents.agentchat.parts import TurnParts, output_of, text_of
 from zmqagents.agentchat.remote import RemoteAgent
 from zmqagents.agentchat.seat import ChatSnapshot, Seat
 from zmqagents.conversations.adapter import Adapter, Resource, TurnResult
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.messages import (
     File,
-    TextDelta,
-    ToolCall,
-    ToolResult,
     TurnInput,
-    TurnPart,
     TurnResponse,
-    shows_dialogue,
-    to_json,
-    unstreamed_message,
 )
-from zmqagents.conversations.turn import digest_of
 
 T = TypeVar("T")
 
@@ -116,49 +103,15 @@ class AgentChatAdapter(Adapter[Participant]):
     async def run(self, turn: TurnContext) -> TurnResult:
         """See Adapter."""
         task = await _task_of(turn.input)
-        parts = _TurnParts(turn, self.agent.name)
+        parts = TurnParts(turn, self.agent.name, self.seat.members.agents.values())
         message, state = await self.using(turn.state, turn.token, lambda agent: _run_task(agent, task, turn, parts))
         if isinstance(message, MultiModalMessage):  # its images may need encoding
             return TurnResult(state, await asyncio.to_thread(neutral, message))
         return TurnResult(state, TurnResponse() if message is None else neutral(message))
 
 
-class _TurnParts:
-    """Emits the parts for AgentChat's events."""
-
-    def __init__(self, turn: TurnContext, own_name: str) -> None:
-        self._turn = turn
-        self._own_name = own_name
-        self._streaming: set[str] = set()
-        """The sources that have streamed some of their next message."""
-
-    async def send(self, event: BaseAgentEvent | BaseChatMessage) -> None:
-        """Takes any event or message."""
-        source = "" if event.source == self._own_name else event.source
-        for part in self._texts_of(event, source):
-            await self._turn.emit(part)
-        for part in _tool_parts_of(event, source):
-            await self._turn.emit(part)
-
-    def _texts_of(self, event: BaseAgentEvent | BaseChatMessage, source: str) -> Iterator[TurnPart]:
-        has_streamed = source in self._streaming
-        if isinstance(event, ModelClientStreamingChunkEvent) and event.content:
-            if source and not has_streamed:
-                yield TextDelta("", source)
-            self._streaming.add(source)
-            yield TextDelta(event.content, source)
-        elif isinstance(event, BaseChatMessage | ThoughtEvent) and shows_dialogue():
-            text = text_of(event) if isinstance(event, BaseChatMessage) else event.content
-            # A team may relay a replayed message after the tool has got its answer, when `emit` would let it pass.
-            is_repeat = self._turn.note_sent(f"message {source} {digest_of(text)}")
-            if not has_streamed and not is_repeat:
-                yield unstreamed_message(text, source)
-        if isinstance(event, BaseChatMessage | ToolCallRequestEvent):
-            self._streaming.discard(source)
-
-
 async def _run_task(
-    agent: Participant, task: str | BaseChatMessage, turn: TurnContext, parts: _TurnParts
+    agent: Participant, task: str | BaseChatMessage, turn: TurnContext, parts: TurnParts
 ) -> BaseChatMessage | None:
     """Run it as its user would: through ``run_stream``, which a subclass may override."""
     options = {**turn.options, "task": task, "cancellation_token": turn.token}
@@ -248,40 +201,9 @@ async def _content_of(file: File) -> str | Image:
         raise ValueError(f"AgentChat takes images and UTF-8 text, and can't read {label}") from None
 
 
-def text_of(message: BaseChatMessage) -> str:
-    """As ``to_text``, which raises for structured content with binary data."""
-    if isinstance(message, StructuredMessage) and not _is_json(message.content) and message.format_string is None:
-        return json.dumps(_output_of(message.content), ensure_ascii=False)
-    return str(message.to_text())
-
-
-def _is_json(content: BaseModel) -> bool:
-    try:
-        content.model_dump_json()
-    except PydanticSerializationError:
-        return False
-    return True
-
-
-def _output_of(content: BaseModel) -> Any:
-    return content if _is_json(content) else to_json(content.model_dump())
-
-
 def neutral(message: BaseChatMessage) -> TurnResponse:
     """A chat message as callers without AgentChat get it."""
     if isinstance(message, StructuredMessage):
-        return TurnResponse(text_of(message), _output_of(message.content), output_type=type(message.content).__name__)
+        return TurnResponse(text_of(message), output_of(message.content), output_type=type(message.content).__name__)
     contents = message.content if isinstance(message, MultiModalMessage) else ()
     return TurnResponse(text_of(message), files=tuple(file_of(one) for one in contents if isinstance(one, Image)))
-
-
-def _tool_parts_of(event: BaseAgentEvent | BaseChatMessage, source: str) -> Iterator[TurnPart]:
-    if isinstance(event, ToolCallRequestEvent):
-        for call in event.content:
-            arguments: Any = call.arguments
-            with suppress(ValueError):
-                arguments = json.loads(arguments)
-            yield ToolCall(call.id, call.name, arguments, source)
-    elif isinstance(event, ToolCallExecutionEvent):
-        for result in event.content:
-            yield ToolResult(result.call_id, result.name, result.content, bool(result.is_error), source)

@@ -10,8 +10,9 @@ from autogen_agentchat.base import Response
 from autogen_agentchat.messages import BaseAgentEvent, BaseChatMessage, TextMessage
 from autogen_core import AgentId, MessageContext, rpc
 
-from zmqagents.agentchat.adapter import AgentChatAdapter, neutral, respond, text_of
+from zmqagents.agentchat.adapter import AgentChatAdapter, neutral, respond
 from zmqagents.agentchat.compat import ChatToken, Participant
+from zmqagents.agentchat.parts import text_of
 from zmqagents.agentchat.remote import forgotten
 from zmqagents.agentchat.seat import Seat, persistable
 from zmqagents.agentchat.wire import ChatControl, ChatTask, ChatTurn, ChatTurnAnswer, ChatTurnPart, Written, read, write

@@ -19,15 +19,23 @@ from zmqagents.conversations.messages import (
     File,
     HistoryEntry,
     InputRequest,
+    ReasoningDelta,
     TextDelta,
     ToolCall,
     ToolResult,
     TurnInput,
+    TurnMessage,
     TurnResponse,
     Usage,
 )
 from zmqagents.conversations.turn import Turn, current_turn
-from zmqagents.errors import InputRequiredError, InvalidAnswerError, ReplaceRefusedError, UnsupportedError
+from zmqagents.errors import (
+    InputRequiredError,
+    InvalidAnswerError,
+    ReplaceRefusedError,
+    SharedStateError,
+    UnsupportedError,
+)
 
 __all__ = [
     "Adapter",
@@ -40,8 +48,10 @@ __all__ = [
     "InputRequiredError",
     "InvalidAnswerError",
     "OpenStep",
+    "ReasoningDelta",
     "ReplaceRefusedError",
     "Resource",
+    "SharedStateError",
     "SubmittedTurn",
     "TextDelta",
     "ToolCall",
@@ -49,6 +59,7 @@ __all__ = [
     "Turn",
     "TurnContext",
     "TurnInput",
+    "TurnMessage",
     "TurnResponse",
     "TurnResult",
     "UnsupportedError",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Awaitable, Callable, Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Generic, NamedTuple, TypeVar
 
@@ -135,6 +135,21 @@ class Adapter(ABC, Generic[AgentT]):
             keys: The host's ``input_keys``, to which it is limited.
         """
         return None
+
+    def returned_keys(self) -> Collection[str] | None:
+        """Return the keys of a response's ``output``, which the host's ``output_keys`` may list; None if unknown."""
+        return None
+
+    def shareable_keys(self) -> Collection[str] | None:
+        """Return the keys that the host's ``shared_state`` may list; None for any. ``run`` applies ``client_state``."""
+        return ()
+
+    def shared_values(self, state: Any, keys: Collection[str]) -> Mapping[str, Any]:  # noqa: ARG002
+        """Return the values that these keys have in a state from ``run``, or in None. Other keys are ignored."""
+        return {}
+
+    def check_shared(self, values: Mapping[str, Any]) -> None:
+        """Raise SharedStateError if a client may not write this JSON data to its keys."""
 
     def unrecorded(self) -> Iterable[str]:
         """Name the model and tool calls that don't become steps. ``host`` logs them once."""

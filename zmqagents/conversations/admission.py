@@ -432,4 +432,6 @@ def fields_after(
         return {**members, "before": start.phase.before or packed_state, "key": digest_of([key, "answered"])}
     # The tool that has called `ask` runs again, and needs the same key for what it has done before.
     paused = {"input": dump(turn.input), "is_trusted": turn.is_trusted, **turn.notes.stored()}
+    if turn.shared_state:  # the agent's state is as before this turn, but the client must not lose its changes
+        paused["shared_state"] = turn.shared_state
     return {**members, "before": start.phase.before, "key": key, "paused": paused}

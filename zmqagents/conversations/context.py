@@ -23,12 +23,17 @@ from autogen_core import CancellationToken
 
 from zmqagents._awaiting import must_be_awaited
 from zmqagents._tasks import create_task, try_set_result
+from zmqagents.conversations.history.message_log import MessageLog
 from zmqagents.conversations.messages import (
+    SHARED_STATE,
     CustomEvent,
     Decision,
+    EmittedPart,
     FrontendTool,
     InputRequest,
+    ReasoningDelta,
     TextDelta,
+    TextEdit,
     ToolCall,
     ToolResult,
     TurnInput,
@@ -100,6 +105,9 @@ class TurnContext:
         tool_errors: ToolErrors | None = None,
         is_trusted: bool | None = True,
         input_keys: Sequence[str] | None = None,
+        shows_reasoning: bool = False,
+        shared_keys: Sequence[str] = (),
+        client_state: Mapping[str, Any] | None = None,
     ) -> None:
         self.identity = identity
         """The same as ``current_turn()``."""
@@ -112,6 +120,14 @@ class TurnContext:
         from a server without authentication, which serves only its own machine."""
         self.input_keys = input_keys
         """As passed to ``host``."""
+        self.shows_reasoning = shows_reasoning
+        """The host's ``reasoning``. If it is False, ``emit`` drops each ``ReasoningDelta``."""
+        self.shared_keys = shared_keys
+        """The host's ``shared_state``."""
+        self.client_state = client_state or {}
+        """The values of ``shared_keys`` that the client has changed, as JSON data. Write them before the agent runs."""
+        self.shared_state = dict(self.client_state)
+        """Those, or the latest that were passed to ``share``."""
         self.state = state
         """From the last ``TurnResult``; None in the first turn. Don't change it: a rollback needs it."""
         self.state_after_failure = state
@@ -129,13 +145,16 @@ class TurnContext:
         self.notes = notes or TurnNotes()
         self.tool_errors = tool_errors or ToolErrors()
         """What HTTP clients must not see. ``emit`` adds the result of each failed tool."""
+        self.messages = MessageLog(self.tool_errors)
+        """What ``emit`` has collected for the history."""
+        self.messages.restore(self.notes.messages)
         self.requests: dict[str, InputRequest] = {}
         self.has_ended = False
         self._send = send
         self._journal = journal if store_step is None else FunctionJournal(store_step)
         self._reported = set() if reported is None else reported
         self._ledger = Ledger(self._journal, on_usage)
-        self._recording = Recording(self._journal, self.notes, self._ledger, token)
+        self._recording = Recording(self._journal, self.notes, self._ledger, token, self.messages)
         self._loop = asyncio.get_running_loop()
         self._sent_earlier = Counter(self.notes.sent)
         self._pausing: asyncio.TimerHandle | None = None
@@ -155,6 +174,10 @@ class TurnContext:
     def is_catching_up(self) -> bool:
         """Whether it still replays a turn that has called ``ask``, and has streamed its text already."""
         return self._recording.is_catching_up
+
+    def end_catching_up(self) -> None:
+        """Treat all further parts as new, as when an earlier attempt had got beyond the ``ask``."""
+        self._recording.is_catching_up = False
 
     @property
     def usage(self) -> Usage:
@@ -181,25 +204,40 @@ class TurnContext:
         if not self._ledger.has_tools:
             return None
         self._recording.release_notes()
-        return self.notes.stored()
+        messages = self.messages.within()
+        while messages and messages[-1]["kind"] != "tool":  # no tool has acted on it, so the model is asked again
+            messages.pop()
+        return {**self.notes.stored(), "messages": messages}
 
     # -- parts -------------------------------------------------------------------------------------------------
 
-    async def emit(self, part: TurnPart) -> None:
-        """Stream a part to the caller. Within a step, it is stored with the step, and sent again on replay."""
+    async def emit(self, part: EmittedPart) -> None:
+        """Stream a part to the caller, and add it to the turn's messages in the history.
+
+        Within a step, the part is stored with the step, and sent again on replay. If that step raises, its text stays
+        out of the history.
+        """
         if not self._is_on_loop():
             return await _run_on(self._loop, lambda: self.emit(part))
-        if isinstance(part, TextDelta):
-            if (source := self._recording.own_source(part.source)) != part.source:
-                part = replace(part, source=source)
-            is_repeat = self._recording.is_catching_up
-        elif isinstance(part, CustomEvent):
-            is_repeat = self._recording.is_catching_up
-        else:
-            is_repeat = self._note_tool_part(part)
-        if not is_repeat and self._send is not None:
+        if isinstance(part, ReasoningDelta) and not (self.shows_reasoning and part.text):
+            return None
+        is_delta = isinstance(part, TextDelta | ReasoningDelta)
+        if is_delta and (source := self._recording.own_source(part.source)) != part.source:
+            part = replace(part, source=source)
+        is_repeat = self._note_tool_part(part) if isinstance(part, ToolCall | ToolResult) else self.is_catching_up
+        if is_repeat:
+            return None
+        if self._send is not None and not isinstance(part, TextEdit):
             await self._send(part)
-        return None
+        # Only now: if a part is too large to send, the adapter emits another in its place.
+        return self.messages.add(part, self._recording.scope().names)
+
+    async def share(self, values: Mapping[str, Any]) -> None:
+        """Stream the current values of ``shared_keys``, if they have changed. Other keys are ignored."""
+        shared = {**self.shared_state, **{key: to_json(values[key]) for key in self.shared_keys if key in values}}
+        if shared != self.shared_state:
+            self.shared_state = shared
+            await self.emit(CustomEvent({SHARED_STATE: shared}))
 
     def note_sent(self, name: str) -> bool:
         """Count a part by its name. Returns whether the paused turn that this one replays has streamed it."""

@@ -3,8 +3,8 @@
 On the wire these classes travel as plain data inside the ``Conversation...`` envelopes. A message type is registered by
 its bare name, and an application may well have a ``File`` or a ``ToolCall`` of its own.
 
-``usage``, ``output_type`` and ``source`` take no part in comparisons, so that ``response == TurnResponse("Hello")``
-holds whatever the model has cost.
+``usage``, ``output_type``, ``messages`` and a part's ``source`` take no part in comparisons, so that
+``response == TurnResponse("Hello")`` holds whatever the model has cost.
 """
 
 from __future__ import annotations
@@ -130,6 +130,28 @@ class TurnResponse:
 
 
 @dataclass(frozen=True)
+class TurnMessage:
+    """A message of a finished turn: a text, a model's reasoning, or a tool call with its result."""
+
+    kind: Literal["text", "reasoning", "tool"]
+    text: str = ""
+    source: str = ""
+    """The node, subagent or team member that produced it."""
+    id: str = ""
+    """That of the tool call. A call that has waited for an answer appears again, with its result, in the next turn."""
+    name: str = ""
+    """That of the tool."""
+    arguments: Any = None
+    result: Any = None
+    has_result: bool = False
+    is_error: bool = False
+    abridged: bool = False
+    """Whether a long argument or result is replaced with the start of its text."""
+    internal: bool = False
+    """Whether a team's member has said it without streaming it. HTTP clients don't get such a message."""
+
+
+@dataclass(frozen=True)
 class HistoryEntry:
     """One side of a finished turn: its input, with the role ``"user"``, or its response."""
 
@@ -152,6 +174,8 @@ class HistoryEntry:
     """Whether the turn was stopped with ``keep=True``."""
     truncated: bool = False
     """Whether contents of the turn were dropped, to bound the history's size."""
+    messages: tuple[TurnMessage, ...] = field(default=(), compare=False)
+    """All that the agent has said and done in the turn, in order, including ``text``; empty for an input."""
 
 
 @dataclass(frozen=True)
@@ -161,6 +185,15 @@ class TextDelta:
     An adapter emits an empty one where a message of its source begins, so that a chat page can tell speakers who talk
     at once from those who take turns. ``Conversation`` doesn't yield those.
     """
+
+    text: str
+    source: str = field(default="", compare=False)
+    """The node, subagent or team member that produced it."""
+
+
+@dataclass(frozen=True)
+class ReasoningDelta:
+    """The next characters of a model's reasoning, if its host has ``reasoning=True``."""
 
     text: str
     source: str = field(default="", compare=False)
@@ -200,7 +233,26 @@ class CustomEvent:
     """The node, subagent or team member that produced it."""
 
 
-TurnPart: TypeAlias = TextDelta | ToolCall | ToolResult | CustomEvent
+@dataclass(frozen=True)
+class TextEdit:
+    """An adapter's correction of the turn's messages. It changes only the history, and is not streamed.
+
+    It adds ``text`` as a message. With ``old``, it instead replaces the latest message that has that text, or removes
+    it if ``text`` is empty.
+    """
+
+    text: str = ""
+    source: str = ""
+    """With ``old``, an empty source matches any."""
+    old: str = ""
+    is_internal: bool = False
+
+
+TurnPart: TypeAlias = TextDelta | ReasoningDelta | ToolCall | ToolResult | CustomEvent
+EmittedPart: TypeAlias = TurnPart | TextEdit
+
+SHARED_STATE = "zmqagents.state"
+"""The member of a ``CustomEvent``'s data that has the shared state, after a change."""
 
 DIALOGUE_VARIABLE = "ZMQAGENTS_DEV_DIALOGUE"
 """``zmqagents dev`` sets it for its workers."""
@@ -277,6 +329,7 @@ class ConversationPart:
 
     A client of 0.3.0 fails on an unknown ``kind``, and on an unknown member of ``part``, but skips unknown fields of
     this class. So what was added since travels in those, and that client reads a ``CustomEvent`` as an empty text.
+    Clients up to 0.5.0 do the same with a ``ReasoningDelta``.
     """
 
     kind: str
@@ -286,12 +339,15 @@ class ConversationPart:
     """The ``data`` of a ``CustomEvent``, under that key."""
     tool_errors: list[str] | None = None
     """The texts of failed tools that it contains; see ``tool_errors.py``."""
+    reasoning: str | None = None
 
     @classmethod
     def of(cls, part: TurnPart) -> ConversationPart:
         """Wrap a part."""
         if isinstance(part, TextDelta):
             return cls("text", {"text": part.text}, part.source)
+        if isinstance(part, ReasoningDelta):
+            return cls("text", {"text": ""}, part.source, reasoning=part.text)
         members = to_json({name: value for name, value in vars(part).items() if name != "source"})
         if isinstance(part, CustomEvent):
             return cls("text", {"text": ""}, part.source, custom=members)
@@ -299,6 +355,8 @@ class ConversationPart:
 
     def read(self) -> TurnPart:
         """Unwrap it."""
+        if self.reasoning is not None:
+            return ReasoningDelta(self.reasoning, self.source)
         if self.custom is not None:
             return CustomEvent(self.custom.get("data"), self.source)
         return _PARTS[self.kind](**self.part, source=self.source)
@@ -332,6 +390,8 @@ class ConversationQuery:
     """Announces that this turn is about to be cancelled with ``keep=True``."""
     data_schema: bool = False
     """Asks for the view's ``data_schema``."""
+    client_state: Any = None
+    """Asks for the view's ``shared_state``, as it would be after these values from a client."""
 
 
 @dataclass
@@ -352,6 +412,7 @@ class ConversationView:
     """The id of the user whose turn has made the open requests."""
     data_schema: dict[str, Any] | None = None
     """Of the ``data`` that an HTTP client may send, if the agent takes no text."""
+    shared_state: dict[str, Any] | None = None
 
 
 @dataclass

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 MASK = "the tool has failed"
@@ -43,7 +43,7 @@ class ToolErrors:
 
     def noted(self, response: dict[str, Any]) -> dict[str, Any]:
         """A dumped response, with a note if it needs one."""
-        found = self.within([response.get("text"), response.get("output")])
+        found = self.within([response.get("text"), response.get("output"), response.get("messages")])
         return {**response, NOTE: found} if found else response
 
 
@@ -63,12 +63,6 @@ def masked(data: Any, texts: Sequence[str]) -> Any:
         else:  # only as a line of its own, or after a label
             data = re.sub(rf"(?:^|(?<=: )){re.escape(text)}$", MASK, data, flags=re.MULTILINE)
     return data
-
-
-def masked_response(response: Mapping[str, Any]) -> dict[str, Any]:
-    """A dumped response as an HTTP client may see it."""
-    texts = response.get(NOTE, ())
-    return {name: masked(value, texts) if name in ("text", "output") else value for name, value in response.items()}
 
 
 def _strings(data: Any) -> Iterator[str]:

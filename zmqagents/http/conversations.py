@@ -17,6 +17,7 @@ from zmqagents.conversations import (
     File,
     HistoryEntry,
     InputRequest,
+    ReasoningDelta,
     TextDelta,
     ToolCall,
     ToolResult,
@@ -39,7 +40,13 @@ from zmqagents.http.turns import (
     response_of,
 )
 
-PART_EVENTS = {TextDelta: "text", ToolCall: "tool_call", ToolResult: "tool_result", CustomEvent: "custom"}
+PART_EVENTS = {
+    TextDelta: "text",
+    ReasoningDelta: "reasoning",
+    ToolCall: "tool_call",
+    ToolResult: "tool_result",
+    CustomEvent: "custom",
+}
 
 
 class Attachment(Struct, forbid_unknown_fields=True):

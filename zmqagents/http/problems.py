@@ -99,6 +99,7 @@ _JOB_OUTCOMES = (
     errors.InvalidAnswerError,
     errors.JobConflictError,
     errors.ReplaceRefusedError,
+    errors.SharedStateError,
 )
 _logged_ids: deque[str] = deque(maxlen=1_000)
 """Of the latest failed jobs, which clients may poll."""
@@ -136,6 +137,8 @@ def problem_of(error: BaseException) -> ProblemError:
     """What to report for an exception that has ended a request. The server's own failures are logged."""
     if isinstance(error, ProblemError):
         return error
+    if isinstance(error, errors.SharedStateError):  # its text is about the client's own value
+        return ProblemError("invalid-request", str(error), field="state")
     if lacks_jobs(error):
         logger.error("%s", error)
         return ProblemError("not-implemented", "this needs a state store, and hosts of zmqagents 0.3.0 or later")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -32,7 +32,7 @@ from zmqagents.conversations.messages import (
     load,
 )
 from zmqagents.conversations.order import is_turn
-from zmqagents.conversations.tool_errors import MASK, masked, masked_response
+from zmqagents.conversations.tool_errors import MASK, NOTE, masked
 from zmqagents.http.access import USER, check_id, user_key
 from zmqagents.http.bodies import encode_json, invalid_field, plain_payload
 from zmqagents.http.jobs import UNFINISHED
@@ -51,13 +51,33 @@ FIRST_SEARCHED_TURNS = 8  # clients mostly ask for recent ones
 
 
 class MaskedConversation(Conversation):
-    """A client's view: its turns are not trusted, and its history lacks the texts of failed tools."""
+    """A client's view: its turns are not trusted, and its history lacks what ``masked_response`` removes."""
 
     _is_trusted = False
 
     async def _query(self, asked: ConversationQuery) -> ConversationView:
         view = await super()._query(asked)
         return replace(view, turns=[{**turn, "response": masked_response(turn["response"])} for turn in view.turns])
+
+    async def shared_state_with(self, sent: Any) -> dict[str, Any]:
+        """Return the shared state as it would be after a client has sent this one."""
+        return (await self._query(ConversationQuery(client_state=sent or {}))).shared_state or {}
+
+
+def masked_response(response: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a dumped response without the texts of failed tools, internal messages and unlisted output keys."""
+    errors, output, keys = response.get(NOTE, ()), response.get("output"), response.get("output_keys")
+    if keys is not None:
+        output = {key: output[key] for key in keys if isinstance(output, dict) and key in output} or None
+    shown = {**response, "text": masked(response.get("text", ""), errors), "output": masked(output, errors)}
+    if "messages" in response:
+        shown["messages"] = [_masked_message(one, errors) for one in response["messages"] if not one.get("internal")]
+    return shown
+
+
+def _masked_message(message: dict[str, Any], errors: Sequence[str]) -> dict[str, Any]:
+    contents = {name: masked(message[name], errors) for name in ("text", "arguments", "result") if name in message}
+    return {**message, **contents, **({"result": MASK} if message.get("is_error") else {})}
 
 
 class ConversationService:
@@ -76,7 +96,7 @@ class ConversationService:
             raise ProblemError("not-found", "no conversations of this name are served")
         return name
 
-    def open(self, request: Request, conversation_id: str, field: str) -> Conversation:
+    def open(self, request: Request, conversation_id: str, field: str) -> MaskedConversation:
         """The user's conversation. ``field`` names the id in an error."""
         name = self.name_of(request)
         return MaskedConversation(self.runtime, name, user_key(request.scope[USER], check_id(field, conversation_id)))
@@ -191,7 +211,7 @@ def part_of(message: UnknownPayload) -> TurnPart | None:
     if message.type_name != ConversationPart.__name__:
         return TextDelta(_decode(message, str)) if message.type_name == "str" else None
     sent = _decode(message, ConversationPart)
-    sent.part, sent.custom = masked([sent.part, sent.custom], sent.tool_errors or ())
+    sent.part, sent.custom, sent.reasoning = masked([sent.part, sent.custom, sent.reasoning], sent.tool_errors or ())
     part = sent.read()
     if isinstance(part, ToolResult) and part.is_error:  # an exception's text, or even its traceback
         return replace(part, result=MASK)

@@ -25,6 +25,7 @@ from zmqagents.langgraph.parts import StreamUsageCheck
 from zmqagents.langgraph.requests import BREAKPOINT, requests_of, resumption_of
 from zmqagents.langgraph.run import GraphRun
 from zmqagents.langgraph.saver import LongLists, Place, TurnSaver
+from zmqagents.langgraph.shared_state import shareable_keys_of, validated, values_in, with_client_state
 from zmqagents.langgraph.stopping import end_run
 from zmqagents.langgraph.tasks import Graph, graphs_in
 
@@ -102,6 +103,24 @@ class LangGraphAdapter(Adapter[Graph]):
         keys = input_keys_of(self.agent)
         return keys - {"messages", internals.ROOT} if keys - {internals.ROOT} else None
 
+    def returned_keys(self) -> Collection[str] | None:
+        """Return the graph's output keys, or None if the response may have others."""
+        keys = self.agent.output_channels
+        has_own_response = type(self).response_of is not LangGraphAdapter.response_of
+        return None if has_own_response or isinstance(keys, str) or STRUCTURED in keys else keys
+
+    def shareable_keys(self) -> Collection[str]:
+        """Return the graph's input keys whose values a checkpoint holds, except ``messages``."""
+        return shareable_keys_of(self.agent)
+
+    def shared_values(self, state: Any, keys: Collection[str]) -> Mapping[str, Any]:
+        """Return the values of these keys in the latest checkpoint."""
+        return values_in(self.agent, state, keys)
+
+    def check_shared(self, values: Mapping[str, Any]) -> None:
+        """Raise SharedStateError unless the values match their annotations in the graph's input schema."""
+        validated(self.agent, values)
+
     def data_schema(self, keys: Collection[str] | None) -> dict[str, Any] | None:
         """Return the JSON Schema of the ``data`` that a user's message may carry.
 
@@ -153,7 +172,7 @@ class LangGraphAdapter(Adapter[Graph]):
         self._long_lists = None
         graph = self._graph_with(run.saver)
         if answers is None:
-            given = self.input_of(turn)
+            given = with_client_state(self.agent, self.input_of(turn), turn)
         else:
             asked = await graph.aget_state(run.config)
             given = resumption_of(turn.input, asked)
@@ -231,6 +250,7 @@ class LangGraphAdapter(Adapter[Graph]):
                         is_interrupted = True
                     elif mode == "values":
                         values = chunk
+                        await run.turn.share(values)
         return values, is_interrupted
 
     async def replay(self, turn: TurnContext) -> None:
@@ -244,6 +264,7 @@ class LangGraphAdapter(Adapter[Graph]):
             await self.run(turn)
         else:
             run.catch_up()
+            run.restore_messages()
             self._run = run
 
     async def stopped(self, turn: TurnContext) -> Any:
@@ -262,7 +283,7 @@ class LangGraphAdapter(Adapter[Graph]):
         unread_input = None
         is_message_unread = turn.input.answers is None and not run.has_read_input
         if is_message_unread and isinstance(graph, CompiledStateGraph):
-            given, keys = self.input_of(turn), input_keys_of(graph)
+            given, keys = with_client_state(self.agent, self.input_of(turn), turn), input_keys_of(graph)
             if internals.ROOT in keys:
                 unread_input = {internals.ROOT: given}
             else:

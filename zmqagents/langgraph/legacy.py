@@ -27,7 +27,7 @@ from langgraph.types import Command
 
 from zmqagents._tasks import setting
 from zmqagents.conversations import TurnContext
-from zmqagents.conversations.messages import TurnPart
+from zmqagents.conversations.messages import EmittedPart
 from zmqagents.langgraph.blobs import Blob
 from zmqagents.langgraph.internals import CHECKPOINTER, SEND, TASK_NODE, TASK_PATH, TASK_SUPERSTEP
 from zmqagents.langgraph.saver import TurnSaver
@@ -47,7 +47,7 @@ class NodeScope:
     saver: TurnSaver
     namespace: str = ""
     loop: asyncio.AbstractEventLoop = field(default_factory=asyncio.get_running_loop)
-    parts: asyncio.Queue[TurnPart | None] = field(default_factory=asyncio.Queue)
+    parts: asyncio.Queue[EmittedPart | None] = field(default_factory=asyncio.Queue)
 
     async def emit_parts(self) -> None:
         """Stream the response parts from the queue ``self.parts``. A None in the queue ends the stream."""
@@ -55,7 +55,7 @@ class NodeScope:
         while (part := await self.parts.get()) is not None:
             await self.turn.emit(part)
 
-    def put(self, part: TurnPart | None) -> None:
+    def put(self, part: EmittedPart | None) -> None:
         """Queue a response part for streaming. Pass None to end the stream.
 
         Safe to call from any thread.
@@ -82,7 +82,7 @@ def recording(root: Graph, turn: TurnContext, saver: TurnSaver) -> Iterator[None
         yield
 
 
-def put(part: TurnPart, _model_call: object = None) -> None:
+def put(part: EmittedPart, _model_call: object = None) -> None:
     """Add ``part`` to the running node's queue of output to stream.
 
     ``_model_call`` is ignored. The parameter exists only to match the ``PutPart`` protocol.

@@ -7,25 +7,25 @@ The handlers convert model output and tool calls into parts of the turn's respon
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, Protocol
 from uuid import UUID
 
 from langchain_core.callbacks import BaseCallbackHandler
-from langchain_core.messages import ToolMessage, convert_to_messages
+from langchain_core.messages import ToolMessage
 from langchain_core.outputs import LLMResult
 from langgraph.constants import TAG_NOSTREAM
 from langgraph.errors import GraphBubbleUp
 from langgraph.types import Command
 
 from zmqagents.conversations import CustomEvent, TextDelta, ToolCall, ToolResult, TurnContext, Usage
-from zmqagents.conversations.messages import TurnPart, to_json, unstreamed_message
+from zmqagents.conversations.messages import EmittedPart, ReasoningDelta, TextEdit, to_json
 from zmqagents.conversations.model_streams import hint_at_stream
 from zmqagents.langgraph import internals
-from zmqagents.langgraph.tasks import Task, current_task
+from zmqagents.langgraph.tasks import current_task
+from zmqagents.langgraph.written import HIDDEN_CALL
 
 
 class PutPart(Protocol):
@@ -34,14 +34,15 @@ class PutPart(Protocol):
     If the part is a model's token, the argument ``model_call`` is LangChain's run id for that model call.
     """
 
-    def __call__(self, part: TurnPart, model_call: UUID | None = None, /) -> None: ...
+    def __call__(self, part: EmittedPart, model_call: UUID | None = None, /) -> None: ...
 
 
 @dataclass
 class _ModelCall:
     source: str
     busy_sources: set[str]
-    has_streamed: bool = False
+    texts: list[str] = field(default_factory=list)
+    reasoning: list[str] = field(default_factory=list)
 
 
 class PartCollector(BaseCallbackHandler):
@@ -54,8 +55,9 @@ class PartCollector(BaseCallbackHandler):
     run_inline = True
     ignore_chain = True
 
-    def __init__(self, put: PutPart) -> None:
+    def __init__(self, put: PutPart, *, shows_reasoning: bool = False) -> None:
         self._put = put
+        self._shows_reasoning = shows_reasoning
         self._models: dict[UUID, _ModelCall] = {}
         self._tools: dict[UUID, tuple[ToolCall, bool]] = {}
 
@@ -68,6 +70,7 @@ class PartCollector(BaseCallbackHandler):
 
     def on_chat_model_start(self, *args: Any, run_id: UUID, tags: list[str] | None = None, **kwargs: Any) -> None:
         if TAG_NOSTREAM in (tags or ()):
+            self._put(HIDDEN_CALL)
             return
         task, own = current_task(), _source_of(kwargs.get("metadata"))
         busy = set() if task is None else task.busy_sources
@@ -77,28 +80,39 @@ class PartCollector(BaseCallbackHandler):
         self._models[run_id] = _ModelCall(source, busy)
 
     def on_llm_new_token(self, token: Any, *, run_id: UUID, chunk: Any = None, **kwargs: Any) -> None:
-        call = self._models.get(run_id)
-        if call is not None and (text := token if chunk is None else chunk.text):
-            if not call.has_streamed:
-                self._put(TextDelta("", call.source))
-            call.has_streamed = True
-            self._put(TextDelta(str(text), call.source), run_id)
+        if (call := self._models.get(run_id)) is not None:
+            reasoning = _reasoning_of(chunk) if self._shows_reasoning else ""
+            self._stream(call, run_id, reasoning, token if chunk is None else chunk.text)
 
     def on_llm_end(self, response: LLMResult, *, run_id: UUID, **kwargs: Any) -> None:
         if (call := self._models.pop(run_id, None)) is None:
             return
         call.busy_sources.remove(call.source)
-        if not call.has_streamed and (text := response.generations[0][0].text):
+        generation = response.generations[0][0]
+        reasoning = _reasoning_of(generation) if self._shows_reasoning and not call.reasoning else ""
+        self._stream(call, run_id, reasoning, "" if call.texts else generation.text)
+
+    def _stream(self, call: _ModelCall, run_id: UUID, reasoning: str, text: Any) -> None:
+        if (reasoning or text) and not (call.reasoning or call.texts):
             self._put(TextDelta("", call.source))
-            self._put(TextDelta(str(text), call.source))
+        if reasoning:
+            call.reasoning.append(reasoning)
+            self._put(ReasoningDelta(reasoning, call.source), run_id)
+        if text:
+            call.texts.append(str(text))
+            self._put(TextDelta(str(text), call.source), run_id)
 
     def on_llm_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
-        """Stop tracking a model call that has failed."""
-        call = self._models.pop(run_id, None)
+        """Stop tracking a model call that has failed, and keep its text out of the history."""
+        if (call := self._models.pop(run_id, None)) is None:
+            return
         # A call that has streamed text keeps its ``source`` label reserved. Clients join text by label, and would
         # otherwise append a fallback model's text to the failed model's text.
-        if call is not None and not call.has_streamed:
+        if not (call.texts or call.reasoning):
             call.busy_sources.remove(call.source)
+        if isinstance(error, Exception):  # a user who stops the turn keeps what was said so far
+            for pieces in filter(None, (call.texts, call.reasoning)):
+                self._put(TextEdit(source=call.source, old="".join(pieces)))
 
     def on_tool_start(self, serialized: dict[str, Any], input_str: str, *, run_id: UUID, **kwargs: Any) -> None:
         is_hidden = TAG_NOSTREAM in (kwargs.get("tags") or ())  # as when a guardrail has yet to redact its result
@@ -123,85 +137,14 @@ class PartCollector(BaseCallbackHandler):
         self._put(ToolResult(call.id, call.name, None if is_hidden else result, is_error, call.source))
 
 
-class WrittenMessages(BaseCallbackHandler):
-    """A callback handler that streams the agent messages that nodes return under the ``messages`` key.
-
-    A message is skipped if its text has already been streamed, for example as model tokens.
-    """
-
-    run_inline = True
-
-    def __init__(self, put: PutPart) -> None:
-        self._put = put
-        self._inputs: dict[UUID, list[Any]] = {}
-        """The input messages of each LangChain run, by run id.
-
-        If a node returns one of its input messages, that message is not streamed.
-        """
-        self._silent: set[Task] = set()
-        """The graph tasks that have called a model tagged ``nostream``. Their messages are not streamed."""
-
-    def on_chain_start(self, serialized: Any, inputs: Any, *, run_id: UUID, **kwargs: Any) -> None:
-        self._inputs[run_id] = _messages_in(inputs)
-
-    def on_chat_model_start(self, *args: Any, tags: list[str] | None = None, **kwargs: Any) -> None:
-        if TAG_NOSTREAM in (tags or ()) and (task := current_task()) is not None:
-            self._silent.update(task.and_outer())
-
-    def task_returned(self, task: Task, run_id: UUID, outputs: Any) -> None:
-        """Stream the new agent messages in a graph task's return value, ``outputs``.
-
-        A message is skipped if it was in the task's input, or if its text has already been streamed. ``run_id`` is
-        LangChain's run id for the task.
-        """
-        # ``TaskTracker`` calls this just before it marks the task as ended. An ``on_chain_end`` callback in this class
-        # could run too late, since callback handlers have no fixed order in a subgraph.
-        earlier = self._inputs.pop(run_id, [])
-        if task in self._silent:
-            return
-        known = {_identity_of(one) for one in earlier}
-        texts = [_speech_of(one) for one in _messages_in(outputs) if _identity_of(one) not in known]
-        parts = task.parts.joined()
-        streamed: dict[str, str] = defaultdict(str)
-        for part in parts:
-            if isinstance(part, TextDelta):
-                streamed[part.source] += part.text
-        for text in filter(None, texts):
-            said = unstreamed_message(text, task.source)
-            # A nested task or a model may have streamed this text already, and it must not appear twice.
-            if said not in parts and not any(text in one for one in streamed.values()):
-                self._put(said)
-
-
-def _messages_in(values: Any) -> list[Any]:
-    """Return the ``messages`` item of a node's input or output, as a list.
-
-    An item that is not a list is wrapped in one. A missing item counts as None, so the result is then ``[None]``.
-    """
-    if isinstance(values, Command):
-        values = values.update
-    given = values.get("messages") if isinstance(values, dict) else getattr(values, "messages", None)
-    return list(given) if isinstance(given, list) else [given]
-
-
-def _identity_of(message: Any) -> object:
-    """Return ``message.id``, or ``id(message)`` if the message has no id."""
-    # Messages may lack ids unless their channel uses the ``add_messages`` reducer.
-    return getattr(message, "id", None) or id(message)
-
-
-def _speech_of(given: Any) -> str:
-    """Return the text of the message ``given`` if an agent wrote the message. Otherwise return an empty string.
-
-    An ``AIMessage`` counts as written by an agent. So does a ``HumanMessage`` that has a ``name``.
-    """
-    try:
-        [message] = convert_to_messages([given])
-    except (NotImplementedError, ValueError, TypeError, KeyError):  # the key may hold anything
+def _reasoning_of(generation: Any) -> str:
+    """Return the reasoning in a model's response or chunk. A signature or encrypted content is never part of it."""
+    if (message := getattr(generation, "message", None)) is None:
         return ""
-    # Supervisor graphs pass on their agents' messages as named ``HumanMessage`` objects.
-    is_from_agent = message.type == "ai" or (message.type == "human" and message.name)
-    return str(message.text) if is_from_agent else ""
+    # LangChain translates Anthropic's block only if the message names its provider.
+    blocks = (block["value"] if block["type"] == "non_standard" else block for block in message.content_blocks)
+    texts = (block.get(block["type"]) for block in blocks if block.get("type") in ("reasoning", "thinking"))
+    return "".join(text for text in texts if isinstance(text, str))
 
 
 def _source_of(metadata: Mapping[str, Any] | None) -> str:

@@ -25,7 +25,7 @@ from langchain_core.callbacks import AsyncCallbackHandler
 
 from zmqagents._tasks import create_task, setting
 from zmqagents.conversations import ToolCall, ToolResult, TurnContext
-from zmqagents.conversations.messages import ConversationPart, TurnPart
+from zmqagents.conversations.messages import ConversationPart, EmittedPart, ReasoningDelta, TextEdit, TurnPart
 from zmqagents.conversations.replay.notes import warn_of_unread_refusal
 from zmqagents.errors import MessageTooLargeError
 from zmqagents.langgraph.context import ContextLog, paths_in
@@ -72,7 +72,7 @@ class Recorder:
         """The graph tasks in progress, by task id. ``task_started`` adds a task, and ``commit`` removes the task."""
         self._steps: dict[Task, _OpenStep] = {}
         self._ending: set[asyncio.Task[None]] = set()
-        self._earlier_parts: dict[tuple[str, str | None], list[TurnPart]] = {}
+        self._earlier_parts: dict[tuple[str, str | None], list[EmittedPart]] = {}
         self._reported: set[str] = set()
         self._is_log_full = False
         self._is_loop_blocked = False
@@ -419,7 +419,9 @@ class Recorder:
                 # The log may include an earlier turn that ended in ask(). Its parts must not be streamed a second time.
                 if entry["turn"] == self._turn.log_id:
                     parts = self._earlier_parts.setdefault((entry["outer"], entry["graph"]), [])
-                    parts += map(_part_of, entry["parts"])
+                    parts += _parts_in(entry)
+        if self._earlier_parts and not self._turn.notes.messages:  # those of a failed call include them
+            self._turn.end_catching_up()
         tools = (memo for memos in self.memos.lists("tools") for memo in memos)
         self._earlier_tools = Counter((memo["scope"], memo["digest"]) for memo in tools)
         self._earlier_tools |= Counter(  # release 0.4.0 has logged only these
@@ -427,6 +429,14 @@ class Recorder:
             for task, by_id in self.finished_tools.items()
             for call, _ in by_id.values()
         )
+
+    def restore_messages(self, entries: Iterable[Mapping[str, Any]]) -> None:
+        """Add the output of this turn's finished graph tasks to its messages."""
+        finished = {entry["task"]: entry for entry in entries if entry.get("turn") == self._turn.log_id}
+        for entry in () if self._turn.notes.messages else finished.values():
+            if entry["outer"] not in finished:  # an enclosing task has the same parts
+                for part in _parts_in(entry):
+                    self._turn.messages.add(part)
 
     def add_memo(self, owner: str, kind: Kind, memo: Memo) -> None:
         """Add a memo to ``self.memos`` and to the turn's progress log.
@@ -524,7 +534,7 @@ class Recorder:
 
     # -- parts -------------------------------------------------------------------------------------------------
 
-    def put(self, part: TurnPart, model_call: UUID | None = None) -> None:
+    def put(self, part: EmittedPart, model_call: UUID | None = None) -> None:
         """Stream one part of the response.
 
         The part is also saved with the current graph task and its parent tasks, because a retry streams their output
@@ -550,10 +560,10 @@ class Recorder:
         The fields include the task's name, node, parent task and streamed output. The output is moved out of
         ``task.parts``, which is left empty.
         """
-        parts = [_stored_part(part) for part in task.parts.joined()]
+        parts = _stored_parts(task.parts.joined())
         task.parts = TaskParts()
         where = {"task": task.name, "node": task.node, "outer": _name_of(task.outer), "graph": task.namespace}
-        return {**where, "turn": self._turn.log_id, "calls": sorted(task.running_calls), "parts": parts}
+        return {**where, "turn": self._turn.log_id, "calls": sorted(task.running_calls), **parts}
 
 
 class TaskGate(AsyncCallbackHandler):
@@ -615,6 +625,24 @@ def _running_loop() -> asyncio.AbstractEventLoop | None:
 
 def _name_of(task: Task | None) -> str:
     return "" if task is None else task.name
+
+
+def _stored_parts(parts: list[EmittedPart]) -> dict[str, Any]:
+    """Return the members of a log entry that hold these parts. Those that release 0.5.0 can't read stand apart."""
+    stored: dict[str, list[Any]] = {"parts": []}
+    for index, part in enumerate(parts):
+        if isinstance(part, ReasoningDelta | TextEdit):
+            stored.setdefault("inserted_parts", []).append([index, type(part).__name__, vars(part)])
+        else:
+            stored["parts"].append(_stored_part(part))
+    return stored
+
+
+def _parts_in(entry: Mapping[str, Any]) -> list[EmittedPart]:
+    parts: list[EmittedPart] = list(map(_part_of, entry["parts"]))
+    for index, kind, members in entry.get("inserted_parts", ()):
+        parts.insert(index, TextEdit(**members) if kind == "TextEdit" else ReasoningDelta(**members))
+    return parts
 
 
 def _stored_part(part: TurnPart) -> dict[str, Any]:

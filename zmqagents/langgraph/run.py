@@ -27,13 +27,12 @@ from langgraph.runtime import Runtime
 
 from zmqagents._tasks import setting
 from zmqagents.conversations import ToolCall, ToolResult, TurnContext
-from zmqagents.conversations.messages import shows_dialogue
 from zmqagents.langgraph import internals, legacy
 from zmqagents.langgraph.context import ContextLog
 from zmqagents.langgraph.entries import Entry, in_force, invalid_answers
 from zmqagents.langgraph.hooks import Hooks, current_hooks, is_in_turn
 from zmqagents.langgraph.logging_saver import LoggingSaver
-from zmqagents.langgraph.parts import PartCollector, UsageCounter, WrittenMessages
+from zmqagents.langgraph.parts import PartCollector, UsageCounter
 from zmqagents.langgraph.questions import Questions
 from zmqagents.langgraph.recorder import Recorder, TaskGate
 from zmqagents.langgraph.refusals import Refusals
@@ -42,6 +41,7 @@ from zmqagents.langgraph.settling import Settler
 from zmqagents.langgraph.subgraphs import Subgraphs
 from zmqagents.langgraph.tasks import Graph, TaskTracker, current_prefix, leave_tasks
 from zmqagents.langgraph.tool_calls import ToolCalls, finished_calls
+from zmqagents.langgraph.written import WrittenMessages
 from zmqagents.runtime.events.storage import step_prefix
 
 # LangChain adds these handlers to every run in the context, even one that drops its caller's callbacks.
@@ -95,6 +95,10 @@ class GraphRun:
             self.saver.replay(entries)
             self._recorder.restore(entries)
 
+    def restore_messages(self) -> None:
+        """Add the output of the finished tasks to the turn's messages, without running the graph."""
+        self._recorder.restore_messages(in_force(self._log, self.turn.state or {}))
+
     @property
     def has_progress(self) -> bool:
         """Whether the graph resumes from an earlier attempt's checkpoint, and so must not get its input again."""
@@ -139,10 +143,10 @@ class GraphRun:
         the turn. ``context`` is LangGraph's runtime context for the run.
         """
         leave_tasks()
-        written = WrittenMessages(self._recorder.put) if shows_dialogue() else None
-        returned = None if written is None else written.task_returned
-        tracker = None if self.is_legacy else TaskTracker(self._recorder, returned)
-        collector = PartCollector(legacy.put if self.is_legacy else self._recorder.put)
+        tracker = None if self.is_legacy else TaskTracker(self._recorder, WrittenMessages(self._recorder.put))
+        collector = PartCollector(
+            legacy.put if self.is_legacy else self._recorder.put, shows_reasoning=self.turn.shows_reasoning
+        )
         counter = UsageCounter(self.turn.add_usage)
         handlers: list[BaseCallbackHandler] = [collector, counter]
         configurable = {
@@ -165,8 +169,6 @@ class GraphRun:
                 with legacy.recording(graph, self.turn, self.saver):
                     yield {"configurable": configurable, "callbacks": handlers}
                 return
-            if written is not None:
-                handlers.append(written)
             if context is not None:
                 self._recorder.context = ContextLog(context)
                 entries = in_force(self._log, self.turn.state or {})

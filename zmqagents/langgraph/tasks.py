@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple, Protocol, TypeAlias
 from uuid import UUID
 
@@ -19,7 +19,7 @@ from langchain_core.callbacks import BaseCallbackHandler
 from langgraph.pregel import Pregel
 
 from zmqagents._tasks import setting
-from zmqagents.conversations.messages import TextDelta, TurnPart
+from zmqagents.conversations.messages import EmittedPart, ReasoningDelta, TextDelta
 from zmqagents.conversations.turn import digest_of
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.branches import RunTree, is_spawned_by_application
@@ -39,7 +39,7 @@ def graphs_in(graph: Graph) -> Iterator[Graph]:
 
 class _Text(NamedTuple):
     tokens: list[str]
-    source: str
+    first: TextDelta | ReasoningDelta
 
 
 class TaskParts:
@@ -50,27 +50,27 @@ class TaskParts:
     """
 
     def __init__(self) -> None:
-        self._parts: list[TurnPart | _Text] = []
+        self._parts: list[EmittedPart | _Text] = []
         self._open: dict[UUID, _Text] = {}
 
-    def add(self, part: TurnPart, model_call: UUID | None) -> None:
+    def add(self, part: EmittedPart, model_call: UUID | None) -> None:
         """Add a streamed part to the collection.
 
         ``model_call`` is the run id of the model call that produced the part, if any. Text tokens from the same model
         call are joined into one part.
         """
-        if model_call is None or not isinstance(part, TextDelta):  # later tokens must not join text before this part
-            self._open.clear()
+        if model_call is None or not isinstance(part, TextDelta | ReasoningDelta):
+            self._open.clear()  # later tokens must not join text before this part
             self._parts.append(part)
-        elif (text := self._open.get(model_call)) is not None:
+        elif (text := self._open.get(model_call)) is not None and type(text.first) is type(part):
             text.tokens.append(part.text)
         else:
-            text = self._open[model_call] = _Text([part.text], part.source)
+            text = self._open[model_call] = _Text([part.text], part)
             self._parts.append(text)
 
-    def joined(self) -> list[TurnPart]:
+    def joined(self) -> list[EmittedPart]:
         """Return the parts so far, with the tokens of each model call joined into one text."""
-        return [TextDelta("".join(one.tokens), one.source) if isinstance(one, _Text) else one for one in self._parts]
+        return [replace(one.first, text="".join(one.tokens)) if isinstance(one, _Text) else one for one in self._parts]
 
 
 @dataclass(eq=False)
@@ -254,6 +254,16 @@ class TaskListener(Protocol):
         """Handle a tool call's successful end. ``digest`` is a hash of the tool's name and arguments."""
 
 
+class TryListener(Protocol):
+    """The receiver of each try of a task. It is called while that is still the current task."""
+
+    def try_started(self, task: Task) -> None:
+        """Handle the start of a try."""
+
+    def try_ended(self, task: Task, outputs: Any, error: BaseException | None) -> None:
+        """Handle what a try has returned or raised."""
+
+
 class TaskTracker(BaseCallbackHandler):
     """A callback handler that follows a graph's tasks, keeps ``current_task`` up to date, and notifies a listener."""
 
@@ -262,9 +272,9 @@ class TaskTracker(BaseCallbackHandler):
     run_inline = True  # so that it sets the variable in the context that the task inherits
     raise_error = True
 
-    def __init__(self, listener: TaskListener, returned: Callable[[Task, UUID, Any], None] | None = None) -> None:
+    def __init__(self, listener: TaskListener, tries: TryListener) -> None:
         self._listener = listener
-        self._returned = returned
+        self._try_listener = tries
         self._tasks: dict[str, Task] = {}
         self._tries: dict[UUID, Task] = {}
         self._calls: dict[UUID, tuple[Task, str]] = {}
@@ -320,6 +330,7 @@ class TaskTracker(BaseCallbackHandler):
         task.used_answers = []
         self._tasks[metadata[internals.TASK_NAMESPACE]] = self._tries[run_id] = task
         _task.set(task)
+        self._try_listener.try_started(task)
         if not is_retry:
             self._listener.task_started(task)
 
@@ -327,8 +338,7 @@ class TaskTracker(BaseCallbackHandler):
         self._runs.end(run_id)
         task = self._tries.pop(run_id, None)
         if task is not None and task.run_id == run_id:  # a try that has timed out may end after the next has begun
-            if self._returned is not None:
-                self._returned(task, run_id, outputs)
+            self._try_listener.try_ended(task, outputs, kwargs.get("error"))
             task.output = outputs
             task.input = task.input_items = None
             task.run_id = None
@@ -337,7 +347,7 @@ class TaskTracker(BaseCallbackHandler):
     def on_chain_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
         if run_id in self._tries:
             self._failures.append((error, self._tries[run_id]))
-        self.on_chain_end(None, run_id=run_id)
+        self.on_chain_end(None, run_id=run_id, error=error)
 
     def task_of(self, run_id: UUID) -> Task | None:
         """Return the running task with this LangChain run id, or None if the run is not a task."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from itertools import chain
 from typing import Any, ClassVar
 
@@ -17,6 +17,7 @@ from pydantic_ai.messages import (
     ModelMessage,
     ModelMessagesTypeAdapter,
     ModelRequest,
+    ModelResponse,
     UserContent,
     UserPromptPart,
     VideoUrl,
@@ -26,6 +27,7 @@ from pydantic_ai.messages import (
 from zmqagents.conversations import (
     Adapter,
     File,
+    ReasoningDelta,
     Resource,
     TextDelta,
     TurnContext,
@@ -34,14 +36,16 @@ from zmqagents.conversations import (
     TurnResult,
 )
 from zmqagents.conversations.history.blocks import Block, blocks_of
-from zmqagents.conversations.messages import to_json
+from zmqagents.conversations.messages import TextEdit, to_json
 from zmqagents.conversations.replay.values import Packed, pack, unpack
+from zmqagents.conversations.shared_state import check_fields
 from zmqagents.pydantic_ai.approvals import requests_of, results_of
 from zmqagents.pydantic_ai.approvers import why_unguarded
 from zmqagents.pydantic_ai.compat import has_output_validators
 from zmqagents.pydantic_ai.delegates import lost_calls
 from zmqagents.pydantic_ai.frontend import FrontendTools
 from zmqagents.pydantic_ai.hooks import ToolHooks
+from zmqagents.pydantic_ai.shared_state import StateSharing, deps_with_state, state_model_of
 from zmqagents.pydantic_ai.steps import StepRecorder, progress, recording_delegates
 from zmqagents.runtime.serialization.state import JsonList, is_json
 
@@ -85,6 +89,9 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         options["capabilities"] = [*(options.get("capabilities") or ()), *recorder.capabilities()]
         if turn.frontend_tools:
             options["capabilities"].append(FrontendTools(turn.frontend_tools))
+        if turn.shared_keys:
+            options["deps"] = deps_with_state(self.agent.deps_type, options.get("deps"), _shared_after(turn))
+            options["capabilities"].append(StateSharing(turn))
         if turn.input.answers is None:
             options["user_prompt"] = _prompt_of(turn.input)
         else:
@@ -94,9 +101,8 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
             result = await self.agent.run(message_history=self._history(turn.state), infer_name=False, **options)
         progress.pop(turn, None)
         response = _response_of(result)
-        if recorder.holds_text and response.text and response.output is None and not response.requests:
-            await turn.emit(TextDelta(response.text))
-        state = self._state_of(result.all_messages())
+        await _finish_text(recorder, result.response, response)
+        state = self._state_of(result.all_messages(), turn)
         if isinstance(result.output, DeferredToolRequests) and result.output.metadata:
             state["deferred_metadata"] = _packed_metadata(result.output.metadata)
         return TurnResult(state, response)
@@ -120,7 +126,7 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
             system = [] if messages else await self.agent.system_prompt_parts(prompt=prompt, **given)
             messages.append(ModelRequest([*system, UserPromptPart(prompt)]))
         delegated = lost_calls(turn.notes.log, self._history(turn.state), messages)
-        return self._state_of([*repair_messages(messages), *delegated])
+        return self._state_of([*repair_messages(messages), *delegated], turn)
 
     async def recover(self) -> bool:
         """The agent holds no history. The aborted run may have changed the cached messages in place."""
@@ -140,12 +146,29 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
             self._blocks = [Block(messages, lambda _: _marked(stored))]
         return list(chain.from_iterable(block.items for block in self._blocks))
 
-    def _state_of(self, messages: list[ModelMessage]) -> dict[str, Any]:
+    def _state_of(self, messages: list[ModelMessage], turn: TurnContext) -> dict[str, Any]:
         self._blocks = blocks_of(messages, self._blocks, _dumped)
         forms = [block.form for block in self._blocks]
         cls = JsonList if all(type(form) is JsonList for form in forms) else list
-        state = self._state = {"messages": cls(chain.from_iterable(forms))}
+        state: dict[str, Any] = {"messages": cls(chain.from_iterable(forms))}
+        if shared := _shared_after(turn):
+            state["shared"] = shared
+        self._state = state
         return state
+
+    def shareable_keys(self) -> Collection[str] | None:
+        """Return the fields of the model in ``deps.state``; None if that is a dictionary."""
+        model = state_model_of(self.agent.deps_type)
+        return None if model is None else list(model.model_fields)
+
+    def shared_values(self, state: Any, keys: Collection[str]) -> Mapping[str, Any]:  # noqa: ARG002
+        """Return the shared fields of ``deps.state``, as the last turn has left them."""
+        return dict((state or {}).get("shared", {}))
+
+    def check_shared(self, values: Mapping[str, Any]) -> None:
+        """Validate them as fields of the model in ``deps.state``."""
+        if (model := state_model_of(self.agent.deps_type)) is not None:
+            check_fields(model, values)
 
     def why_unguarded(self, tool: str) -> str | None:
         """Return why its calls could run without a request, or be approved within the run."""
@@ -158,6 +181,27 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
             toolset.apply(leaves.append)
         transports = (getattr(getattr(leaf, "client", None), "transport", None) for leaf in leaves)
         return [Resource(one, one.close) for one in transports if one is not None and getattr(one, "keep_alive", False)]
+
+
+def _shared_after(turn: TurnContext) -> dict[str, Any]:
+    """The shared state, with what the client and the turn have changed so far."""
+    values = {**(turn.state or {}).get("shared", {}), **turn.shared_state}
+    return {key: value for key, value in values.items() if key in turn.shared_keys}
+
+
+async def _finish_text(recorder: StepRecorder, last: ModelResponse, response: TurnResponse) -> None:
+    """Emit what has waited for the run to accept it, and make the output a message of its own."""
+    turn, whole = recorder.turn, last.text or ""
+    if recorder.holds_text:
+        if last is not recorder.released:
+            await turn.emit(ReasoningDelta(last.thinking or ""))
+        if response.text and response.output is None and not response.requests:
+            await turn.emit(TextDelta(response.text))
+    elif whole != response.text and whole.endswith(response.text):
+        # The model has also spoken before a tool of its provider, such as a web search.
+        await turn.emit(TextEdit(whole.removesuffix(response.text).rstrip(), old=whole))
+        await turn.emit(TextEdit(old=response.text))  # reasoning may have separated the two already
+        await turn.emit(TextEdit(response.text))
 
 
 def _takes_output_type(agent: AbstractAgent[Any, Any]) -> bool:

@@ -13,13 +13,21 @@ from dataclasses import dataclass
 from typing import Any
 
 from pydantic_ai import RunContext
-from pydantic_ai.messages import ModelResponse, PartDeltaEvent, PartStartEvent, TextPart, TextPartDelta
+from pydantic_ai.messages import (
+    ModelResponse,
+    PartDeltaEvent,
+    PartStartEvent,
+    TextPart,
+    TextPartDelta,
+    ThinkingPart,
+    ThinkingPartDelta,
+)
 from pydantic_ai.models import CompletedStreamedResponse, Model, StreamedResponse
 from pydantic_ai.models.fallback import FallbackModel
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.models.wrapper import WrapperModel
 
-from zmqagents.conversations import TextDelta, TurnContext, Usage
+from zmqagents.conversations import ReasoningDelta, TextDelta, TurnContext, Usage
 from zmqagents.conversations.model_streams import may_require_stream, warn_of_missing_usage
 from zmqagents.pydantic_ai.compat import judges_responses
 from zmqagents.pydantic_ai.records import dump_message, load_message
@@ -60,7 +68,7 @@ class RecordedModel(WrapperModel):
         async def send() -> ModelResponse:
             response = await model.request(*request)
             if not text.is_complete:
-                await text.show(response.text)
+                await text.show(response)
             return response
 
         response: ModelResponse | None = None
@@ -84,13 +92,13 @@ class RecordedModel(WrapperModel):
                     return
             if step.result is not None:  # as in ``request``
                 break
-        await text.show(step.result.text)
+        await text.show(step.result)
         _, parameters = self.wrapped.prepare_request(model_settings, model_request_parameters)
         yield CompletedStreamedResponse(step.result, model_request_parameters=parameters, replay_events=True)
 
 
 class _Text:
-    """The text of one request."""
+    """The text and the reasoning of one request."""
 
     def __init__(self, calls: ModelCalls) -> None:
         self.calls = calls
@@ -98,15 +106,22 @@ class _Text:
         self.has_member_steps = False
         """Whether the members of a ``FallbackModel`` count the tokens."""
 
-    async def show(self, text: str | None) -> None:
-        if text and self.calls.shows_text:
-            await self.calls.turn.emit(TextDelta(text))
+    async def show(self, response: ModelResponse) -> None:
+        await self._emit(ReasoningDelta(response.thinking or ""))
+        await self._emit(TextDelta(response.text or ""))
 
     async def show_event(self, event: object) -> None:
-        if isinstance(event, PartStartEvent) and isinstance(event.part, TextPart):
-            await self.show(event.part.content)
-        elif isinstance(event, PartDeltaEvent) and isinstance(event.delta, TextPartDelta):
-            await self.show(event.delta.content_delta)
+        match event:
+            case PartStartEvent(part=TextPart(content=text)) | PartDeltaEvent(delta=TextPartDelta(content_delta=text)):
+                await self._emit(TextDelta(text))
+            case PartStartEvent(part=ThinkingPart(content=text), previous_part_kind=previous):
+                await self._emit(ReasoningDelta(f"\n\n{text}" if text and previous == "thinking" else text))
+            case PartDeltaEvent(delta=ThinkingPartDelta(content_delta=str(text))):
+                await self._emit(ReasoningDelta(text))
+
+    async def _emit(self, part: TextDelta | ReasoningDelta) -> None:
+        if part.text and self.calls.shows_text:
+            await self.calls.turn.emit(part)
 
 
 class _ShownStream:

@@ -13,6 +13,7 @@ from pydantic_ai.capabilities import (
     RaiseContentFilterError,
     WrapperCapability,
 )
+from pydantic_ai.messages import ModelRequest
 
 from zmqagents.pydantic_ai.compat import (
     FALLBACK_CAPABILITIES,
@@ -63,6 +64,11 @@ def may_reject_text(ctx: RunContext[Any], output_type: Any) -> bool:
         return True
     has_text_function = any(isinstance(member, TextOutput) for member in _members_of(output_type))
     return has_text_function or any(map(_is_guard, capabilities_of(ctx.root_capability)))
+
+
+def asks_again(request: ModelRequest) -> bool:
+    """Whether the request tells the model that its output was rejected. The part's class depends on the release."""
+    return any(part.part_kind.startswith("retry") for part in request.parts)
 
 
 def handles_deferred_calls(capability: AbstractCapability[Any]) -> bool:

@@ -22,13 +22,14 @@ from pydantic_ai import Agent, ApprovalRequired, CallDeferred, DeferredToolReque
 from pydantic_ai.agent import AbstractAgent
 from pydantic_ai.capabilities import AbstractCapability, CapabilityOrdering
 from pydantic_ai.exceptions import SkipToolExecution, ToolRetryError, UnexpectedModelBehavior
-from pydantic_ai.messages import ModelMessage, ModelResponse, ToolCallPart, ToolReturn
+from pydantic_ai.messages import ModelMessage, ModelRequest, ModelResponse, ToolCallPart, ToolReturn
 from pydantic_ai.models import Model, ModelRequestContext
 from pydantic_ai.tool_manager import ToolManager
 from pydantic_ai.toolsets import AbstractToolset
 
 from zmqagents._tasks import setting
-from zmqagents.conversations import TextDelta, ToolCall, ToolResult, TurnContext, current_context
+from zmqagents.conversations import ReasoningDelta, TextDelta, ToolCall, ToolResult, TurnContext, current_context
+from zmqagents.conversations.messages import TextEdit
 from zmqagents.conversations.replay.deps import DepsWatcher
 from zmqagents.conversations.replay.recording import LOST_RESULT
 from zmqagents.conversations.replay.values import add_services, fields_of, pack, unpack
@@ -39,7 +40,13 @@ from zmqagents.pydantic_ai.compat import STATE_CLASS
 from zmqagents.pydantic_ai.hooks import StepsBelowHooks, ToolHooks, tool_step
 from zmqagents.pydantic_ai.losses import Losses, note_loss, watching_states
 from zmqagents.pydantic_ai.models import ModelCalls, RecordedModel
-from zmqagents.pydantic_ai.outputs import can_defer, capabilities_of, handles_deferred_calls, may_reject_text
+from zmqagents.pydantic_ai.outputs import (
+    asks_again,
+    can_defer,
+    capabilities_of,
+    handles_deferred_calls,
+    may_reject_text,
+)
 from zmqagents.pydantic_ai.records import SIGNALS, ToolOutcome, dump_outcome, load_outcome, outcome_without_effects
 from zmqagents.pydantic_ai.threads import ThreadedCalls
 from zmqagents.pydantic_ai.waiting import WaitableCall
@@ -80,6 +87,8 @@ class StepRecorder(AbstractCapability[Any]):
     """The latest."""
     holds_text: bool = field(default=False, init=False)
     """Whether text waits until the run has accepted it."""
+    released: ModelResponse | None = field(default=None, init=False)
+    """The latest response whose text has waited, and is streamed by now."""
     _watcher: DepsWatcher | None = field(default=None, init=False)
     _has_requested: bool = field(default=False, init=False)
     _undecided: set[asyncio.Future[None]] = field(default_factory=set, init=False)
@@ -105,9 +114,21 @@ class StepRecorder(AbstractCapability[Any]):
         is_new_response = self._has_requested and Agent.is_call_tools_node(node)
         if is_new_response and self.holds_text and not self.is_delegate:
             response = node.model_response
-            if response.text and any(_runs(ctx, call) for call in response.tool_calls):
-                await self.turn.emit(TextDelta(response.text))
+            if any(_runs(ctx, call) for call in response.tool_calls):
+                self.released = response
+                await self.turn.emit(ReasoningDelta(response.thinking or ""))
+                if response.text:
+                    await self.turn.emit(TextDelta(response.text))
+        elif Agent.is_model_request_node(node) and not (self.holds_text or self.is_delegate):
+            await self._withdraw_if_rejected(ctx.messages, node.request)
         return node
+
+    async def _withdraw_if_rejected(self, messages: Sequence[ModelMessage], request: ModelRequest) -> None:
+        """Remove the last response's text from the history, if the next request says that it is no valid output."""
+        last = messages[-1] if messages else None
+        if self._has_requested and isinstance(last, ModelResponse) and not last.tool_calls and asks_again(request):
+            for text in (last.text, last.thinking):
+                await self.turn.emit(TextEdit(old=text or ""))
 
     def _set_context(self, ctx: RunContext[Any]) -> None:
         self.ctx = ctx

@@ -247,6 +247,7 @@ class Conversation:
     async def _check(self, request: TurnRequest, user: User | None) -> None:
         """Raise now what the host would certainly raise in the job."""
         asked = ConversationQuery(turn_id=request.id, replaces=request.replaces, force=request.force)
+        asked.client_state = request.context.get("state")
         # A message is about to create the conversation anyway, whereas answers to an unknown one must leave no row.
         is_answer = request.input.get("answers") is not None
         view = await (self._query(asked) if is_answer else query(self._runtime, await self.agent_id(), asked))
@@ -328,6 +329,10 @@ class Conversation:
     async def pending(self) -> list[InputRequest]:
         """Return the requests that wait for an answer."""
         return [load(InputRequest, request) for request in (await self._query(ConversationQuery())).requests]
+
+    async def shared_state(self) -> dict[str, Any]:
+        """Return the values of the host's ``shared_state``. To change them, send ``context={"state": {...}}``."""
+        return (await self._query(ConversationQuery(client_state={}))).shared_state or {}
 
     def turn(self, turn_id: str) -> SubmittedTurn:
         """Return a handle to a turn that any process has submitted."""
@@ -433,7 +438,7 @@ class SubmittedTurn(TurnHandle[TurnResponse]):
     @overload
     def parts(self, after: int = 0, *, with_status: bool) -> AsyncIterator[JobPart | JobStatus]: ...
     async def parts(self, after: int = 0, *, with_status: bool = False) -> AsyncIterator[JobPart | JobStatus]:
-        """Iterate over the parts, whose ``message`` is ``TextDelta``, ``ToolCall``, ``ToolResult`` or ``CustomEvent``.
+        """Iterate over the parts, each with a ``message`` such as ``stream`` yields.
 
         Leaving the loop doesn't cancel the turn. If the turn doesn't succeed, this ends by raising as ``result`` does.
 

@@ -31,6 +31,7 @@ from functools import cached_property
 from typing import Any, TypeAlias
 
 from zmqagents.conversations.history.differences import difference, restore
+from zmqagents.conversations.history.message_log import messages_of
 from zmqagents.conversations.messages import HistoryEntry, load
 
 StoredTurn: TypeAlias = dict[str, Any]
@@ -62,7 +63,7 @@ def entries_of(turn: StoredTurn) -> list[HistoryEntry]:
     """The two sides of an ``expanded`` turn."""
     flags = {flag: turn.get(flag, False) for flag in ("cancelled", "stopped", "truncated")}
     common = {"turn_id": turn["id"], "finished": turn["finished"], **flags}
-    response = {**turn["response"], "data": turn["response"].get("output")}
+    response = {**turn["response"], "data": turn["response"].get("output"), "messages": messages_of(turn["response"])}
     return [
         load(HistoryEntry, {**turn["input"], **common, "role": "user"}),
         load(HistoryEntry, {**response, **common, "role": "assistant"}),
@@ -200,7 +201,7 @@ def expanded(turns: Sequence[StoredTurn], state: StateFiles, count: int | None =
 
 
 def truncated(turns: list[StoredTurn], excess_bytes: int, state: StateFiles, *, is_forced: bool) -> list[StoredTurn]:
-    """The turns without that many bytes of contents: first large files and data, then the rest, the oldest first.
+    """The turns without that many bytes of contents: large files, data and calls, then the rest, oldest first.
 
     The newest turn and those of release 0.3.0 lose nothing, unless ``is_forced`` because the state wouldn't fit.
     """
@@ -236,6 +237,8 @@ def _reduced(side: Mapping[str, Any], *, keeps_text: bool, is_newest: bool) -> d
             result[name] = value
         elif name == "answers" and not keeps_text:
             result[name] = {}  # it tells an answer from a message
+        elif name == "messages" and keeps_text:
+            result[name] = [one for one in value if one["kind"] == "text" or size_of(one) < LARGE_BYTES]
         elif name == "files" and keeps_text:
             result[name] = [_without_content(file) if _is_large_file(file) else file for file in value]
         elif keeps_text and (name not in ("data", "output") or size_of(value) < LARGE_BYTES):

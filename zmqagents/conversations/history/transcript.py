@@ -15,6 +15,7 @@ import msgspec
 
 from zmqagents.conversations.history import stored_turns
 from zmqagents.conversations.history.differences import restore
+from zmqagents.conversations.history.message_log import messages_of
 from zmqagents.conversations.history.phases import (
     AnsweringJob,
     ConversationPhase,
@@ -25,6 +26,7 @@ from zmqagents.conversations.history.phases import (
     next_phase,
 )
 from zmqagents.conversations.history.stored_turns import StateFiles, StoredTurn
+from zmqagents.conversations.tool_errors import NOTE
 from zmqagents.errors import ReplaceRefusedError, SerializationError
 from zmqagents.runtime.serialization.state import FrozenState, JsonList, encode_state
 
@@ -141,10 +143,18 @@ class Transcript:
         """Before a job acts on its answers; or without one, after it has failed before any tool had finished."""
         return self if isinstance(self.phase, Idle) else replace(self, phase=self.phase.amended(job=job))
 
-    def without_requests(self, undo: dict[str, Any], *, has_tools: bool = False) -> Transcript:
-        """After the open requests were dismissed with ``keep=True``. A failed answer may have finished tools."""
+    def without_requests(
+        self, undo: dict[str, Any], answer: Mapping[str, Any] | None = None, *, has_tools: bool = False
+    ) -> Transcript:
+        """After the open requests were dismissed with ``keep=True``.
+
+        A failed answer may have finished tools. ``answer`` is then a stored response with its messages.
+        """
         last = {**self.turns[-1], "tools": True} if has_tools else self.turns[-1]
         response = {name: value for name, value in last["response"].items() if name != "requests"}
+        if answer:
+            response["messages"] = [*messages_of(response), *messages_of(answer)]
+            response[NOTE] = [*response.get(NOTE, ()), *answer.get(NOTE, ())]
         turns = [*self.turns[:-1], {**last, "response": response, "stopped": True}]
         return replace(self, turns=turns).moved(Move.KEEP, undo=undo)
 

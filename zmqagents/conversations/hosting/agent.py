@@ -36,6 +36,7 @@ from zmqagents.conversations.admission import (
 from zmqagents.conversations.context import PausedError, TurnContext
 from zmqagents.conversations.history import stored_turns
 from zmqagents.conversations.history.differences import difference
+from zmqagents.conversations.history.message_log import MessageLog
 from zmqagents.conversations.history.phases import AnsweringJob, Idle, Move, Paused
 from zmqagents.conversations.history.stored_turns import StateFiles
 from zmqagents.conversations.history.transcript import Transcript
@@ -69,6 +70,7 @@ from zmqagents.conversations.objects import copied
 from zmqagents.conversations.order import UNFINISHED, TurnOrder
 from zmqagents.conversations.replay.journal import TurnJournal, is_overtaken
 from zmqagents.conversations.replay.notes import TurnNotes
+from zmqagents.conversations.shared_state import changes_by_client, shared_in
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.turn import Turn, TurnToken
 from zmqagents.errors import (
@@ -130,7 +132,7 @@ class ConversationAgent(LoadedConversation):
     ) -> ConversationResponse:
         """Take a turn, once per id."""
         outcome = await self._converse(replace(TurnRequest.of(message), send=send_turn_part), ctx)
-        return ConversationResponse(outcome.response, outcome.behind)
+        return ConversationResponse(self.hosting.with_output_keys(outcome.response), outcome.behind)
 
     @rpc
     async def on_text(self, message: str, ctx: MessageContext) -> str:
@@ -151,11 +153,16 @@ class ConversationAgent(LoadedConversation):
         else:
             count = self._max_history if message.last is None else min(message.last, self._max_history)
             turns = transcript.latest(count, state)
+        turns = [{**turn, "response": self.hosting.with_output_keys(turn["response"])} for turn in turns]
         editable = admission.editable_requests(transcript, can_edit_arguments=adapter.can_edit_arguments)
         view = ConversationView(turns, transcript.requests, adapter.can_keep, editable)
         view.media_types = list(self.hosting.media_types or adapter.media_types)
         if message.data_schema:
             view.data_schema = adapter.data_schema(self.hosting.input_keys)
+        if message.client_state is not None and (keys := self.hosting.shared_keys):
+            paused = transcript.phase.paused.get("shared_state", {}) if isinstance(transcript.phase, Paused) else {}
+            changes = changes_by_client(adapter, self._state, keys, message.client_state)
+            view.shared_state = {**shared_in(adapter, self._state, keys), **paused, **changes}
         requester = transcript.phase.requester
         view.requester = None if requester is None else requester.id
         if message.replaces:
@@ -388,7 +395,7 @@ class ConversationAgent(LoadedConversation):
             TurnResult(result.state, response),
             move,
             has_tools=turn.has_finished_tools,
-            tool_errors=turn.tool_errors,
+            messages=turn.messages,
             **members,
         )
 
@@ -404,6 +411,8 @@ class ConversationAgent(LoadedConversation):
         if notes is None and journal is None and not self._all_hosts_are_current():  # one may answer a call's `ask`
             notes = TurnNotes(is_legacy=True)
         tool_errors = ToolErrors()
+        # An answer has the context of the exchange's message, whose state the agent may have changed since.
+        sent_state = start.context.get("state") if resumed.answers is None else None
         return WatchedTurn(
             Turn(self._name, self.id.key, turn_id, origin, copied(start.context), start.user),
             resumed,
@@ -419,6 +428,9 @@ class ConversationAgent(LoadedConversation):
             tool_errors=tool_errors,
             is_trusted=start.is_trusted(request),
             input_keys=self.hosting.input_keys,
+            shows_reasoning=self.hosting.reasoning,
+            shared_keys=self.hosting.shared_keys,
+            client_state=changes_by_client(self._source.first, start.state, self.hosting.shared_keys, sent_state),
         )
 
     def _count_tokens(self, usage: Usage) -> None:
@@ -457,7 +469,7 @@ class ConversationAgent(LoadedConversation):
         move: Move,
         *,
         has_tools: bool,
-        tool_errors: ToolErrors | None = None,
+        messages: MessageLog,
         **members: Any,
     ) -> dict[str, Any]:
         """Replace the snapshot with that after this turn. Returns the dumped response.
@@ -466,9 +478,7 @@ class ConversationAgent(LoadedConversation):
         """
         public_ids = members.get("ids", ())
         requests = tuple(replace(one, id=new) for new, one in zip(public_ids, result.response.requests, strict=True))
-        response = dump(replace(result.response, requests=requests))
-        if tool_errors is not None:
-            response = tool_errors.noted(response)
+        response = messages.added_to(dump(replace(result.response, requests=requests)))
         given = dict(request.input) if start.given.answers is None else dump(start.given)
         flags = {"stopped": move is Move.KEEP, "tools": has_tools}
         turn = _stored_turn(request, turn_id, given, response, flags)
@@ -481,7 +491,7 @@ class ConversationAgent(LoadedConversation):
         # A turn that answers may be the one that puts the files of a paused message into the state.
         may_share = may_share or (isinstance(start.phase, Paused) and self._all_hosts_are_current())
         self._replace_snapshot(result.state, transcript, start.decided, may_share=may_share)
-        return response
+        return {name: value for name, value in response.items() if name != "messages"}
 
     def _undo(self, start: TurnStart, state: Any, turns: int) -> dict[str, Any]:
         before = start.phase.before or self._pack(start.state)
@@ -532,7 +542,7 @@ class ConversationAgent(LoadedConversation):
         request = TurnRequest(answer.sent or dump(answer.given))
         stopped = await self._replay(request, answer.turn_id, start, StoppedReplay(start.failed_journal), ctx)
         result = TurnResult(stopped.state, TurnResponse(usage=stopped.usage))
-        self._finish(request, start, answer.turn_id, result, Move.KEEP, has_tools=True)
+        self._finish(request, start, answer.turn_id, result, Move.KEEP, has_tools=True, messages=stopped.messages)
 
     async def _keep_waiting_turn(self, ctx: MessageContext) -> None:
         transcript = self._transcript
@@ -546,7 +556,8 @@ class ConversationAgent(LoadedConversation):
         stopped = await self._replay(TurnRequest({}), turn_id, start, StoppedReplay(start.failed_journal), ctx)
         undo = self._undo(start, stopped.state, start.phase.turns)
         may_share = isinstance(start.phase, Paused) and self._all_hosts_are_current()
-        kept = transcript.without_requests(undo, has_tools=bool(failed) or has_lost_steps)
+        answer = stopped.messages.added_to({}) if failed else None
+        kept = transcript.without_requests(undo, answer, has_tools=bool(failed) or has_lost_steps)
         self._replace_snapshot(stopped.state, kept, may_share=may_share)
 
     async def _keep_cancelled_turn(self, turn_id: str, ctx: MessageContext) -> bool:
@@ -578,7 +589,9 @@ class ConversationAgent(LoadedConversation):
             if stopped is None or failed or not steps.is_empty or isinstance(start.phase, Paused):
                 stopped = await self._replay(request, turn_id, start, steps, ctx)
         result = TurnResult(stopped.state, TurnResponse(usage=stopped.usage))
-        self._finish(request, start, turn_id, result, Move.KEEP, has_tools=stopped.has_finished_tools)
+        self._finish(
+            request, start, turn_id, result, Move.KEEP, has_tools=stopped.has_finished_tools, messages=stopped.messages
+        )
         return True
 
     async def _replay(

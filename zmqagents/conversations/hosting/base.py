@@ -31,6 +31,13 @@ class Hosting:
     media_types: Sequence[str] | None = None
     name: str = ""
     input_keys: Sequence[str] | None = None
+    output_keys: Sequence[str] | None = None
+    shared_keys: Sequence[str] = ()
+    reasoning: bool = False
+
+    def with_output_keys(self, response: dict[str, Any]) -> dict[str, Any]:
+        """Return a dumped response with the keys to which an HTTP server must limit its output."""
+        return response if self.output_keys is None else {**response, "output_keys": list(self.output_keys)}
 
 
 class TurnOutcome(NamedTuple):

@@ -7,7 +7,7 @@ from typing import Any, TypeGuard
 
 from msgspec import Struct, json
 
-from zmqagents.conversations.messages import ConversationPart, TextDelta, TurnPart
+from zmqagents.conversations.messages import ConversationPart, ReasoningDelta, TextDelta, TurnPart
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.runtime.calls.streaming import send_part
 from zmqagents.runtime.context import running_handler
@@ -22,23 +22,28 @@ class _TextFrom(Struct, frozen=True, gc=False):
     """Wraps the texts of one source."""
 
     source: str
+    cls: type[TextDelta | ReasoningDelta]
 
     def __call__(self, text: str) -> ConversationPart:
+        if self.cls is ReasoningDelta:
+            return ConversationPart.of(ReasoningDelta(text, self.source))
         return ConversationPart("text", {"text": text}, self.source)
 
 
 def send_turn_part(tool_errors: ToolErrors, part: TurnPart) -> Awaitable[None]:
     """Stream a part to a ``Conversation``."""
     if _is_plain_text(part) and not tool_errors.within(part.text):  # a note is for one part, so that isn't joined
-        return _send_piece(part.text, _TextFrom(part.source))
+        return _send_piece(part.text, _TextFrom(part.source, type(part)))
     message = ConversationPart.of(part)
-    message.tool_errors = tool_errors.within([message.part, message.custom]) or None
+    message.tool_errors = tool_errors.within([message.part, message.custom, message.reasoning]) or None
     return send_part(message)
 
 
-def _is_plain_text(part: TurnPart) -> TypeGuard[TextDelta]:
+def _is_plain_text(part: TurnPart) -> TypeGuard[TextDelta | ReasoningDelta]:
     """Nothing enforces the annotations. An empty text begins a message, which joining would erase."""
-    return isinstance(part, TextDelta) and isinstance(part.text, str) and part.text != "" and type(part.source) is str  # type: ignore[redundant-expr]
+    if not isinstance(part, TextDelta | ReasoningDelta):
+        return False
+    return isinstance(part.text, str) and part.text != "" and type(part.source) is str  # type: ignore[redundant-expr]
 
 
 async def send_text(_: ToolErrors, part: TurnPart) -> None:

@@ -69,6 +69,9 @@ class HostOptions:
     frontend_tools: bool = field(default=False, kw_only=True)
     idle_s: float | None = field(default=None, kw_only=True)
     input_keys: Collection[str] | None = field(default=None, kw_only=True)
+    output_keys: Collection[str] | None = field(default=None, kw_only=True)
+    shared_state: Collection[str] | None = field(default=None, kw_only=True)
+    reasoning: bool = field(default=False, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.idle_s is not None:
@@ -77,13 +80,14 @@ class HostOptions:
             raise ConfigError(f"media_types={self.media_types!r:.80}: write a list, such as ['text/plain', 'image/*']")
         if not _has_only_names(self.approvers):
             raise ConfigError(f"approvers={self.approvers!r:.80}: write a group per tool, as {{'refund': 'managers'}}")
-        if self.input_keys is not None and not _are_keys(self.input_keys):
-            raise ConfigError(f"input_keys={self.input_keys!r:.80}: write a list, such as ['language']")
+        for name in ("input_keys", "output_keys", "shared_state"):
+            if (keys := getattr(self, name)) is not None and not _are_keys(keys):
+                raise ConfigError(f"{name}={keys!r:.80}: write a list, such as ['language']")
         if type(self.max_history) is not int or self.max_history < 1:
             raise ConfigError(f"max_history={self.max_history!r}: write a number of turns, 1 or more")
         if self.migrate is not None and not callable(self.migrate):
             raise ConfigError(f"migrate={self.migrate!r:.80}: write a function that takes a state and its version")
-        for name in ("stream", "frontend_tools"):
+        for name in ("stream", "frontend_tools", "reasoning"):
             if not isinstance(getattr(self, name), bool):
                 raise ConfigError(f"{name}={getattr(self, name)!r:.80}: write True or False")
         if self.options is not None and not callable(self.options):
@@ -128,6 +132,9 @@ async def host(
     frontend_tools: bool = False,
     approvers: Mapping[str, str] | None = None,
     input_keys: Collection[str] | None = None,
+    output_keys: Collection[str] | None = None,
+    shared_state: Collection[str] | None = None,
+    reasoning: bool = False,
     bind_answers: bool | None = None,
     replay_tool_hooks: bool | None = None,
 ) -> None:
@@ -157,6 +164,11 @@ async def host(
         approvers: For tools that the framework asks to approve: the group that decides, by the tool's name.
         input_keys: The keys of a graph's state that an HTTP client's ``data`` may fill. By default there are none, or
             all input keys if the graph takes no ``messages``. Python callers may fill any.
+        output_keys: The keys of a response's ``output`` that HTTP, A2A and AG-UI clients get. By default they get all,
+            which for a graph is its whole state. For a structured response, list its fields.
+        shared_state: The keys that travel both ways as AG-UI's state: those of a graph's state, of the ``state`` in
+            Pydantic AI's ``StateDeps``, or of the ``state`` of Agent Framework's session.
+        reasoning: Stream the models' reasoning as ``ReasoningDelta`` parts, and store it in the history.
         bind_answers: For LangGraph. If False, an answer goes to the ``interrupt`` in its place, as it does unhosted,
             even if the value has changed since it was shown. By default the graph then asks again.
         replay_tool_hooks: For Pydantic AI. Whether a replay runs the tool hooks of capabilities again. By default it
@@ -183,6 +195,9 @@ async def host(
         frontend_tools=frontend_tools,
         approvers={} if approvers is None else approvers,
         input_keys=input_keys,
+        output_keys=output_keys,
+        shared_state=shared_state,
+        reasoning=reasoning,
     )
     source = await source_of(agent, adapter, bind_answers=bind_answers, replay_tool_hooks=replay_tool_hooks)
     name = source.first.name if name is None else name
@@ -197,11 +212,7 @@ async def host(
         raise ConfigError(f"options=: a run of {name!r} takes no further arguments; read current_turn() in its tools")
     if frontend_tools and not source.first.takes_frontend_tools:
         raise ConfigError(f"frontend_tools=: {name!r} can't be given tools for one turn; agents of Pydantic AI can")
-    fillable = source.first.fillable_keys()
-    if fillable is not None and (unknown := sorted(set(input_keys or ()).difference(fillable))):
-        raise ConfigError(
-            f"input_keys=: data can't fill {unknown[0]!r} in {name!r}; it can fill {sorted(fillable) or 'no key'}"
-        )
+    _check_keys(source.first, name, checked)
     for tool in checked.approvers:
         if (why := source.first.why_unguarded(tool)) is not None:
             raise ConfigError(f"approvers= can't be enforced for the tool {tool!r} of {name!r}: {why}")
@@ -213,6 +224,22 @@ async def host(
     # An application's subclass of a built-in adapter serves that framework's RemoteAgent too.
     special = [_REGISTRATIONS[cls.__module__] for cls in type(source.first).__mro__ if cls.__module__ in _REGISTRATIONS]
     await (_imported(special[0]) if special else register)(runtime, source, name, checked)
+
+
+def _check_keys(adapter: Adapter[Any], name: str, options: HostOptions) -> None:
+    """Raise ConfigError if an option lists a key that the agent lacks."""
+    for option, keys_of, subject, verb in (
+        ("input_keys", adapter.fillable_keys, "data", "fill"),
+        ("output_keys", adapter.returned_keys, "the output", "have"),
+        ("shared_state", adapter.shareable_keys, "a client", "share"),
+    ):
+        listed = getattr(options, option)
+        known = keys_of() if listed else None
+        if known is not None and (unknown := sorted(set(listed).difference(known))):
+            raise ConfigError(
+                f"{option}=: {subject} can't {verb} {unknown[0]!r} in {name!r}; it can {verb}"
+                f" {sorted(known) or 'no key'}"
+            )
 
 
 @cache  # once per process, however many agents it hosts
@@ -334,6 +361,9 @@ async def register(
         approvers=dict(options.approvers),
         name=name,
         input_keys=None if options.input_keys is None else sorted(options.input_keys),
+        output_keys=None if options.output_keys is None else sorted(options.output_keys),
+        shared_keys=sorted(options.shared_state or ()),
+        reasoning=options.reasoning,
     )
     cls.idle_s = options.idle_s
     migrate = None if options.migrate is None else _migration(source.first, base.state_key, options.migrate)

@@ -24,6 +24,7 @@ from autogen_core import CancellationToken
 from zmqagents._tasks import create_task
 from zmqagents.conversations.adapter import Adapter
 from zmqagents.conversations.context import TurnContext
+from zmqagents.conversations.history.message_log import MessageLog
 from zmqagents.conversations.messages import Usage
 from zmqagents.conversations.replay.journal import TurnJournal
 from zmqagents.conversations.replay.recorded import Path, RecordedSteps
@@ -60,13 +61,14 @@ class StoppedTurn:
     state: Any
     usage: Usage
     has_finished_tools: bool
+    messages: MessageLog
     may_lag: bool = False
     """Whether its attempt had run no step yet, so that earlier attempts may have got further."""
 
     @classmethod
     async def of(cls, adapter: Adapter[Any], turn: TurnContext, *, may_lag: bool = False) -> StoppedTurn:
         """Ask the adapter, whose run has ended."""
-        return cls(await adapter.stopped(turn), turn.usage, turn.has_finished_tools, may_lag)
+        return cls(await adapter.stopped(turn), turn.usage, turn.has_finished_tools, turn.messages, may_lag)
 
 
 class StoppedTurns:

@@ -14,12 +14,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from typing import Any, Literal
 
 from zmqagents.conversations.messages import Usage
 from zmqagents.conversations.replay.journal import TurnJournal
 from zmqagents.conversations.replay.recorded import Path, is_in
-from zmqagents.errors import PeerLost, StoreError
+from zmqagents.errors import MessageTooLargeError, PeerLost, StoreError
 from zmqagents.runtime.serialization.exceptions import match_as
 
 Unsettled = set[Path]
@@ -48,6 +49,8 @@ class Ledger:
         """Whether release 0.3.0, which has no notes, has begun the turn or may continue it."""
         self.fatal: set[Path] = set()
         """The steps whose failures have ended an attempt."""
+        self.messages: dict[Path, list[dict[str, Any]]] = {}
+        """What each step has emitted, for the history."""
         self._kinds: dict[Path, Kind] = {}
         self._answers: list[Path] = []
         """The model calls that no tool has acted on."""
@@ -86,6 +89,8 @@ class Ledger:
             self.unrecorded |= note["unrecorded"]
         elif "read_refusal" in note:
             self.read_refusals.append(note["read_refusal"])
+        elif "messages" in note:
+            self.messages[tuple(note["step"])] = note["messages"]
         elif "fatal" in note:
             self.fatal.add(tuple(note["fatal"]))
 
@@ -123,6 +128,12 @@ class Ledger:
     def add_read_refusal(self, path: str) -> None:
         """Store an entry for ``read_refusals``. A retry doesn't ask within a finished step."""
         self._note(read_refusal=path)
+
+    def set_messages(self, path: Path, messages: list[dict[str, Any]]) -> None:
+        """Store what a step has emitted, before its outcome. A step that has run again replaces its earlier note."""
+        if messages != self.messages.get(path, []):
+            with suppress(MessageTooLargeError):  # its result won't fit either, and that is reported
+                self._note(step=list(path), messages=messages)
 
     def set_kind(self, path: Path, kind: Kind, *, is_evident: bool) -> None:
         """Store what a step has turned out to be, before its result, unless that ``is_evident`` in every replay."""

@@ -59,6 +59,8 @@ class TurnNotes(RecordedSteps):
         self._advanced = asyncio.Event()
         self._unhandled: dict[str, Exception | float] = {}
         self.newest_answers: frozenset[str] = frozenset()
+        self.messages: list[dict[str, Any]] = []
+        """Those of a failed call that this turn continues. A paused turn has its own in the history."""
 
     @classmethod
     def of(cls, stored: Mapping[str, Any], answers: Mapping[str, Any]) -> TurnNotes:
@@ -78,6 +80,7 @@ class TurnNotes(RecordedSteps):
             read_refusals=list(stored.get("read_refusals", stored["answers"])),  # earlier releases don't say
         )
         notes.newest_answers = frozenset(answers)
+        notes.messages = stored.get("messages", [])
         return notes
 
     def stored(self) -> dict[str, Any]:

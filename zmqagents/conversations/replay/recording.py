@@ -18,6 +18,7 @@ from functools import partial
 from itertools import count
 from typing import Any, Generic, TypeVar
 
+from zmqagents.conversations.history.message_log import MessageLog
 from zmqagents.conversations.messages import Usage
 from zmqagents.conversations.replay.journal import TurnJournal
 from zmqagents.conversations.replay.ledger import Kind, Ledger, Unsettled
@@ -45,6 +46,7 @@ class StepScope:
     names: Path = ()
     kind: Kind = "other"
     contains: set[Kind] = field(default_factory=set)
+    has_run: bool = False
     is_declined: bool = False
     why_declined: str | None = None
     is_repeatable: bool = False
@@ -122,7 +124,10 @@ def _remember_key(notes: TurnNotes, ledger: Ledger, entry: Any) -> None:
 class Recording:
     """The steps of one attempt. All its methods belong in the turn's event loop."""
 
-    def __init__(self, journal: TurnJournal | None, notes: TurnNotes, ledger: Ledger, token: TurnToken) -> None:
+    def __init__(
+        self, journal: TurnJournal | None, notes: TurnNotes, ledger: Ledger, token: TurnToken, messages: MessageLog
+    ) -> None:
+        self._messages = messages
         self._journal = journal
         self._notes = notes
         self._ledger = ledger
@@ -210,6 +215,7 @@ class Recording:
             is_noted = self._notes.has_outcome(scope.names)
             if not is_noted and (placeholder := self._meet_unrecorded(scope, call)) is not None:
                 result = placeholder(LOST_RESULT)
+                self._replay_messages(scope)
                 self._account_for(scope, call, result, earlier, is_noted=False)
                 return result, scope
             record = await self._record_of(scope, call, is_noted=is_noted)
@@ -253,9 +259,15 @@ class Recording:
             raise
         finally:
             self.running.remove(scope)
+            is_from_journal = not (is_noted or scope.has_run or self._token.is_cancelled())
+            if is_from_journal:
+                self._replay_messages(scope)
         if not is_noted and not scope.is_declined:
             self._notes.add_result(scope.names, record, is_ordered=call.is_ordered)
         return record
+
+    def _replay_messages(self, scope: StepScope) -> None:
+        self._messages.restore(self._ledger.messages.get(scope.names, ()), scope.names)
 
     def _account_for(
         self, scope: StepScope, call: StepArguments[T], result: T, earlier: Unsettled, *, is_noted: bool
@@ -299,6 +311,7 @@ class Recording:
 
     async def _perform(self, scope: StepScope, call: StepArguments[Any]) -> Any:
         previous = _scope.set(scope)
+        scope.has_run = True
         try:
             call.results.append(await call.function())
             return self._dump(scope, call)
@@ -308,6 +321,10 @@ class Recording:
             is_cut_off = self._token.is_cancelled() and not call.results
             if self._journal is not None and (scope.is_declined or is_cut_off):
                 self._journal.discard()
+            if not (call.results or is_cut_off):  # a fallback or a retry starts that text anew
+                self._messages.withdraw_texts(scope.names)
+            if self._journal is not None and not is_cut_off:
+                self._ledger.set_messages(scope.names, self._messages.within(scope.names))
 
     def _dump(self, scope: StepScope, call: StepArguments[Any]) -> Any:
         (result,) = call.results

@@ -61,7 +61,6 @@ class ThreadMessage(Struct, rename="camel"):
     id: str
     role: str
     content: Any = None
-    tool_calls: Any = None
     tool_call_id: Any = None
     error: Any = None
 

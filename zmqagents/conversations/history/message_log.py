@@ -1,0 +1,225 @@
+"""Collects the messages of a turn from its parts, for the history.
+
+The messages are stored in the turn's response, as ``messages``: dumped ``TurnMessage`` objects without their defaults.
+Earlier releases skip that member. A message with the response's text omits it, and a turn that has said nothing else
+omits the list.
+
+*Rejected:* reading the framework's own history. It has hidden and rejected text and summaries, and may be trimmed.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, TypeAlias
+
+from zmqagents.conversations.messages import (
+    EmittedPart,
+    ReasoningDelta,
+    TextDelta,
+    TextEdit,
+    ToolCall,
+    ToolResult,
+    to_json,
+)
+from zmqagents.conversations.replay.recorded import Path, is_in
+from zmqagents.conversations.tool_errors import ToolErrors, masked
+
+StoredMessage: TypeAlias = dict[str, Any]
+
+MAX_VALUE_CHARS = 4_000  # of a tool's result or of one argument; the agent's own state has all of it
+_VALUES = ("arguments", "result")  # stored even if they are 0, False or empty
+
+
+@dataclass(eq=False)
+class _LoggedMessage:
+    members: StoredMessage
+    step: Path = ()
+    """The step that has emitted it; empty outside steps."""
+    pieces: list[str] = field(default_factory=list)
+
+    def stored(self) -> StoredMessage:
+        return {**self.members, "text": _well_formed("".join(self.pieces))} if self.pieces else self.members
+
+
+class MessageLog:
+    """The messages of one attempt at a turn. Until the turn ends, a tool's call and its result are two of them."""
+
+    def __init__(self, tool_errors: ToolErrors | None = None) -> None:
+        self._tool_errors = tool_errors or ToolErrors()
+        self._messages: list[_LoggedMessage] = []
+        self._open: dict[str | Path, _LoggedMessage] = {}
+        """The texts that a delta may continue: by source if that marks the start of its messages, or else by step."""
+        self._marking_sources: set[str] = set()
+        self._has_response = False
+
+    def add(self, part: EmittedPart, step: Path = ()) -> None:
+        """Log a part that was emitted in this step. A ``CustomEvent`` is no message."""
+        source = str(part.source or "")
+        if isinstance(part, TextDelta | ReasoningDelta):
+            self._add_delta(part, source, step)
+        elif isinstance(part, TextEdit | ToolCall | ToolResult):
+            self._open.pop(source if source in self._marking_sources else step, None)
+            if isinstance(part, TextEdit):
+                self._edit(part, step)
+            else:
+                self._messages.append(_LoggedMessage(self._tool_message(part, source), step))
+
+    def _add_delta(self, part: TextDelta | ReasoningDelta, source: str, step: Path) -> None:
+        if not part.text:
+            if source:
+                self._marking_sources.add(source)
+                self._open.pop(source, None)
+            return
+        speaker = source if source in self._marking_sources else step
+        members = {"kind": "text" if isinstance(part, TextDelta) else "reasoning", "source": source}
+        message = self._open.get(speaker)
+        if message is None or message.members != members:
+            message = self._open[speaker] = _LoggedMessage(members, step)
+            self._messages.append(message)
+        message.pieces.append(str(part.text))
+
+    def _edit(self, edit: TextEdit, step: Path) -> None:
+        if edit.old:
+            own = (one for one in reversed(self._messages) if edit.source in ("", one.members["source"]))
+            if (message := next((one for one in own if is_same_text(one.stored(), edit.old)), None)) is not None:
+                message.pieces = [edit.text]
+        elif edit.text:
+            members = {"kind": "text", "source": edit.source, "internal": edit.is_internal}
+            self._messages.append(_LoggedMessage(members, step, [edit.text]))
+
+    def _tool_message(self, part: ToolCall | ToolResult, source: str) -> StoredMessage:
+        message = {"kind": "tool", "source": source, "id": str(part.id or ""), "name": str(part.name)}
+        if isinstance(part, ToolResult):
+            whole = _json_of(part.result)
+            short = self._abridged(whole, is_error=part.is_error)
+            ending = {"result": short, "has_result": True, "is_error": bool(part.is_error)}
+            return {**message, **ending, "abridged": short != whole}
+        whole = _json_of(part.arguments)
+        # Pages parse the arguments as an object.
+        is_object = isinstance(whole, dict)
+        short = {name: self._abridged(one) for name, one in whole.items()} if is_object else self._abridged(whole)
+        return {**message, "arguments": short, "abridged": short != whole}
+
+    def _abridged(self, value: Any, *, is_error: bool = False) -> Any:
+        text = value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
+        if len(text) <= MAX_VALUE_CHARS:
+            return value
+        # Once it is cut, another tool's error within it could no longer be found and masked.
+        safe = text if is_error else masked(text, self._tool_errors.within(text))
+        return f"{safe[:MAX_VALUE_CHARS]}… [abridged from {len(text):,} characters]"
+
+    # -- steps ---------------------------------------------------------------------------------------------------------
+
+    def within(self, step: Path = ()) -> list[StoredMessage]:
+        """Return the messages of a step and of the steps inside it; by default all."""
+        messages = (one.stored() for one in self._messages if is_in(one.step, step))
+        return [one for one in messages if one["kind"] == "tool" or one["text"].strip()]
+
+    def restore(self, messages: Iterable[StoredMessage], step: Path = ()) -> None:
+        """Append what ``within`` has returned in an earlier attempt."""
+        for message in messages:
+            self._messages.append(_LoggedMessage(message, step))
+            if message.get("is_error"):
+                self._tool_errors.add(message["result"])
+
+    def withdraw_texts(self, step: Path) -> None:
+        """Remove what a step has said before it failed."""
+        for message in self._messages:
+            if message.step == step and message.members["kind"] != "tool":
+                message.pieces = [""]
+        self._open = {speaker: one for speaker, one in self._open.items() if one.step != step}
+
+    # -- the end of the turn -------------------------------------------------------------------------------------------
+
+    def reconcile(self, accepted: Sequence[StoredMessage], unchecked: Sequence[str] = ()) -> None:
+        """Replace the texts with the accepted ones, for a framework that returns all messages of a turn.
+
+        Args:
+            accepted: The final texts and reasoning. The tool calls among them give them their places.
+            unchecked: Texts that stay although they are not accepted.
+        """
+        unmatched = {one: _identity_of(one.stored()) for one in self._messages if "result" not in one.members}
+        position = len(self._messages)
+        for message in reversed(accepted):
+            identity = _identity_of(message)
+            match = next((one for one in reversed(unmatched) if unmatched[one] == identity), None)
+            if match is not None:
+                del unmatched[match]
+                position = self._messages.index(match)
+            elif message["kind"] != "tool":
+                self._messages.insert(position, _LoggedMessage(message))
+        for one, (kind, _) in unmatched.items():
+            if kind != "tool" and one.stored()["text"] not in unchecked:
+                self._messages.remove(one)
+        self._has_response = True
+
+    def added_to(self, response: dict[str, Any]) -> dict[str, Any]:
+        """Return a dumped response as the history stores it: with the messages, which include the response's text."""
+        messages = self._final(str(response.get("text") or ""))
+        is_plain = messages in ([], [{"kind": "text"}])
+        return self._tool_errors.noted(response if is_plain else {**response, "messages": messages})
+
+    def _final(self, response_text: str) -> list[StoredMessage]:
+        messages = _with_results(self.within())
+        texts = [one for one in messages if one["kind"] == "text"]
+        final = next((one for one in reversed(texts) if is_same_text(one, response_text)), None)
+        is_joined = is_same_text({"text": "".join(one["text"] for one in texts)}, response_text)
+        if final is not None:
+            final.update(text="", internal=False)
+        elif response_text.strip() and not (is_joined or self._has_response):
+            is_replaced = bool(texts) and texts[-1] is messages[-1] and not texts[-1]["source"]
+            messages = [*(messages[:-1] if is_replaced else messages), {"kind": "text"}]
+        return [{name: value for name, value in one.items() if value or name in _VALUES} for one in messages]
+
+
+def messages_of(response: Mapping[str, Any]) -> list[StoredMessage]:
+    """Return the messages of a stored response, each with its text."""
+    text = response.get("text", "")
+    stored = response.get("messages", [{"kind": "text"}] if text else [])
+    return [{"text": text, **one} if one["kind"] == "text" else one for one in stored]
+
+
+def is_same_text(message: Mapping[str, Any], text: str) -> bool:
+    """Return whether a message has this text. Whitespace doesn't count, since frameworks join texts with their own."""
+    return _squeezed(message.get("text", "")) == _squeezed(text)
+
+
+def _identity_of(message: StoredMessage) -> tuple[str, str]:
+    return message["kind"], message["id"] if message["kind"] == "tool" else _squeezed(message["text"])
+
+
+def _with_results(messages: Iterable[StoredMessage]) -> list[StoredMessage]:
+    """Return copies of the messages, with each result merged into its call."""
+    merged: list[StoredMessage] = []
+    waiting: list[StoredMessage] = []
+    for message in map(dict, messages):
+        if "result" in message:
+            calls = (one for one in waiting if (one["id"], one["name"]) == (message["id"], message["name"]))
+            # Some providers give the calls of concurrent agents the same id.
+            call = min(calls, key=lambda one: one["source"] != message["source"], default=None)
+            if call is not None:  # else it was in the turn that has asked for its approval
+                waiting.remove(call)
+                call.update(message, source=call["source"], abridged=call["abridged"] or message["abridged"])
+                continue
+        elif message["kind"] == "tool":
+            waiting.append(message)
+        merged.append(message)
+    return merged
+
+
+def _json_of(value: Any) -> Any:
+    try:
+        return to_json(value)
+    except ValueError:  # it is circular, say, which must not fail a turn whose caller takes only text
+        return ascii(value)
+
+
+def _squeezed(text: str) -> str:
+    return "".join(_well_formed(text).split())
+
+
+def _well_formed(text: str) -> str:
+    """Join the halves of a surrogate pair that has arrived in two tokens. JSON can't hold them side by side."""
+    return text.encode("utf-16-le", "surrogatepass").decode("utf-16-le", "surrogatepass")

@@ -1,0 +1,67 @@
+"""Reads, validates and writes the keys of a graph's state that a client shares."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import Any, cast, get_args, get_origin
+
+import msgspec
+from langgraph.channels import BinaryOperatorAggregate, LastValue
+from pydantic import BaseModel, PydanticUserError, TypeAdapter, ValidationError
+from typing_extensions import NotRequired, Required, get_type_hints
+
+from zmqagents.conversations import TurnContext
+from zmqagents.conversations.objects import copied
+from zmqagents.conversations.shared_state import check_fields, refusal
+from zmqagents.errors import SharedStateError
+from zmqagents.langgraph import internals
+from zmqagents.langgraph.inputs import input_keys_of
+from zmqagents.langgraph.saver import Place, TurnSaver
+from zmqagents.langgraph.tasks import Graph
+
+
+def shareable_keys_of(graph: Graph) -> set[str]:
+    """Return the input keys whose values a checkpoint holds. With ``messages``, a client could forge any role's."""
+    keys = input_keys_of(graph) - {"messages", internals.ROOT}
+    return {key for key in keys if isinstance(graph.channels.get(key), LastValue | BinaryOperatorAggregate)}
+
+
+def values_in(graph: Graph, state: Any, keys: Collection[str]) -> dict[str, Any]:
+    """Return the values of these keys in a conversation's state. No other key is deserialized."""
+    saver: TurnSaver = internals.with_state_types(graph, TurnSaver(serde=getattr(graph.checkpointer, "serde", None)))
+    saver.restore("", state or {})
+    latest = saver.latest(Place("", ""))
+    return {} if latest is None else {key: saver.loaded(latest.values[key]) for key in keys if key in latest.values}
+
+
+def with_client_state(graph: Graph, given: Any, turn: TurnContext) -> Any:
+    """Return the graph's input with the values that the client has changed."""
+    if not turn.client_state:
+        return given
+    values = validated(graph, copied(turn.client_state))
+    # A client sends whole values, which a reducer would append to the old ones. An empty channel ignores the marker.
+    reduced = [key for key in values if isinstance(graph.channels[key], BinaryOperatorAggregate)]
+    return {**values, **{key: {"__overwrite__": values[key]} for key in values_in(graph, turn.state, reduced)}, **given}
+
+
+def validated(graph: Graph, values: Mapping[str, Any]) -> dict[str, Any]:
+    """Convert JSON data to the types in the graph's input schema. Raises SharedStateError."""
+    schema = cast("Any", graph).builder.input_schema
+    if isinstance(schema, type) and issubclass(schema, BaseModel):
+        check_fields(schema, values)
+    hints = get_type_hints(schema, include_extras=True)
+    return {key: _as_type(key, value, hints[key]) for key, value in values.items()}
+
+
+def _as_type(key: str, value: Any, hint: Any) -> Any:
+    if get_origin(hint) in (Required, NotRequired):
+        [hint] = get_args(hint)
+    try:
+        try:
+            return TypeAdapter(hint).validate_python(value)
+        except PydanticUserError:  # before Python 3.12, it refuses the TypedDict from `typing`
+            return msgspec.convert(value, hint, dec_hook=lambda cls, one: TypeAdapter(cls).validate_python(one))
+    except ValidationError as error:
+        raise refusal(error.errors(), key) from None
+    except msgspec.ValidationError as error:
+        raise SharedStateError(f"state.{key}: {error}") from None
