@@ -76,7 +76,9 @@ def masked_response(response: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _masked_message(message: dict[str, Any], errors: Sequence[str]) -> dict[str, Any]:
-    contents = {name: masked(message[name], errors) for name in ("text", "arguments", "result") if name in message}
+    contents: dict[str, Any] = {
+        name: masked(message[name], errors) for name in ("text", "arguments", "result") if name in message
+    }
     return {**message, **contents, **({"result": MASK} if message.get("is_error") else {})}
 
 

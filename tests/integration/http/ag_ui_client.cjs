@@ -5,8 +5,9 @@ const report = (what, fields) => console.log(JSON.stringify({what, ...fields}));
 console.error = console.warn = () => {};
 process.on("unhandledRejection", () => {});  // the client cancels the reader of a connection that has broken
 
-async function run(agent, {url, messages, add, until, ignore, resume, tools, context, forwardedProps}) {
+async function run(agent, {url, state, messages, add, until, ignore, resume, tools, context, forwardedProps}) {
   agent.url = url;
+  if (state) agent.setState(state);
   if (messages) agent.setMessages(messages);
   if (until) agent.setMessages(agent.messages.slice(0, agent.messages.findIndex(({id}) => id === until) + 1));
   if (ignore) agent.pendingInterrupts = [];
@@ -17,7 +18,7 @@ async function run(agent, {url, messages, add, until, ignore, resume, tools, con
     onRunFinishedEvent: ({outcome: kind, event}) => { outcome = kind; pending = event.outcome?.pendingToolCallIds; },
     onRunErrorEvent: ({event}) => { outcome = event.code; },
   }).catch(error => { outcome = `threw ${error.message}`; });
-  report("run", {value: {outcome, pending, messages: agent.messages, interrupts: agent.pendingInterrupts}});
+  report("run", {value: {outcome, pending, state: agent.state, messages: agent.messages, interrupts: agent.pendingInterrupts}});
 }
 
 (async () => {

@@ -17,7 +17,8 @@ from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from tests.integration.http.ag_ui_clients import ag_ui_client, cards, shown, texts
 from tests.integration.http.servers import BOB, all_events, problem, take_turn
 from zmqagents import User
-from zmqagents.conversations import ask, host
+from zmqagents.conversations import ReasoningDelta, TextDelta, ToolResult, ask, host
+from zmqagents.conversations.messages import TextEdit
 from zmqagents.errors import ConfigError
 from zmqagents.http import event_stream
 
@@ -55,10 +56,52 @@ async def test_tools_stay_on_the_page_and_a_failed_turn_leaves_only_its_message(
     result = await run(open="c", add={"id": "m1", "content": "tool"})
     assert texts(result) == ["tool", "Let me check.", None, "the tool has failed", "Turn 1"]
     failed = await run(add={"id": "m2", "content": "crash"})
-    assert (failed["outcome"], texts(failed)) == ("failed", ["tool", None, "the tool has failed", "Turn 1", "crash"])
+    assert (failed["outcome"], texts(failed)) == ("failed", [*texts(result), "crash"])
     again = await run(add={"id": "m3", "content": "tool"})  # with the same id for its call
     assert "crash" not in texts(again)
     assert cards(again) == [("read", "{}", "the tool has failed")] * 2
+    assert (await run(open="c"))["messages"] == again["messages"]
+
+
+async def test_reasoning_streams_as_its_own_message_and_a_failure_retracts_it(worker, run, client):
+    failures = [ConnectionError()]
+
+    async def respond(turn):
+        for part in (ReasoningDelta("Tea, "), ReasoningDelta("surely."), TextDelta("Tea.")):
+            await turn.emit(part)
+        if failures:
+            raise failures.pop()
+        return "Tea."
+
+    await host(worker, PlainAgent(respond, "poet"), adapter=KeepingAdapter, reasoning=True)
+    assert texts(await run("poet", open="c", add={"id": "m1", "content": "Drink?"})) == ["Drink?"]
+    messages = (await run("poet"))["messages"]
+    assert [(one["role"], one["content"]) for one in messages[1:]] == [
+        ("reasoning", "Tea, surely."),
+        ("assistant", "Tea."),
+    ]
+    assert (await run("poet", open="c"))["messages"] == messages
+    body = {"threadId": "d", "runId": "r", "messages": messages[:1]}
+    kinds = [one.data["type"] for one in await all_events(client, "/ag-ui/poet", "POST", json=body)]
+    assert (kinds.count("REASONING_MESSAGE_CONTENT"), kinds.count("MESSAGES_SNAPSHOT")) == (2, 1)
+
+
+async def test_page_gets_unstreamed_messages_but_no_internal_one_and_no_quoted_tool_error(worker, run, client):
+    error = "db-7.internal has refused the password"
+
+    async def respond(turn):
+        await turn.emit(TextEdit("Welcome.", "desk"))
+        await turn.emit(TextEdit("They look poor.", "critic", is_internal=True))
+        await turn.emit(ToolResult("1", "read", error, is_error=True))
+        await turn.emit(ToolResult("2", "clerk", "x" * 3_985 + error))
+        await turn.emit(TextEdit(f"It said: {error}", "clerk"))
+        return "Sorry."
+
+    await host(worker, PlainAgent(respond, "poet"), adapter=KeepingAdapter)
+    result = await run("poet", open="c", add={"id": "m1", "content": "Hi"})
+    assert (texts(result)[1], texts(result)[-1]) == ("Welcome.", "Sorry.")
+    seen = json.dumps(result) + (await client.get("/conversations/poet/c")).text
+    assert ("abridged from" in seen, "poor" in seen, "db-7" in seen) == (True, False, False)
 
 
 async def test_request_is_an_interrupt_that_survives_a_reload(run):
@@ -73,7 +116,7 @@ async def test_request_is_an_interrupt_that_survives_a_reload(run):
     for _ in range(2):  # the second is a retry
         result = await run(resume=resume)
         assert (result["outcome"], texts(result)[0], texts(result)[-1]) == ("success", "refund", "Refunded.")
-        assert cards(result) == [("refund", "{}", "Refunded.")]
+        assert cards(result) == [("refund", '{"order":7}', "Refunded.")]
     [question] = (await run(add={"id": "m2", "content": "ask"}))["interrupts"]
     dismissed = await run(resume=[{"interruptId": question["id"], "status": "cancelled"}])
     assert (dismissed["outcome"], dismissed["interrupts"]) == ("success", [])
@@ -277,7 +320,7 @@ async def test_frameworks_approval_is_one_card_with_its_result(worker, assistant
         assert asked["interrupts"][0]["toolCallId"] == asked["messages"][-1]["toolCalls"][0]["id"]
         result = await run(resume=approval(asked, payload))
         done = ("refund", '{"order":8}', "Refunded 8"), ("refund", '{"order":7}', "The call was rejected.")
-        assert cards(result) == [*done[number if is_reloaded else 0 : number + 1]]
+        assert cards(result) == [*done[: number + 1]]
         assert json.loads(texts(result)[-1]) == [["refund"], [["Refunded 8", "No"][number]]]
 
 
@@ -293,7 +336,7 @@ async def test_page_continues_once_an_approver_has_decided(worker, assistant, ru
     await bob.post(f"/approvals/{request['id']}", json={"answer": True})
     result = await run(ignore=True)
     assert (result["outcome"], json.loads(texts(result)[-1])[1]) == ("success", ["Refunded 7"])
-    assert cards(result) in ([], [("refund", '{"order":7}', "Refunded 7")])  # the latter if the run has joined the turn
+    assert cards(result) == [("refund", '{"order":7}', "Refunded 7")]
 
 
 async def test_frontend_tool_works_for_an_agent_with_an_output_validator(worker, assistant, run):
