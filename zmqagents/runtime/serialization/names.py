@@ -35,6 +35,7 @@ _memo: dict[tuple[type, str], type] = {}
 
 _MODULE_PART = re.compile(r"[\w.]+:")
 _QUALIFIER = re.compile(r"(?:[^\W\d]\w*\.)+| at 0x[0-9a-fA-F]+")  # in the repr of an annotation
+_TYPE_VARIABLE = re.compile(r"\[(?:~\w+|TypeVar)\]$")  # the spelling depends on the version of pydantic
 _INSTALL_FOLDERS = frozenset({"site-packages", "dist-packages"})
 
 
@@ -84,6 +85,14 @@ def short_key(key: str) -> str:
     """A class key without its modules, including those of its type arguments."""
     name, bracket, arguments = _MODULE_PART.sub("", key).partition("[")
     return name + bracket + _QUALIFIER.sub("", arguments)
+
+
+def without_type_variable(name: str) -> str:
+    """Return ``Model`` for the type name or class key ``Model[~T]``, and any other unchanged.
+
+    Both classes have the same fields. OpenAI's SDK creates the latter during a request, so a new process may lack it.
+    """
+    return _TYPE_VARIABLE.sub("", name)
 
 
 def may_have_moved(cls: type[Any], module: str) -> bool:
@@ -147,6 +156,8 @@ def choose(candidates: Iterable[type[Any]], key: str) -> type[Any] | None:
     matching = [c for c in classes if class_key(c) == key]
     if not matching:  # the sender has the class in another module, such as its __main__
         matching = [c for c in classes if short_key(class_key(c)) == short]
+    if not matching:
+        matching = [c for c in classes if class_key(c) == without_type_variable(key)]
     if len(matching) > 1:  # a notebook cell that ran twice leaves the old definition loaded
         matching = [c for c in matching if is_current(c)] or matching
     if len(matching) > 1:

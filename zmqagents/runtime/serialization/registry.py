@@ -334,7 +334,7 @@ class PayloadRegistry:
             if isinstance(custom, StructuredSerializer):
                 return type(custom)(newest, type_name=type_name).deserialize(bytes(payload))
             if custom is None:  # a user's own serializer can't be rebuilt for the new class, and is used as it is
-                return _decode_as(newest, type_name, content_type, bytes(payload))
+                return decode_as(newest, type_name, content_type, bytes(payload))
         return self.decode(type_name, content_type, payload)
 
     def _decode_unregistered(self, name: str, content_type: str, payload: bytes) -> Any:
@@ -345,7 +345,7 @@ class PayloadRegistry:
         cls = None if name in self._readable else autogen_class(name)
         if cls is not None and _has_fields_of(cls, content_type, payload):
             with contextlib.suppress(SerializationError):
-                return _decode_as(cls, name, content_type, payload)
+                return decode_as(cls, name, content_type, payload)
         return UnknownPayload(name, *simplified(content_type, payload))
 
     def to_log_text(self, message: Any) -> str:
@@ -471,7 +471,7 @@ def _unregistered_codecs(cls: Any) -> dict[str, ClassCodec]:
     return {codec.content_type: codec for codec in builtin_codecs(cls)}
 
 
-def _decode_as(cls: Any, name: str, content_type: str, payload: bytes) -> Any:
+def decode_as(cls: Any, name: str, content_type: str, payload: bytes) -> Any:
     """Decode with a class that isn't registered. Raises SerializationError."""
     codec = _unregistered_codecs(cls).get(content_type)
     try:

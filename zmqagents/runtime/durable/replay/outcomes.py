@@ -93,7 +93,10 @@ class OutcomeCodec:
         try:
             return encode(StepOutput(self._codec.encode_own(result), type(result).__module__, list(parts)))
         except SerializationError as unfit:
-            raise SerializationError(f"the result of step {entry.name!r} can't be stored: {unfit}") from unfit
+            raise SerializationError(
+                f"the result of step {entry.name!r} can't be stored: {unfit}. Return plain data instead, such as the"
+                ' fields that you need or model_dump(mode="json"), and read a stream to its end inside the step'
+            ) from unfit
         except MessageTooLargeError as too_large:
             too_large.args = (f"the result of step {entry.name!r} can't be stored: {too_large}",)
             raise

@@ -41,8 +41,22 @@ from zmqagents.runtime.durable.store.schema import (
 from zmqagents.runtime.operations.flow_control import limit_bytes
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry
 from zmqagents.runtime.serialization.http_errors import masker_of
-from zmqagents.runtime.serialization.names import is_current, is_message_class, loaded_class, may_have_moved, subclasses
-from zmqagents.runtime.serialization.registry import PayloadRegistry
+from zmqagents.runtime.serialization.names import (
+    is_current,
+    is_message_class,
+    loaded_class,
+    may_have_moved,
+    subclasses,
+    without_type_variable,
+)
+from zmqagents.runtime.serialization.registry import PayloadRegistry, decode_as
+from zmqagents.runtime.serialization.sdk_models import (
+    has_lost_parsed_output,
+    holds_sdk_model,
+    is_sdk_class,
+    repack,
+    unpack,
+)
 from zmqagents.runtime.serialization.state import decode_state, encode_state
 from zmqagents.runtime.serialization.tagged.compiler import reading_own
 from zmqagents.runtime.serialization.values import VALUE_NAMES
@@ -460,6 +474,8 @@ STATE_VALUE = "@value"
 
 The result is stored as ``{"value": result}``.
 """
+SDK_VALUE = "@sdk"
+"""The type name of a stored value that holds an SDK's response in the form of ``sdk_models.unpack``."""
 ITEM_VALUE = "@item"
 """The type name for a step result that can only be serialized by wrapping it in a one-item list."""
 
@@ -490,32 +506,46 @@ class Codec:
     def encode_own(self, value: Any) -> Payload:
         """Serialize a value for a job's own journal, such as a step's result.
 
-        The value may be a message, or anything that agent state can hold, such as a date. ``decode_own`` reads it back.
+        The value may be a message, an SDK's response, or anything that agent state can hold, such as a date.
+        ``decode_own`` reads it back.
         """
         try:
             payload = self.encode(value)
-            if type(value) is not str:  # any text that can be written can be read
-                self.decode(payload, response=True)  # else the error would come days later, in a replay
+            # Read it back now, or the error would come days later, in a replay. Any text can be read.
+            decoded = value if type(value) is str else self.decode(payload, response=True)
         except SerializationError as error:
             try:
                 payload = STATE_VALUE, "application/json", encode_state({"value": value})
             except SerializationError:
                 payload = self._encode_as_item(value, error)
             check_fits(len(payload[2]), self.max_bytes)
-        return payload
+            return payload
+        return self._encode_unpacked(value) if has_lost_parsed_output(value, decoded) else payload
 
     def _encode_as_item(self, value: Any, error: SerializationError) -> Payload:
         """Serialize a value by wrapping it in a one-item list.
 
-        This is the last resort for values that can't be serialized directly, such as a named tuple or a set of
-        messages. ``error`` is the exception from serializing the value directly. It is raised if the list fails too.
+        This is for values that can't be serialized directly, such as a named tuple or a set of
+        messages. ``error`` is the exception from serializing the value directly. It is raised if the list fails too,
+        unless the value holds an SDK's response.
         """
         try:
             payload = self.encode([value])
-            self.decode(payload)
+            [decoded] = self.decode(payload)
         except SerializationError:
+            with suppress(RecursionError):  # the value contains itself, as ``error`` reports
+                if holds_sdk_model(value):
+                    return self._encode_unpacked(value)
             raise error from None
-        return ITEM_VALUE, *payload[1:]
+        return self._encode_unpacked(value) if has_lost_parsed_output(value, decoded) else (ITEM_VALUE, *payload[1:])
+
+    def _encode_unpacked(self, value: Any) -> Payload:
+        """Serialize a value without validating the SDK responses in it. Releases before 0.6.0 can't read this form."""
+        payload = SDK_VALUE, *self.encode([unpack(value)])[1:]
+        # Reading it back also validates the application's classes. ``unpack`` skips subclasses of ``dict``.
+        if has_lost_parsed_output(value, self.decode_own(payload, "")):
+            raise SerializationError("a response would lose its parsed output, unless it is in a list, tuple or dict")
+        return payload
 
     def decode(self, payload: Payload, *, response: bool = False) -> Any:
         """Deserialize a message. Raises SerializationError if the payload is invalid or its class is unknown.
@@ -541,9 +571,17 @@ class Codec:
             return decode_state(payload[2])["value"]
         if payload[0] == ITEM_VALUE:
             return self.decode_own(("list", *payload[1:]), module)[0]
+        if payload[0] == SDK_VALUE:
+            return repack(self.decode_own((ITEM_VALUE, *payload[1:]), module))
+        if "[" in payload[0] and loaded_class(payload[0], [module]) is None:
+            payload = without_type_variable(payload[0]), *payload[1:]
         if (cls := loaded_class(payload[0], [module]) or self._moved_class(payload[0], module)) is not None:
-            with suppress(SerializationError):  # another class has its name by now
+            try:
                 self._payloads.add_class(cls)
+            except SerializationError:  # another class has its name by now
+                if is_sdk_class(cls):  # the application's ``Message`` is no successor of Anthropic's
+                    with reading_own():
+                        return decode_as(cls, *payload)
         with reading_own():
             return self.decode(payload, response=True)
 
@@ -566,7 +604,7 @@ class Codec:
         """
         if payload[0] == STATE_VALUE:
             return decode_state(payload[2], lenient=True)["value"]
-        if payload[0] == ITEM_VALUE:
+        if payload[0] in (ITEM_VALUE, SDK_VALUE):
             with suppress(SerializationError):
                 return self.decode_own(payload, "")
         return self._payloads.decode_response(*payload)
