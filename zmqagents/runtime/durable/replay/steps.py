@@ -48,6 +48,7 @@ from zmqagents.runtime.durable.replay.notes import AdapterNotes
 from zmqagents.runtime.durable.replay.order import Order
 from zmqagents.runtime.durable.replay.outcomes import NO_POLICY, OutcomeCodec, StepPolicy
 from zmqagents.runtime.durable.replay.scopes import Scope
+from zmqagents.runtime.durable.replay.snapshots import snapshot
 from zmqagents.runtime.durable.replay.step_parts import StepParts, TextPiece
 from zmqagents.runtime.durable.store.storage import Codec
 from zmqagents.runtime.events.storage import current_step, step_prefix
@@ -180,7 +181,9 @@ class StepRunner:
                 # If the handler's ``asyncio.wait`` timed out during the step, a replay must let it time out again.
                 entry.outlasts_timeout = timed_wait is not None and timed_wait.has_ended
                 parts = inner.parts or ()
-                error = await self.end(scope, entry, result, error, parts, may_refuse=policy.is_of_adapter)
+                # Copy before the write, during which another handler may change the original.
+                original, result = result, result if policy.is_of_adapter else snapshot(result)
+                error = await self.end(scope, entry, original, error, parts, may_refuse=policy.is_of_adapter)
                 break
             retrying = await self._count_try(entry, error, pause_ms, retrying)
         must_replay = self.attempt.replays_always and self.is_outermost(scope) and entry.is_ordered
@@ -350,13 +353,13 @@ class StepRunner:
         await self.journal.hold()
         try:
             await self._check_may_commit(state, entry)
-            result, body, snapshot = await state.change(function, partial(self._encode, entry))
+            result, body, changed = await state.change(lambda: snapshot(function()), partial(self._encode, entry))
         except BaseException:
             self.journal.unhold()
             raise
         ended = self._ended(scope, entry, None)
         delivery = self.inside(scope)[0].record(ended, body)
-        self.journal.write_with_state(ended, partial(state.commit, snapshot))
+        self.journal.write_with_state(ended, partial(state.commit, changed))
         await self._deliver(scope, entry, ended, body, delivery)
         return result
 

@@ -1,0 +1,84 @@
+"""Copies a step's result, so that the first run sees the value that was stored, as a replay does.
+
+Decoding the stored result would drop what only the first run has, such as a response's ``_request_id``. ``deepcopy``
+would fail on a thread's lock, and silently duplicate an asyncio lock, a client or a sentinel. So only data is copied:
+dataclasses, models, and unhashable objects, which by Python's convention are mutable values.
+"""
+
+from __future__ import annotations
+
+import copy
+import dataclasses
+import operator
+from collections import deque
+from collections.abc import Callable, Iterable
+from functools import partial
+from types import NoneType
+from typing import Any
+
+from zmqagents.runtime.serialization.names import is_structured
+
+_SCALARS = frozenset([str, bytes, int, float, bool, NoneType])
+_PYDANTIC_SLOTS = ("__pydantic_extra__", "__pydantic_private__")
+
+
+def snapshot(value: Any) -> Any:
+    """Return a deep copy of the mutable data in ``value``. All other objects in it stay shared."""
+    return value if type(value) in _SCALARS else _copy(value, {})
+
+
+def _copy(value: Any, copies: dict[int, tuple[Any, Any]]) -> Any:
+    """Copy one object. ``copies`` maps ids to (original, copy), which preserves cycles and shared references."""
+    if id(value) in copies:
+        return copies[id(value)][1]
+    cls: Any = type(value)
+    # Large results mostly consist of flat rows or vectors, for which this is several times faster.
+    if cls in (dict, list) and _SCALARS.issuperset(map(type, value.values() if cls is dict else value)):
+        copies[id(value)] = value, value.copy()
+        return copies[id(value)][1]
+    try:
+        if isinstance(value, tuple):
+            items = [item if type(item) in _SCALARS else _copy(item, copies) for item in value]
+            return value if all(map(operator.is_, items, value)) else tuple.__new__(cls, items)
+        is_data = cls.__hash__ is None or is_structured(cls)
+        # A copy's finalizer would close a resource that the original still uses.
+        if not is_data or hasattr(cls, "__del__") or (clone := copy.copy(value)) is value:
+            return value
+        copies[id(value)] = value, clone
+        if isinstance(clone, (dict, list, deque)):
+            _replace(clone.items() if isinstance(clone, dict) else enumerate(clone), clone.__setitem__, copies)
+        elif not _replace(_attributes(clone), partial(object.__setattr__, clone), copies) and _is_frozen(value):
+            clone = value
+    except Exception:  # noqa: BLE001 - the step has had its effect, so an object that refuses a copy must not fail it
+        clone = value
+    copies[id(value)] = value, clone
+    return clone
+
+
+def _replace(
+    members: Iterable[tuple[Any, Any]], assign: Callable[[Any, Any], None], copies: dict[int, tuple[Any, Any]]
+) -> bool:
+    """Call ``assign`` with the place and the copy of each mutable member. Returns whether there was one."""
+    changes = [
+        (place, clone)
+        for place, one in members
+        if type(one) not in _SCALARS and (clone := _copy(one, copies)) is not one
+    ]
+    for place, clone in changes:
+        assign(place, clone)
+    return bool(changes)
+
+
+def _attributes(value: Any) -> Iterable[tuple[str, Any]]:
+    if dataclasses.is_dataclass(value):
+        slots = {field.name: getattr(value, field.name, None) for field in dataclasses.fields(value)}
+    else:
+        slots = {name: getattr(value, name, None) or None for name in _PYDANTIC_SLOTS}
+    return (slots | getattr(value, "__dict__", {})).items()
+
+
+def _is_frozen(value: Any) -> bool:
+    """Return whether no field can be assigned. Such an object may be a constant that is compared with ``is``."""
+    if dataclasses.is_dataclass(value):
+        return value.__dataclass_params__.frozen or not dataclasses.fields(value)  # type: ignore[union-attr]
+    return bool(getattr(value, "model_config", {}).get("frozen"))
