@@ -59,6 +59,16 @@ async def test_handler_that_blocks_is_reported_once_with_its_line(
     )
 
 
+async def test_slow_import_is_reported_at_the_line_of_the_application(cluster: Cluster, monkeypatch) -> None:
+    frozen = compute.__code__.replace(co_filename="<frozen importlib._bootstrap>")
+    monkeypatch.setattr(compute, "__code__", frozen)
+    host = await cluster.host(Researcher)
+    await within(host.send_message(Number(HELD_S), agent("researcher")))
+    await eventually(registry_of(host).counts.watchdog.found)
+    [held] = (await host.figures()).held
+    assert held.place.startswith("test_blocked_loop.py:")
+
+
 async def test_handler_that_awaits_is_not_reported(cluster: Cluster) -> None:
     host = await cluster.host(Researcher)
     await within(host.send_message(Text("hi"), agent("researcher")))

@@ -45,6 +45,8 @@ ErrorT = TypeVar("ErrorT", bound=BaseException)
 
 Bases = tuple[type[BaseException], ...]
 
+ORIGINAL_TEXT = "__original_text__"  # the attribute with which a replayed ValidationError prints as it first did
+
 
 def qualified_names(cls: type) -> list[str]:
     """The class's ``module.qualname``. One of the running script also has the name under which others import it."""
@@ -70,8 +72,8 @@ def combined_class(bases: tuple[Any, ...], reduce: Callable[[Any], Any]) -> Any:
     namespace = {
         "__module__": RemoteCallError.__module__,
         "__init__": lambda *_: None,
-        "__str__": lambda self: str(RemoteCallError(self.type_name, self.message)),
-        "__repr__": lambda self: f"RemoteCallError({str(self)!r})",
+        "__str__": lambda self: vars(self).get(ORIGINAL_TEXT) or str(RemoteCallError(self.type_name, self.message)),
+        "__repr__": lambda self: vars(self).get(ORIGINAL_TEXT) or f"RemoteCallError({str(self)!r})",
         "__reduce__": reduce,
         "__eq__": object.__eq__,  # a dataclass would compare attributes that may be missing
         "__hash__": object.__hash__,

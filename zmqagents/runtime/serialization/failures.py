@@ -13,8 +13,10 @@ from contextlib import suppress
 from types import NoneType
 from typing import Any
 
+from pydantic import ValidationError
+
 from zmqagents.protocol.wire.frames import Error, ErrorCode
-from zmqagents.runtime.serialization.exceptions import ExceptionRegistry, RemoteTraceback
+from zmqagents.runtime.serialization.exceptions import ORIGINAL_TEXT, ExceptionRegistry, RemoteTraceback
 from zmqagents.runtime.serialization.http_errors import dump_http, involves_http, load_http, masker_of
 from zmqagents.runtime.serialization.names import describe, is_class, loaded_by_key, may_have_moved, subclasses
 from zmqagents.runtime.serialization.tagged.compiler import reading_own
@@ -188,6 +190,9 @@ def _dump_values(error: BaseException, depth: int) -> dict[str, Any]:
     if not members_of(error) and not all(type(value) in _SCALARS for value in error.args):
         values[_ARGS] = error.args
     dumped: dict[str, Any] = {}
+    # A ValidationError is rebuilt without its inputs, but handlers pass its text on, as to a model that must try again.
+    if type(error) is ValidationError or ORIGINAL_TEXT in vars(error):
+        dumped[ORIGINAL_TEXT] = bytes(_TAGGED.write([str(error)[:MAX_VALUE_BYTES]])).decode()
     for name, value in values.items():
         if type(value) in _SCALARS:
             continue

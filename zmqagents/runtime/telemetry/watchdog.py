@@ -165,7 +165,7 @@ def is_runtime_file(file: str) -> bool:
 
 def is_library_file(file: str) -> bool:
     """Whether it is a source file of the runtime, the standard library or an installed package."""
-    return is_runtime_file(file) or file.startswith(_INSTALLED)
+    return is_runtime_file(file) or file.startswith((*_INSTALLED, "<frozen "))
 
 
 def _blocker(innermost: FrameType) -> Held | None:

@@ -45,6 +45,10 @@ class Doubt(Enum):
         "{} of the agent's state, but that was lost with its attempt, and a replay doesn't run the step: use"
         " step.options(commit=True), or change the state from the step's result"
     )
+    UNCOMMITTED_CHANGE = (
+        "{} of the agent's state, which a crash would lose, since a replay doesn't run the step: use"
+        " step.options(commit=True), or change the state after the last step and wait"
+    )
     REPEATED_CHANGE = f"the replay has changed {{}} of the agent's state again: {_COMMIT}"
     COMMITTED_CHANGE = f"{{}} has committed changes to the agent's state, which its replay makes again: {_COMMIT}"
     TIMER = (

@@ -82,6 +82,10 @@ class ReplayAudit:
         state = self._attempt.state
         if state is not None and (state.is_exclusive or self._journal.job.was_lost_since(replayed.ended_ms)):
             self.warn_of_loss(replayed)
+        # A forced replay stands for a crash, but is a graceful hand-over, which has committed the change.
+        elif self._attempt.replays_always:
+            change = f"{label_of(replayed)} has changed {replayed.changed}"
+            self._attempt.warn(Doubt.UNCOMMITTED_CHANGE, change, _site_in(replayed))
 
     def warn_of_loss(self, step: Entry) -> None:
         """Warn that the step's change to the agent's state was never committed."""
