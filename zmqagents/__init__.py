@@ -52,7 +52,14 @@ if TYPE_CHECKING:
     from zmqagents.runtime.context import User, call_timeout, current_user
     from zmqagents.runtime.durable.jobs.client import Retry
     from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus, JobStep, JobWait, wait_for_job
-    from zmqagents.runtime.durable.jobs.steps import durable_sleep, patched, sleep_until, step, wait_for_signal
+    from zmqagents.runtime.durable.jobs.steps import (
+        durable_sleep,
+        is_replaying,
+        patched,
+        sleep_until,
+        step,
+        wait_for_signal,
+    )
     from zmqagents.runtime.durable.reminders import Reminder
     from zmqagents.runtime.events.dead_letters import DeadLetter
     from zmqagents.runtime.limits.concurrency import concurrency, interleave
@@ -142,6 +149,7 @@ __all__ = [
     "durable_sleep",
     "idempotent",
     "interleave",
+    "is_replaying",
     "patched",
     "persistent",
     "placement",

@@ -29,6 +29,7 @@ ALL = ("all",)
 MAX_LABEL_BYTES = 255  # SPEC.md section 6.1
 MAX_HEARTBEAT_S = 1_000  # ZMTP sends the TTL, three intervals, in 16 bits as tenths of a second
 DEFAULT_MESSAGE_BYTES = 128 << 20
+DEFAULT_RETENTION_S = float(86_400)  # compared by identity, to tell an omitted retention_s from an explicit day
 MAX_MESSAGE_BYTES = 1 << 62  # the limit of libzmq: a signed 64-bit number
 
 MAX_WEIGHT = 1_000_000  # a record could hold more; a share below a millionth means "nothing", so write 0
@@ -225,6 +226,8 @@ class RuntimeConfig:
     0 waits only for the handlers of its own messages."""
     event_retention_s: float = 86_400.0
     """How long stored events wait for a subscriber that has no host, and how long it recognises their duplicates."""
+    failed_retention_s: float | None = None
+    """The minimum retention of a job that fails in this process, unless it was submitted with ``retention_s``."""
     strict_replay: bool = False
     """Whether a warning makes a job a dead letter, before its next new step or its success."""
     always_replay: bool = False
@@ -257,6 +260,9 @@ class RuntimeConfig:
             check_number(name, getattr(self, name), 0, math.inf, "write a number of seconds, 0 or more")
         check_number("event_retention_s", self.event_retention_s, 0.001, 1e9, "write a number of seconds, up to 1e9")
         check_number("idle_timeout_s", self.idle_timeout_s, 0, math.inf, "write a number of seconds, 0 or more")
+        if self.failed_retention_s is not None:
+            rule = "write a number of seconds, up to 1e9, or None"
+            check_number("failed_retention_s", self.failed_retention_s, 0.001, 1e9, rule)
         if self.settle_s is not None:
             check_number("settle_s", self.settle_s, 0, math.inf, "write a number of seconds, 0 or more, or None")
         for name in ("call_timeout_s", "idle_s"):
@@ -389,6 +395,7 @@ class Settings(TypedDict, total=False):
     drain_timeout_s: float
     idle_timeout_s: float
     event_retention_s: float
+    failed_retention_s: float | None
     strict_replay: bool
     always_replay: bool
     cancel_grace_s: float

@@ -17,7 +17,7 @@ from zmqagents._platform.forking import after_fork
 from zmqagents.blocking.conversations import BlockingConversation
 from zmqagents.blocking.handles import BlockingJob, BlockingStream, iterate
 from zmqagents.blocking.runtime_thread import CLOSED, RuntimeThread
-from zmqagents.config import Settings, make_config, new_instance_id
+from zmqagents.config import DEFAULT_RETENTION_S, Settings, make_config, new_instance_id
 from zmqagents.conversations.client.conversation import Conversation
 from zmqagents.errors import RuntimeNotStartedError
 from zmqagents.runtime.context import User
@@ -186,7 +186,7 @@ class BlockingClient:
         sender: AgentId | None = None,
         in_s: float = 0.0,
         retry: Retry | None = None,
-        retention_s: float = 86_400.0,
+        retention_s: float = DEFAULT_RETENTION_S,
         attempt_timeout_s: float | None = None,
         user: User | str | None = None,
     ) -> BlockingJob:

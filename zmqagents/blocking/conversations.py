@@ -7,6 +7,7 @@ from typing import Any, TypeVar
 
 from zmqagents.blocking.handles import iterate
 from zmqagents.blocking.runtime_thread import RuntimeThread
+from zmqagents.config import DEFAULT_RETENTION_S
 from zmqagents.conversations.client.conversation import Conversation, SubmittedTurn
 from zmqagents.conversations.messages import File, HistoryEntry, InputRequest, TurnResponse
 from zmqagents.runtime.context import User
@@ -69,7 +70,7 @@ class BlockingConversation:
         force: bool = False,
         turn_id: str | None = None,
         retry: Retry | None = None,
-        retention_s: float = 86_400.0,
+        retention_s: float = DEFAULT_RETENTION_S,
         attempt_timeout_s: float | None = None,
         user: User | str | None = None,
     ) -> BlockingTurn:
@@ -98,7 +99,7 @@ class BlockingConversation:
         *,
         turn_id: str | None = None,
         retry: Retry | None = None,
-        retention_s: float = 86_400.0,
+        retention_s: float = DEFAULT_RETENTION_S,
         attempt_timeout_s: float | None = None,
         user: User | str | None = None,
     ) -> BlockingTurn:

@@ -21,6 +21,7 @@ from zmqagents._secrets import masked
 from zmqagents.cli.output import print_note
 from zmqagents.cli.session import FAILED, USAGE_ERROR
 from zmqagents.cli.target import Target
+from zmqagents.config import DEFAULT_RETENTION_S
 from zmqagents.endpoints import ip_or_none, is_loopback, split_bind
 from zmqagents.errors import ConfigError, ZmqAgentsError
 
@@ -77,7 +78,7 @@ class ServeOptions:
     retention: Annotated[
         float,
         typer.Option(metavar="S", min=0.001, max=1e10, help="Seconds to retain finished jobs and idempotency keys."),
-    ] = 86_400.0
+    ] = DEFAULT_RETENTION_S
     state: Annotated[
         str | None, typer.Option(metavar="URL", help="The hosts' store, to accept jobs while their type has no host.")
     ] = None

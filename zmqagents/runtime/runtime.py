@@ -33,7 +33,7 @@ from typing_extensions import Self, Unpack
 
 from zmqagents._platform.signals import EXIT_SIGNALS
 from zmqagents._text import check_text
-from zmqagents.config import RuntimeConfig, Settings, make_config
+from zmqagents.config import DEFAULT_RETENTION_S, RuntimeConfig, Settings, make_config
 from zmqagents.protocol.members.placement import Policy
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.runtime import validation
@@ -296,7 +296,7 @@ class ZmqAgentRuntime(AgentRuntime):
         sender: AgentId | None = None,
         in_s: float = 0.0,
         retry: Retry | None = None,
-        retention_s: float = 86_400.0,
+        retention_s: float = DEFAULT_RETENTION_S,
         attempt_timeout_s: float | None = None,
         user: User | str | None = None,
     ) -> Job:
@@ -312,7 +312,8 @@ class ZmqAgentRuntime(AgentRuntime):
             sender: The submitting agent, if any.
             in_s: The delay before the job starts.
             retry: The exceptions to retry, and how often. By default, none.
-            retention_s: How long the result, and the id, are retained after the job has finished.
+            retention_s: How long the result, and the id, are retained after the job has finished. If it is given, the
+                host's ``failed_retention_s`` doesn't apply.
             attempt_timeout_s: An attempt that runs this long is cancelled, and counts as having raised TimeoutError.
             user: Whom the handler works for; by default ``current_user()``.
 

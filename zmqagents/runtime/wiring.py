@@ -140,7 +140,7 @@ class Registry:
         self.limits: dict[str, TypeLimits] = {}
         """The concurrency limits of each agent type that has any."""
         self.counts = Counts()
-        self.job_warnings = WarningLog(self.counts.job_warnings)
+        self.job_warnings = WarningLog(self.counts.job_warnings, self.counts.unread_signals)
         self.pauses_after_crashes = True
         """Whether a message that was running in a lost process pauses before its retry."""
 

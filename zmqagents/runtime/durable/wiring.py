@@ -164,6 +164,7 @@ class _Wiring:
             timers=Timers(owner_of_timer),
             is_strict=config.strict_replay,
             replays_always=config.always_replay,
+            failed_retention_ms=round((config.failed_retention_s or 0) * 1_000),
         )
         self._executor = Executor(
             attempts,

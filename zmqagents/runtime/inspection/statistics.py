@@ -94,6 +94,7 @@ class StatsCollector:
             shares_with=self._liveness.ownership.shares_with,
             dead_letters=dict(counts.dead_letters),
             job_warnings=dict(counts.job_warnings),
+            unread_signals=dict(counts.unread_signals),
             input_tokens=dict(counts.input_tokens),
             output_tokens=dict(counts.output_tokens),
             has_agent=asked.agent in self._catalog.instances,

@@ -89,6 +89,13 @@ def metrics_of(stats: Stats) -> list[Metric]:
             "Warnings that jobs have got about their replay.",
             _by(AGENT, stats.job_warnings),
         ),
+        Metric(
+            "zmqagents.jobs.unread_signals",
+            "{signal}",
+            MetricKind.COUNTER,
+            "Signals that jobs had not read when they succeeded.",
+            _by(AGENT, stats.unread_signals),
+        ),
         _gauge("zmqagents.peers", "{process}", "Other processes.", _peers(stats)),
         Metric(
             "zmqagents.dead_letters",

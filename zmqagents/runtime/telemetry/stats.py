@@ -237,6 +237,8 @@ class Stats(Struct):
     """The warnings that jobs have got in this process, by agent type."""
     shares_with: dict[str, str] = field(default_factory=dict)
     """By agent type: another live cluster that hosts it too, on a store that no cluster has claimed."""
+    unread_signals: dict[str, int] = field(default_factory=dict)
+    """The signals that jobs had not read when they succeeded in this process, by agent type."""
 
 
 Figures = Stats

@@ -40,6 +40,7 @@ from zmqagents.runtime.durable.core.message import Body, DurableMessage, JobPhas
 from zmqagents.runtime.durable.core.warnings import Doubt
 from zmqagents.runtime.durable.hosts.absent_types import outage_in, unavailable_in
 from zmqagents.runtime.durable.parts import lifetime_s
+from zmqagents.runtime.durable.replay.journal import Journal
 from zmqagents.runtime.durable.replay.steps import StepRunner
 from zmqagents.runtime.durable.replay.waits import final_timeouts
 from zmqagents.runtime.durable.store.journal_records import recheck
@@ -203,7 +204,18 @@ class Attempt:
             transition = await self._conclude(body, outcome)
         if transition.message.is_pending and not handler.running.is_exclusive:
             self._warn_of_changes()
-        return await self._commit(transition, activation if transition.keeps_changes else self._roll_back(activation))
+        latest = await self._commit(transition, activation if transition.keeps_changes else self._roll_back(activation))
+        # Jobs that have never read their mailbox are spared the cost of this check.
+        if record.journal is not None and record.journal.mailbox is not None:
+            await self._report_unread_signals(record.journal, latest)
+        return latest
+
+    async def _report_unread_signals(self, journal: Journal, latest: DurableMessage | None) -> None:
+        """Log and count the job's unread signals if this attempt has succeeded. A failed job can still read them."""
+        if latest is not None and latest.state == "succeeded" and latest.starts == journal.job.starts:
+            with suppress(StoreError):  # the outcome is committed, and must not wait for an outage to end
+                if names := await journal.unread_signals():
+                    self._services.warnings.add_unread_signals(latest, names)
 
     # -- before the handler runs -------------------------------------------------------------------------------
 
@@ -462,7 +474,9 @@ class Attempt:
         This also logs the transition's warning or error, and marks the failed steps that must run again. ``error`` is
         the exception that caused the event. ``jitter``, from 0 to 1, lengthens the delay before a retry.
         """
-        transition = apply(message, event, now_ms=self._now_ms(), jitter=jitter)
+        transition = apply(
+            message, event, now_ms=self._now_ms(), jitter=jitter, failed_retention_ms=self._services.failed_retention_ms
+        )
         if error is not None and (steps := self.handler.steps) is not None:
             # An automatic rerun is wrong once the job has compensated for the failure, so an operator must decide. A
             # clean-up, which is not QUEUED, can't wait for one.

@@ -64,6 +64,7 @@ class AttemptServices(Struct, frozen=True):
     timers: Timers
     is_strict: bool
     replays_always: bool
+    failed_retention_ms: int
 
 
 class AttemptRecord:
@@ -181,7 +182,12 @@ class AttemptRecord:
             self.message = self.journal.job
         logger.error("%s is given up: the store rejects a request of its attempt: %s", self.message.label, rejection)
         reason = f"the store rejects a request of its attempt, whose last steps may not be stored: {rejection}"
-        transition = apply(self.message, GivenUp(reason), now_ms=self.storage.clock.now_ms())
+        transition = apply(
+            self.message,
+            GivenUp(reason),
+            now_ms=self.storage.clock.now_ms(),
+            failed_retention_ms=self._services.failed_retention_ms,
+        )
         try:
             return await self.write(transition)
         except StoreError as error:

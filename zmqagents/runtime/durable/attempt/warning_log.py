@@ -1,4 +1,4 @@
-"""Reports the replay warnings of one process's jobs to the log, a metric and an optional listener for tests."""
+"""Reports the replay warnings and unread signals of one process's jobs to the log, to metrics and to tests."""
 
 from __future__ import annotations
 
@@ -16,9 +16,10 @@ logger = logging.getLogger("zmqagents")
 
 
 class WarningLog:
-    """Logs the replay warnings of one process's jobs, and tallies them by agent type in ``counts``."""
+    """Logs the replay warnings and unread signals of one process's jobs, and counts both by agent type."""
 
-    def __init__(self, counts: Counter[str]) -> None:
+    def __init__(self, counts: Counter[str], unread_signals: Counter[str]) -> None:
+        self._unread_signals = unread_signals
         self._counts = counts
         self._logged: set[tuple[str, str, Doubt]] = set()
         self.listener: Callable[[str, Site | None], None] | None = None
@@ -39,3 +40,16 @@ class WarningLog:
             self._counts[agent_type] += 1
             if self.listener is not None:
                 self.listener(f"{job.label}: {text}", site)
+
+    def add_unread_signals(self, job: DurableMessage, names: list[str]) -> None:
+        """Log and count the signals that a finished job has not read.
+
+        This is not a replay warning, or a double click would fail a job under ``strict_replay``.
+        """
+        self._unread_signals[without_uuids(agent_type_of(job.agent))] += len(names)
+        logger.warning(
+            "%s succeeded with unread signals: %.200r. `zmqagents jobs show` lists them. To handle every signal, end"
+            " the job with a wait_for_signal(..., timeout_s=0) that times out",
+            job.label,
+            dict(Counter(names)),
+        )

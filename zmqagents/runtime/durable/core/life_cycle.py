@@ -11,9 +11,11 @@ poll (``Rechecked``) finds the finished child.
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from zmqagents.errors import JobError
 from zmqagents.runtime.durable.core import transitions as t
-from zmqagents.runtime.durable.core.message import DurableMessage, JobPhase
+from zmqagents.runtime.durable.core.message import DAY_MS, DurableMessage, JobPhase
 
 QUEUED = frozenset([JobPhase.QUEUED])
 WAITING = frozenset([JobPhase.WAITING])
@@ -90,12 +92,19 @@ def allows(message: DurableMessage, event: type[t.JobEvent]) -> bool:
     return (message.phase, event) in _CELLS
 
 
-def apply(message: DurableMessage, event: t.JobEvent, *, now_ms: int, jitter: float = 0.0) -> t.Transition:
+def apply(
+    message: DurableMessage, event: t.JobEvent, *, now_ms: int, jitter: float = 0.0, failed_retention_ms: int = 0
+) -> t.Transition:
     """Return the transition that ``event`` causes in a job or reminder, without storing it.
 
-    ``jitter``, from 0 to 1, lengthens the delay before a retry. Raises IllegalTransitionError if the message's phase
-    doesn't allow the event.
+    ``jitter``, from 0 to 1, lengthens the delay before a retry. If the event fails a job that has the default
+    retention, the job is retained for at least ``failed_retention_ms``. Raises IllegalTransitionError if the message's
+    phase doesn't allow the event.
     """
     if (message.phase, type(event)) not in _CELLS:
         raise IllegalTransitionError(f"{type(event).__name__} can't happen to {message.label} in {message.phase.name}")
-    return event.happen(message, now_ms, jitter)
+    transition = event.happen(message, now_ms, jitter)
+    after = transition.message
+    if failed_retention_ms and after.state == "failed" and after.retention_ms == DAY_MS:
+        return replace(transition, message=replace(after, due_ms=max(after.due_ms, now_ms + failed_retention_ms)))
+    return transition

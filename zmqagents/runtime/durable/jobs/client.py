@@ -18,6 +18,7 @@ from autogen_core.exceptions import MessageDroppedException
 from msgspec.structs import replace
 
 from zmqagents._tasks import create_task
+from zmqagents.config import DEFAULT_RETENTION_S
 from zmqagents.errors import (
     CallTimeoutError,
     JobNotFoundError,
@@ -35,7 +36,7 @@ from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.context import User, add_user, current_deadline_s, running_handler
 from zmqagents.runtime.dispatch.interventions import DROPPED, Interventions
 from zmqagents.runtime.durable.attempt.handler import current_steps
-from zmqagents.runtime.durable.core.message import Body, DurableMessage, JobReference, RetryPolicy
+from zmqagents.runtime.durable.core.message import DAY_MS, Body, DurableMessage, JobReference, RetryPolicy
 from zmqagents.runtime.durable.jobs.continuity import Continuity
 from zmqagents.runtime.durable.jobs.feeds import Feeds
 from zmqagents.runtime.durable.jobs.quick_results import MIN_PAYLOAD_BYTES, MIN_TIMEOUT_S, LatestSubmission
@@ -135,10 +136,15 @@ class JobOptions(NamedTuple):
         """
         if isinstance(attempt_timeout_s, (int, float)) and attempt_timeout_s <= 0:
             raise ValueError(f"attempt_timeout_s={attempt_timeout_s}: write more than 0 seconds, or leave it out")
+        retention_ms = max(validation.as_milliseconds("retention_s", retention_s), 1)
+        # In the records of every release, exactly one day means the default, which ``failed_retention_s`` extends. A
+        # separate flag would be dropped whenever an earlier release rewrites the record.
+        if retention_ms == DAY_MS and retention_s is not DEFAULT_RETENTION_S:
+            retention_ms += 1
         return cls(
             in_ms=max(validation.as_delay_ms(in_s), 0),
             retry=policy_of(retry),
-            retention_ms=max(validation.as_milliseconds("retention_s", retention_s), 1),
+            retention_ms=retention_ms,
             attempt_timeout_ms=0
             if attempt_timeout_s is None
             else validation.as_milliseconds("attempt_timeout_s", attempt_timeout_s),

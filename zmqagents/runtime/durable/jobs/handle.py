@@ -125,7 +125,22 @@ class JobStatus:
     The tuple can also be non-empty in the state ``"running"``, if the handler is only awaiting other jobs.
     """
     warnings: tuple[str, ...] = ()
-    """Warnings that a replay of the job may have been incorrect. Each says what is affected and how to fix the code."""
+    """Warnings that a replay of the job may have been incorrect. Each says what is affected and how to fix the code.
+
+    A job gets a warning if:
+
+    - a finished step, ``submit`` or ``signal`` is skipped, or replayed with other arguments;
+    - the runtime can't tell concurrent steps apart, or which item of a loop a step belongs to;
+    - a retry skips a step that acted on a failure;
+    - a replay loses or repeats a change of the agent's state, loses a tool's change, or skips its hooks;
+    - a hosted agent no longer asks a question that was declined;
+    - it is suspended under an asyncio timer;
+    - a replay repeats a call or a reminder outside a step, or a suspension makes a call;
+    - a step repeats a call after ten minutes, or changes the message of a call that may have been applied;
+    - a step that was cut off runs again after it repeated a message, or made a call during its cancellation;
+    - a step's retry fails with the same child;
+    - its retries run out without repeating a caught failure, unless it raises ``from None``.
+    """
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,6 +24,7 @@ from zmqagents.runtime.durable.attempt.handler import (
 )
 from zmqagents.runtime.durable.core.handler_life import (
     CANCELLED,
+    CLOSED,
 )
 from zmqagents.runtime.durable.core.message import NEVER_MS
 from zmqagents.runtime.durable.core.warnings import Doubt
@@ -75,7 +76,9 @@ async def _step(name: str, function: Callable[..., Any], /, *args: Any, **kwargs
 
     Returns:
         What the function returned, now or in an earlier attempt. The value must be serializable as a message or as
-        agent state.
+        agent state, and may contain responses of OpenAI's or Anthropic's SDK. In a job, it is a snapshot: containers,
+        dataclasses and models are copied, while locks, clients and other instances of plain classes stay shared. A
+        replay lacks private attributes, such as a response's ``_request_id``.
 
     Raises:
         Exception: What the function raised, now or in an earlier attempt.
@@ -189,6 +192,11 @@ async def durable_sleep(name: str, duration_s: float) -> None:
 
     When the job continues, its handler may be replayed from the start.
 
+    From its second suspension on, a job with 20 or more journal entries stays in memory during any kind of wait, for
+    10 ms * entries * starts and at most five minutes, unless its agent or slot is needed. It is still replayed whenever
+    its age doubles. A process spends up to about 128 MiB on this. A job never stays if it has uncommitted changes or an
+    asyncio timer, shares its agent with other messages, is under ``per_minute``, or is a conversation's turn.
+
     Args:
         name: Identifies the sleep, as with ``step``.
         duration_s: How long to sleep, from when the job first reached this call. A negative value counts as 0.
@@ -244,6 +252,20 @@ async def patched(name: str) -> bool:
     check_name(name)
     steps = current_steps()
     return steps is None or decide_patch(steps, name)
+
+
+def is_replaying() -> bool:
+    """Return whether the calling job is repeating code that it ran in an earlier attempt.
+
+    Use it to keep logs and metrics from repeating, never to decide what the job does. It is True until the handler
+    reaches its last stored outcome or wait, so the lines after that may still repeat. It is False inside a step's
+    function, and outside a job.
+    """
+    # Not ``current_steps``, with which a mere log line would evict a dormant handler.
+    attempt = current_job_handler()
+    if attempt is None or attempt.steps is None or attempt.phase in CLOSED:
+        return False
+    return attempt.steps.is_repeating
 
 
 def deadline_after(timeout_s: float | None) -> Callable[[int], int]:

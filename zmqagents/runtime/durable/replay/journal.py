@@ -30,6 +30,7 @@ from zmqagents.runtime.durable.core.message import NEVER_MS, DurableMessage, Wai
 from zmqagents.runtime.durable.core.transitions import CancellationSeen, JobEvent, JournalWritten, Suspended, Woken
 from zmqagents.runtime.durable.store.approvals import OpenRequest, read_requests
 from zmqagents.runtime.durable.store.journal_records import (
+    GO_AHEAD,
     Mailbox,
     Signal,
     decode_output,
@@ -192,6 +193,12 @@ class Journal:
             if ends_wait(signal, wait) and position not in self.entries.consumed:
                 return position, signal
         return None
+
+    async def unread_signals(self) -> list[str]:
+        """Read the mailbox, and return the name of each signal that no wait has consumed. Raises StoreError."""
+        [record] = await self._records.store.get_records([self._prefix + MAILBOX])
+        signals = enumerate(mailbox_of(self.job, record).signals)
+        return [one.name for position, one in signals if position not in self.entries.consumed and one.name != GO_AHEAD]
 
     async def read_request(self, key: str) -> OpenRequest | None:
         """Read the approval request ``key`` from the store. Returns None if there is no such request.
@@ -384,7 +391,10 @@ class Journal:
         for token in self._tokens if self._tokens and after.is_pending else ():
             writes[PIN.prefix + token] = owned_write(PIN.prefix + token, after, self.now_ms(), None)
         # The journal's first write also creates the mailbox record, unless the caller already writes that.
-        if self._unwritten and not after.entries:
+        is_first = self._unwritten and not after.entries
+        # A sender that still saw the job running must fail, or its signal could arrive after ``unread_signals``.
+        is_last = self.mailbox is not None and after.state == "succeeded"
+        if is_first or is_last:
             mailbox = owned_write(self._prefix + MAILBOX, after, self.now_ms(), None)
             writes.setdefault(mailbox.key, mailbox)
         changed = self._changed_entries() if self._amended else self._unwritten
