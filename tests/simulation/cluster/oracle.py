@@ -58,7 +58,7 @@ class Waiver(Enum):
     UNNOTICED_SPLIT = "jobs.md", "In the seconds before a split is noticed, a job from another process may overtake"
     EVENT_RETRIED = "events.md", "Later events overtake it"
     EVENT_MOVED = "events.md", "If its host then stops or is lost, a later event that hasn't waited may overtake it."
-    SET_AGAIN = "schedules.md", "Repeating a one-time `remind` can deliver twice"
+    SET_AGAIN = "schedules.md", "that you set again after an error can fire twice"
     SKIPPED = "schedules.md", "Occurrences that were missed while no host ran become one late delivery. Those that pass"
     PARTS_LOST = "jobs.md", "live in the worker's memory, and are lost with it."
     RACE = "delivery-guarantees.md", "Handlers run concurrently, so they may finish in another."
@@ -70,7 +70,7 @@ class Waiver(Enum):
     REPLACED = "schedules.md", "running or being retried is still delivered after you replace its reminder"
     CANCELLED_LATE = "steps.md", "If it fails, or the last step had already finished, `status().last_error` says so."
     COMPENSATED = "steps.md", "it may have compensated. The job is then a dead letter that names the step."
-    LATE_REPEAT = "steps.md", "a step repeats a call after ten minutes"
+    LATE_REPEAT = "steps.md", "if the same message is repeated within ten minutes"
     NOT_REPAIRED = "state-stores.md", "Writes are lost for good if their process has ended or can't be reached"
 
 
