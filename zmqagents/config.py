@@ -231,7 +231,9 @@ class RuntimeConfig:
     strict_replay: bool = False
     """Whether a warning makes a job a dead letter, before its next new step or its success."""
     always_replay: bool = False
-    """For tests: a job runs again from the top after each outermost step, unless another step is running."""
+    """For tests: a job runs again from the top after each outermost step, unless another step is running.
+    A step that changes persisted state without ``commit=True`` gets a warning. Without ``per_agent=1``, that misses
+    changes in threads and other tasks, including the task that a step's ``timeout_s`` creates."""
     cancel_grace_s: float = 0.5
     """A cancelled call cancels its handler's token at once, and the handler's task after this time."""
     max_message_bytes: int = DEFAULT_MESSAGE_BYTES

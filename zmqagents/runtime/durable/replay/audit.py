@@ -66,7 +66,9 @@ class ReplayAudit:
         state, order = self._attempt.state, self._control.order
         if state is None or self._attempt.is_turn:
             return await call
-        watch = state.begin_watch(lambda: order.is_sequential)
+        # Forced replays warn even of changes that weren't lost, so a background task's must not count as the step's.
+        is_own_task_only = self._attempt.replays_always and not state.is_exclusive
+        watch = state.begin_watch(lambda: order.is_sequential and not is_own_task_only)
         try:
             return await (call if watch.is_alone else Stepwise(call, watch.begin_resumption))
         finally:

@@ -71,6 +71,20 @@ async def test_forced_replay_does_not_blame_a_step_for_another_handler(start_hos
     assert await job.result() == "None"
 
 
+async def test_forced_replay_does_not_blame_a_step_for_a_background_task(start_host):
+    host, agents, noted = await start_host(Actor, always_replay=True, strict_replay=True), [], asyncio.Event()
+
+    async def work(agent):
+        agents.append(agent)
+        await noted.wait()
+
+    job = await host.submit(script(lambda agent: step("work", work, agent)), ACTOR)
+    await eventually(lambda: agents)
+    agents[0].notes.append("tea")
+    noted.set()
+    assert await job.result() == "None"
+
+
 @pytest.mark.parametrize("count", [1, 100])
 async def test_replayed_validation_error_has_its_text(host, count):
     async def extract(agent):
