@@ -37,6 +37,7 @@ from zmqagents.agent_framework.wire import (
     response_of,
     to_dict,
 )
+from zmqagents.config import DEFAULT_RETENTION_S
 from zmqagents.conversations.client.handles import TurnJob, check_runtime
 from zmqagents.conversations.objects import copied
 from zmqagents.conversations.turn import agent_type, check_turn_id, conversation_type
@@ -108,7 +109,7 @@ class RemoteAgent(StreamedAgent):
         turn_id: str | None = None,
         options: Mapping[str, Any] | None = None,
         retry: Retry | None = None,
-        retention_s: float = 86_400.0,
+        retention_s: float = DEFAULT_RETENTION_S,
         attempt_timeout_s: float | None = None,
     ) -> TurnJob[AgentResponse[Any]]:
         """Run a turn of the conversation as a job, which outlives both this process and the agent's host.

@@ -22,6 +22,7 @@ from autogen_core import AgentId, CancellationToken
 from typing_extensions import Self
 
 from zmqagents.agentchat.wire import RESPONSE_SERIALIZERS, ChatControl, ChatTask, ChatTurn, ChatTurnAnswer, read, write
+from zmqagents.config import DEFAULT_RETENTION_S
 from zmqagents.conversations.client.handles import TurnJob, check_runtime
 from zmqagents.conversations.objects import copied
 from zmqagents.conversations.turn import check_turn_id
@@ -78,7 +79,7 @@ class RemoteAgent(BaseChatAgent):
         *,
         turn_id: str | None = None,
         retry: Retry | None = None,
-        retention_s: float = 86_400.0,
+        retention_s: float = DEFAULT_RETENTION_S,
         attempt_timeout_s: float | None = None,
     ) -> TurnJob[Response]:
         """Run a turn as a job, which outlives both this process and the agent's host.

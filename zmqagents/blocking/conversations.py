@@ -116,9 +116,9 @@ class BlockingConversation:
         )
         return BlockingTurn(self._connect, turn)
 
-    def dismiss(self, *, keep: bool = False) -> bool:
+    def dismiss(self, *, keep: bool = False, turn_id: str | None = None) -> bool:
         """Drop the open requests, as ``Conversation.dismiss`` does. Returns False if none was open."""
-        return self._run(lambda chat: chat.dismiss(keep=keep))
+        return self._run(lambda chat: chat.dismiss(keep=keep, turn_id=turn_id))
 
     def history(self, last: int | None = None) -> list[HistoryEntry]:
         """Return the input and the response of each finished turn, or of the ``last`` ones, oldest first."""
@@ -127,6 +127,10 @@ class BlockingConversation:
     def pending(self) -> list[InputRequest]:
         """Return the requests that wait for an answer."""
         return self._run(Conversation.pending)
+
+    def shared_state(self) -> dict[str, Any]:
+        """Return the values of the host's ``shared_state``."""
+        return self._run(Conversation.shared_state)
 
     def turn(self, turn_id: str) -> BlockingTurn:
         """Return a handle to a turn that any process has submitted."""

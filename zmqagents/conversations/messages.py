@@ -17,6 +17,7 @@ from typing import Any, Literal, TypeAlias, TypeVar
 
 import msgspec
 
+from zmqagents.runtime.context import User
 from zmqagents.runtime.durable.store.approvals import to_json as to_json  # noqa: PLC0414 - adapters import it from here
 from zmqagents.runtime.serialization.json_codecs import JsonSerializer
 
@@ -176,6 +177,23 @@ class HistoryEntry:
     """Whether contents of the turn were dropped, to bound the history's size."""
     messages: tuple[TurnMessage, ...] = field(default=(), compare=False)
     """All that the agent has said and done in the turn, in order, including ``text``; empty for an input."""
+
+
+@dataclass(frozen=True)
+class TurnEnded:
+    """The durable event for ``host(..., publish_to=)``. Its topic's source is the conversation's id."""
+
+    name: str
+    """That of the hosted agent."""
+    conversation: str
+    """The id to pass to ``Conversation``."""
+    turn_id: str
+    outcome: Literal["succeeded", "failed", "cancelled"]
+    """A turn that ends with requests has succeeded. One that is stopped with ``keep=True`` is cancelled."""
+    user: User | None = None
+    """Whom the turn has worked for; if it has not succeeded, who has submitted it."""
+    requests: tuple[InputRequest, ...] = ()
+    """Those that the turn has left open, also by failing to answer them. They may have been answered since."""
 
 
 @dataclass(frozen=True)

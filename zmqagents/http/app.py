@@ -15,6 +15,7 @@ from starlette.routing import BaseRoute, Route
 
 from zmqagents._extras import importing_extra
 from zmqagents._logging import protect_loggers
+from zmqagents.config import DEFAULT_RETENTION_S
 from zmqagents.errors import ConfigError, RuntimeNotStartedError
 from zmqagents.http.ag_ui.routes import AgUiRoutes
 from zmqagents.http.agents import TYPE_HEADER, AgentRoutes
@@ -49,7 +50,7 @@ def create_app(
     max_bytes_per_user: int | None = None,
     timeout_s: float = 300.0,
     retry: Retry | None = None,
-    retention_s: float = 86_400.0,
+    retention_s: float = DEFAULT_RETENTION_S,
     allow_delete_me: bool = False,
 ) -> Starlette:
     """Return an ASGI app that serves these agents, alone or mounted in another app.

@@ -11,7 +11,7 @@ from typing import TypeAlias
 from starlette.requests import Request
 
 from zmqagents._secrets import quoted
-from zmqagents.config import check_number
+from zmqagents.config import DEFAULT_RETENTION_S, check_number
 from zmqagents.errors import ConfigError
 from zmqagents.runtime.context import User
 from zmqagents.runtime.durable.jobs.client import Retry
@@ -43,7 +43,7 @@ class AppSettings:
     max_bytes_per_user: int | None = None
     timeout_s: float = 300.0
     retry: Retry | None = None
-    retention_s: float = 86_400.0
+    retention_s: float = DEFAULT_RETENTION_S
     allow_delete_me: bool = False
 
     @property

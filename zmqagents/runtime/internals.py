@@ -8,15 +8,17 @@ from autogen_core import (
     AgentId,
 )
 
+from zmqagents._platform import environment
 from zmqagents.errors import StateError, StateStoreError, StoreError
-from zmqagents.runtime.context import User, user_in
+from zmqagents.runtime.context import User, add_user, user_in
 from zmqagents.runtime.durable.core.message import Kind, decode_body
 from zmqagents.runtime.durable.jobs.client import JobClient
 from zmqagents.runtime.durable.jobs.handle import Job
 from zmqagents.runtime.durable.replay.outcomes import StoredJournal
 from zmqagents.runtime.durable.service import DurableService
+from zmqagents.runtime.durable.store.reports import OutcomeReport, reminder_of
 from zmqagents.runtime.durable.store.schema import key_of
-from zmqagents.runtime.durable.store.storage import MessageStore
+from zmqagents.runtime.durable.store.storage import MessageStore, record_of, versioned
 from zmqagents.runtime.identities import agent_key
 from zmqagents.runtime.inspection.summaries import StateSummaries
 from zmqagents.runtime.lifecycle import Lifecycle
@@ -83,6 +85,17 @@ class RuntimeInternals:
     def write_with_state(self, agent: AgentId, writes: Sequence[Write]) -> None:
         """See ``StateManager.include``."""
         self._registry.catalog.states.include(agent_key(agent), writes)
+
+    def report_with_state(self, report: OutcomeReport, user: User | None) -> None:
+        """Deliver a report to its agent's reporter, if and when that agent's next commit succeeds."""
+        records = self._lifecycle.require_running().durable.records
+        if records is None:
+            raise StateError("this store has no records, which publish_to= needs", lacks_jobs=True)
+        now_us = records.scheduler.storage.clock.now_us()
+        reminder = versioned(reminder_of(report, environment.current.token_hex(16), add_user(None, user), now_us))
+        request = self._registry.catalog.states.include(report.agent, [Write(reminder.key, None, record_of(reminder))])
+        if request is not None:
+            records.scheduler.announce_soon(reminder.key, request.committed())
 
     def count_tokens(self, agent_type: str, input_tokens: int, output_tokens: int) -> None:
         """Add a model's usage to the statistics."""

@@ -11,6 +11,7 @@ from autogen_core import AgentId
 from pydantic_core import to_jsonable_python
 
 from zmqagents._platform import environment
+from zmqagents.config import DEFAULT_RETENTION_S
 from zmqagents.conversations.admission import TurnRequest, checked_input, conflict, needs_upgrade
 from zmqagents.conversations.client.handles import TurnHandle, answering_job, check_can_keep, is_hosted, query
 from zmqagents.conversations.history.stored_turns import entries_of, is_same_request
@@ -194,7 +195,7 @@ class Conversation:
         force: bool = False,
         turn_id: str | None = None,
         retry: Retry | None = None,
-        retention_s: float = 86_400.0,
+        retention_s: float = DEFAULT_RETENTION_S,
         attempt_timeout_s: float | None = None,
         user: User | str | None = None,
     ) -> SubmittedTurn:
@@ -271,7 +272,7 @@ class Conversation:
         *,
         turn_id: str | None = None,
         retry: Retry | None = None,
-        retention_s: float = 86_400.0,
+        retention_s: float = DEFAULT_RETENTION_S,
         attempt_timeout_s: float | None = None,
         user: User | str | None = None,
     ) -> SubmittedTurn:
@@ -290,13 +291,14 @@ class Conversation:
             user=user,
         )
 
-    async def dismiss(self, *, keep: bool = False) -> bool:
+    async def dismiss(self, *, keep: bool = False, turn_id: str | None = None) -> bool:
         """Drop the open requests, and roll back the turns that have led to them.
 
         If an answer has finished tools and then failed, they are kept in any case, or a warning is logged.
 
         Args:
             keep: Don't roll them back: the model remembers their message, and the calls that had finished.
+            turn_id: Do nothing unless this turn has left them open. Unlike ``cancel``, this outlasts the turn's job.
 
         Returns:
             False if no request was open.
@@ -305,8 +307,10 @@ class Conversation:
             UnsupportedError: The agent or its worker can't keep a turn. Nothing has changed.
         """
         agent = await self.agent_id()
+        if turn_id is not None and check_turn_id(turn_id) not in [entry.turn_id for entry in await self.history(1)]:
+            return False
         if not keep:
-            return bool(await self._runtime.send_message(ConversationDismissal(), agent))
+            return bool(await self._runtime.send_message(ConversationDismissal(turn_id or ""), agent))
         view = await query(self._runtime, agent, ConversationQuery())
         check_can_keep(view, self.name)
         if not view.requests:
@@ -314,7 +318,7 @@ class Conversation:
         answering = await answering_job(self._runtime, agent, view)
         if answering is not None and await self.turn(answering.id).cancel(keep=True):
             return True
-        return bool(await self._runtime.send_message(ConversationStop(), agent))
+        return bool(await self._runtime.send_message(ConversationStop(turn_id or ""), agent))
 
     async def history(self, last: int | None = None) -> list[HistoryEntry]:
         """Return the input and the response of each finished turn, oldest first.

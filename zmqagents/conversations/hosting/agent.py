@@ -83,10 +83,12 @@ from zmqagents.errors import (
     StateError,
 )
 from zmqagents.runtime.activations.persistence import persistent
+from zmqagents.runtime.context import User
 from zmqagents.runtime.durable.core.message import JobState
 from zmqagents.runtime.durable.jobs.handle import time_of
 from zmqagents.runtime.durable.jobs.steps import begin_turn, hide_message, is_recording
 from zmqagents.runtime.durable.store.approvals import Approval
+from zmqagents.runtime.durable.store.reports import OutcomeReport
 from zmqagents.runtime.limits.concurrency import concurrency, interleave
 from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
 
@@ -309,7 +311,14 @@ class ConversationAgent(LoadedConversation):
         appended = old.appended(turn, self._max_history, may_share=False)
         new = appended.moved(Move.COLLECT, turns=old.phase.turns + 1, asked=old.asked, collected=tally.collected)
         self._replace_snapshot(self._state, new)
+        self._publish(turn["id"], old.phase.requester)
         return TurnOutcome(response)
+
+    def _publish(self, turn_id: str, user: User | None) -> None:
+        """The turn has succeeded, once the snapshot is committed. The runtime reports any other end of a job."""
+        if self.hosting.publishes:
+            report = OutcomeReport(str(self.id), turn_id, "succeeded", self._transcript.requests)
+            internals_of(self._cluster).report_with_state(report, user)
 
     def _state_before(self) -> Any:
         """The adapter's state before the last exchange."""
@@ -368,6 +377,7 @@ class ConversationAgent(LoadedConversation):
         finally:
             self._is_in_turn = False
         written = self._finish_run(request, start, turn, result, is_paused=is_paused)
+        self._publish(turn.identity.id, start.user)
         if request.id and request.native is not None and request.native.is_cached and native is not None:
             self._recent.add(request.id, request.native.digest, native)
         return TurnOutcome(written, native)

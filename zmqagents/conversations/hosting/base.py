@@ -34,6 +34,7 @@ class Hosting:
     output_keys: Sequence[str] | None = None
     shared_keys: Sequence[str] = ()
     reasoning: bool = False
+    publishes: bool = False
 
     def with_output_keys(self, response: dict[str, Any]) -> dict[str, Any]:
         """Return a dumped response with the keys to which an HTTP server must limit its output."""

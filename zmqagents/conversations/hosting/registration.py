@@ -24,11 +24,13 @@ from zmqagents.conversations.history.stored_turns import StateFiles
 from zmqagents.conversations.history.transcript import TRANSCRIPT_KEY, Transcript
 from zmqagents.conversations.hosting.agent import DEFAULT_MAX_HISTORY, ConversationAgent
 from zmqagents.conversations.hosting.base import Hosting, OptionsOf
+from zmqagents.conversations.hosting.publishing import TurnPublisher
 from zmqagents.conversations.hosting.source import AgentSource, result_of
 from zmqagents.conversations.private_names import FRAMEWORKS, Versions, version_advice
 from zmqagents.conversations.turn import agent_type
 from zmqagents.errors import ConfigError
 from zmqagents.runtime.activations.persistence import Migrate, persistent
+from zmqagents.runtime.durable.store.reports import reporter_type
 from zmqagents.runtime.limits.concurrency import concurrency
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 
@@ -72,6 +74,7 @@ class HostOptions:
     output_keys: Collection[str] | None = field(default=None, kw_only=True)
     shared_state: Collection[str] | None = field(default=None, kw_only=True)
     reasoning: bool = field(default=False, kw_only=True)
+    publish_to: str | None = field(default=None, kw_only=True)
 
     def __post_init__(self) -> None:
         if self.idle_s is not None:
@@ -83,6 +86,8 @@ class HostOptions:
         for name in ("input_keys", "output_keys", "shared_state"):
             if (keys := getattr(self, name)) is not None and not _are_keys(keys):
                 raise ConfigError(f"{name}={keys!r:.80}: write a list, such as ['language']")
+        if self.publish_to is not None and not _is_topic_type(self.publish_to):
+            raise ConfigError(f"publish_to={self.publish_to!r:.80}: write a topic type, such as 'turns'")
         if type(self.max_history) is not int or self.max_history < 1:
             raise ConfigError(f"max_history={self.max_history!r}: write a number of turns, 1 or more")
         if self.migrate is not None and not callable(self.migrate):
@@ -98,6 +103,10 @@ def _are_media_types(values: object) -> bool:
     if not isinstance(values, list | tuple) or not values:
         return False
     return all(isinstance(one, str) and re.fullmatch(r"[a-z*]+/[a-z0-9.+*-]+", one) for one in values)
+
+
+def _is_topic_type(value: object) -> bool:
+    return isinstance(value, str) and re.fullmatch(r"[\w.:=-]+", value) is not None
 
 
 def _are_keys(values: object) -> bool:
@@ -135,6 +144,7 @@ async def host(
     output_keys: Collection[str] | None = None,
     shared_state: Collection[str] | None = None,
     reasoning: bool = False,
+    publish_to: str | None = None,
     bind_answers: bool | None = None,
     replay_tool_hooks: bool | None = None,
 ) -> None:
@@ -169,6 +179,8 @@ async def host(
         shared_state: The keys that travel both ways as AG-UI's state: those of a graph's state, of the ``state`` in
             Pydantic AI's ``StateDeps``, or of the ``state`` of Agent Framework's session.
         reasoning: Stream the models' reasoning as ``ReasoningDelta`` parts, and store it in the history.
+        publish_to: A topic type. Each turn publishes a durable ``TurnEnded`` there after its commit, or after its job's
+            final failure or cancellation. A failed ``send`` publishes nothing. This needs a store.
         bind_answers: For LangGraph. If False, an answer goes to the ``interrupt`` in its place, as it does unhosted,
             even if the value has changed since it was shown. By default the graph then asks again.
         replay_tool_hooks: For Pydantic AI. Whether a replay runs the tool hooks of capabilities again. By default it
@@ -198,6 +210,7 @@ async def host(
         output_keys=output_keys,
         shared_state=shared_state,
         reasoning=reasoning,
+        publish_to=publish_to,
     )
     source = await source_of(agent, adapter, bind_answers=bind_answers, replay_tool_hooks=replay_tool_hooks)
     name = source.first.name if name is None else name
@@ -216,8 +229,9 @@ async def host(
     for tool in checked.approvers:
         if (why := source.first.why_unguarded(tool)) is not None:
             raise ConfigError(f"approvers= can't be enforced for the tool {tool!r} of {name!r}: {why}")
-    if checked.approvers and runtime.config.state is None:
-        raise ConfigError("approvers= needs a state store: set `state` (ZMQAGENTS_STATE)")
+    if (checked.approvers or publish_to) and runtime.config.state is None:
+        option = "approvers" if checked.approvers else "publish_to"
+        raise ConfigError(f"{option}= needs a state store: set `state` (ZMQAGENTS_STATE)")
     for package, distribution in FRAMEWORKS.items():
         if any(cls.__module__ == f"zmqagents.{package}.adapter" for cls in type(source.first).__mro__):
             _log_if_untested(distribution)
@@ -364,11 +378,15 @@ async def register(
         output_keys=None if options.output_keys is None else sorted(options.output_keys),
         shared_keys=sorted(options.shared_state or ()),
         reasoning=options.reasoning,
+        publishes=options.publish_to is not None,
     )
     cls.idle_s = options.idle_s
     migrate = None if options.migrate is None else _migration(source.first, base.state_key, options.migrate)
     persistent(expire_s=options.expire_s, version=options.version, migrate=migrate)(cls)
-    await cls.register(runtime, type_name or agent_type(name), lambda: cls(source, name, options.max_history))
+    type_name = type_name or agent_type(name)
+    if (topic_type := options.publish_to) is not None:  # first, since a stored turn may start at once
+        await TurnPublisher.register(runtime, reporter_type(type_name), lambda: TurnPublisher(name, topic_type))
+    await cls.register(runtime, type_name, lambda: cls(source, name, options.max_history))
     if unrecorded := list(source.first.unrecorded()):
         logger.warning("a retried turn of %r repeats what is not recorded: %s", name, "; ".join(unrecorded))
 

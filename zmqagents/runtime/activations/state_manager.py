@@ -359,16 +359,19 @@ class StateManager:
             return activation.replaced or activation.discarded or is_shared or has_outcomes
         return True
 
-    def include(self, key: AgentKey, writes: Sequence[Write]) -> None:
-        """Add ``writes`` to the agent's next commit.
+    def include(self, key: AgentKey, writes: Sequence[Write]) -> SnapshotRequest | None:
+        """Add ``writes`` to the agent's next commit, and return the request for that commit if there will be one.
 
         Call this while a handler holds the agent's lock. The writes are then committed together with that handler's
         changes. They are dropped if the activation is discarded first.
         """
         activation = self._activations.get(key)
-        if activation is not None and not activation.ended:  # else nothing of the holder is committed
-            for write in writes:
-                self._request(activation).add(write)
+        if activation is None or activation.ended:  # nothing of the holder is committed
+            return None
+        request = self._request(activation)
+        for write in writes:
+            request.add(write)
+        return request
 
     def attach(self, key: AgentKey, record_key: str, write: Callable[[], Write]) -> None:
         """Arrange for the record ``record_key`` to be written with the agent's next commit.

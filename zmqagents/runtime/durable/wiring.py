@@ -115,6 +115,11 @@ def wire_durable(core: Core) -> DurableService:
     return _Wiring(core).service()
 
 
+def _is_hosted(core: Core, agent_type: str) -> bool:
+    """Return whether any process has the type. This one withdraws its types when it stops, but still ends jobs."""
+    return agent_type in core.catalog.factories.classes or core.view.is_hosted(agent_type)
+
+
 class _Wiring:
     """Builds a ``DurableService``.
 
@@ -127,7 +132,9 @@ class _Wiring:
         node = core.view.node
         states = core.catalog.states
         self._core = core
-        self._records = None if core.record_store is None else MessageStore(core.record_store)
+        self._records = (
+            None if core.record_store is None else MessageStore(core.record_store, partial(_is_hosted, core))
+        )
         self._served: list[Handler] = []
         self._warn = DelayLog().warn
         self._housekeeper = Housekeeper(core.background, self._warn)

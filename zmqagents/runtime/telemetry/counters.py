@@ -272,8 +272,8 @@ class Counts:
         self.dead_letters: Counter[str] = Counter()
         """The number of dead letters, by topic type."""
         self.job_warnings: Counter[str] = Counter()
-        self.unread_signals: Counter[str] = Counter()
         """The warnings that jobs have got, by agent type."""
+        self.unread_signals: Counter[str] = Counter()
         self.input_tokens: Counter[str] = Counter()
         self.output_tokens: Counter[str] = Counter()
         """The input and output tokens of the model calls of hosted agents, by agent type."""

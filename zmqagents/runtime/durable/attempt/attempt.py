@@ -110,6 +110,7 @@ class Attempt:
         A blocked message waits for a suitable host until a deadline. Starting an attempt clears the stored field. If
         the message is blocked again, this copy supplies the original deadline.
         """
+        self.was_signalled = False
         self.is_returned = False
         """Whether the executor has handed the message back to its scheduler before the attempt started."""
 
@@ -205,9 +206,9 @@ class Attempt:
         if transition.message.is_pending and not handler.running.is_exclusive:
             self._warn_of_changes()
         latest = await self._commit(transition, activation if transition.keeps_changes else self._roll_back(activation))
-        # Jobs that have never read their mailbox are spared the cost of this check.
-        if record.journal is not None and record.journal.mailbox is not None:
-            await self._report_unread_signals(record.journal, latest)
+        # Most jobs have nothing to do with signals, and are spared the cost of this check.
+        if self.was_signalled or (record.journal is not None and record.journal.mailbox is not None):
+            await self._report_unread_signals(record.journal or record.new_journal([]), latest)
         return latest
 
     async def _report_unread_signals(self, journal: Journal, latest: DurableMessage | None) -> None:

@@ -382,8 +382,11 @@ class Executor:
                 cleanup.cancel()
 
     async def _check_signals(self, key: str) -> None:
-        if key in self._attempts and (steps := self._attempts[key][0].handler.steps) is not None:
-            steps.control.waits.notify()
+        if key in self._attempts:
+            attempt, _ = self._attempts[key]
+            attempt.was_signalled = True
+            if attempt.handler.steps is not None:
+                attempt.handler.steps.control.waits.notify()
 
     async def _child_finished(self, keys: tuple[str, str]) -> None:
         key, child = keys

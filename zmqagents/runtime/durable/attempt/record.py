@@ -201,7 +201,7 @@ class AttemptRecord:
         given_up = None if self.storage.is_legacy else transition.dead_occurrence  # rows retain no dead letters
         dead_letter = None if given_up is None else dead_letter_of(given_up)
         if self.journal is not None and after is not None:
-            applied, latest = await self.journal.write(after)
+            applied, latest = await self.journal.write(after, *await self.storage.report_writes(self.message, after))
         elif dead_letter is not None and after is not None:
             applied, latest = await give_up(self.storage, self.message, after, dead_letter)
         else:

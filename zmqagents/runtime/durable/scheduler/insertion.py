@@ -26,6 +26,7 @@ class Insertion(MessageStore):
         self.store = records.store
         self.clock = records.clock
         self.has_index = records.has_index
+        self.is_hosted = records.is_hosted
         self._records = records
         self.job = job
         """The job to insert. Once the write has begun, this is the version being written."""
@@ -91,9 +92,10 @@ class Insertion(MessageStore):
         """
         if old.version:
             return await self._records.swap(old, new)
-        is_first = self._write_ended is None and new is not None
+        is_reported = bool(await self.report_writes(old, new))  # only the replacement of a stored job does that
+        is_first = self._write_ended is None and new is not None and not is_reported
         try:
-            [is_applied] = await self.begin(new)
+            [is_applied] = await self.begin(new if is_first else None)
             if not is_applied:  # the key is taken
                 return Swap(False, await self._records.get(old.key))
         except StoreError:  # the submitter gets the error

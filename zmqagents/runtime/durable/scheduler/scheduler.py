@@ -21,7 +21,7 @@ from typing import Protocol, TypeVar
 
 from msgspec.structs import replace
 
-from zmqagents.errors import StoreError, ZmqAgentsError
+from zmqagents.errors import StateError, StoreError, ZmqAgentsError
 from zmqagents.protocol.wire import frames as f
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.protocol.wire.records import CHILD_NOTICES
@@ -35,6 +35,7 @@ from zmqagents.runtime.durable.scheduler.reader import Backlogs, BlockedWork, Du
 from zmqagents.runtime.durable.scheduler.routing import AttemptRouter, SchedulerServices
 from zmqagents.runtime.durable.scheduler.watchers import UnfinishedJobs, Watchers
 from zmqagents.runtime.durable.store.journal_records import wake_parent
+from zmqagents.runtime.durable.store.reports import has_ended_badly, report_key, reporter_type
 from zmqagents.runtime.durable.store.retries import pause_after
 from zmqagents.runtime.durable.store.storage import FIRST_PAUSE_S, MAX_PAUSE_S, MessageStore
 from zmqagents.runtime.operations.requests import UNREACHABLE, Handler, Operations, OperationSpec
@@ -307,11 +308,26 @@ class Scheduler:
             self._withdraw(message)
         if message.has_outcome:
             self.watchers.notify(key, message)
-            self._notify_parent(message)
+            self._follow_up(message)
 
-    def _notify_parent(self, child: DurableMessage) -> None:
-        if child.parent is not None:
-            self.tasks.spawn(self._wake_parent(child), self.tasks.context)
+    def _follow_up(self, job: DurableMessage) -> None:
+        """Wake a finished job's parent, and schedule the report that was stored with its outcome."""
+        if job.parent is not None:
+            self.tasks.spawn(self._wake_parent(job), self.tasks.context)
+        if has_ended_badly(job) and self.view.is_hosted(reporter_type(agent_type_of(job.agent))):
+            self.announce_soon(report_key(job))
+
+    def announce_soon(self, key: str, commit: Awaitable[None] | None = None) -> None:
+        """Announce the message with this key in the background, if the store has it once ``commit`` has ended."""
+
+        async def announce() -> None:
+            with suppress(StateError):  # it may have been applied all the same
+                await (commit or asyncio.sleep(0))
+            with suppress(StoreError):  # a sweep finds it after the outage
+                if (message := await self.storage.get(key)) is not None:
+                    await self.announce(message)
+
+        self.tasks.spawn(announce(), self.tasks.context)
 
     async def _wake_parent(self, child: DurableMessage) -> None:
         with suppress(StoreError):  # a waiting parent also checks its children now and then
@@ -416,7 +432,7 @@ class Scheduler:
         self.unfinished.note(key, message)
         self.watchers.notify(key, message)
         if message is not None and message.has_outcome:
-            self._notify_parent(message)
+            self._follow_up(message)
         return message
 
     async def _run_while_due(

@@ -17,19 +17,29 @@ from zmqagents._platform import environment
 from zmqagents._tasks import create_task
 from zmqagents.errors import MessageTooLargeError, SerializationError, StoreError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
+from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.protocol.wire.records import Record
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import (
     DurableMessage,
     Kind,
     Payload,
+    decode_body,
     decode_header,
     encode,
     encode_header,
 )
 from zmqagents.runtime.durable.core.transitions import JobEvent
+from zmqagents.runtime.durable.store.reports import (
+    OutcomeReport,
+    has_ended_badly,
+    reminder_of,
+    report_name,
+    reporter_type,
+)
 from zmqagents.runtime.durable.store.retries import retrying
 from zmqagents.runtime.durable.store.schema import (
+    ANNOUNCEMENT,
     NOTICE,
     NOTICES,
     POSITIONS,
@@ -195,8 +205,9 @@ class MessageStore:
     Only the subclass ``Insertion``, which stores a single new job, ever sets this flag.
     """
 
-    def __init__(self, store: RecordStore) -> None:
+    def __init__(self, store: RecordStore, is_hosted: Callable[[str], bool] = lambda _: False) -> None:
         self.store = store
+        self.is_hosted = is_hosted
         self.clock = clock_of(store)
         self.has_index = isinstance(store, GroupCommit) and store.engine is not None
         """Whether each job is stored with index records, which list jobs by submission time and by user.
@@ -289,7 +300,7 @@ class MessageStore:
         Pass ``new=None`` to delete the message. Nothing is written if the stored message has changed since ``old`` was
         read. The result says whether the write was applied, and which message the store now holds.
         """
-        return await self._write(*replacement(old, new))
+        return await self._write(*replacement(old, new), await self.report_writes(old, new))
 
     async def apply(self, message: DurableMessage, event: JobEvent, others: Sequence[Write] = ()) -> Swap:
         """Apply a life-cycle event to a message, and store the updated message by compare-and-set.
@@ -298,7 +309,25 @@ class MessageStore:
         ``message`` was read. The result says whether the write was applied, and which message the store now holds.
         """
         new = apply(message, event, now_ms=self.clock.now_ms()).message
-        return await self._write(*replacement(message, new), [*others, *self._tally_if_retried(message, new)])
+        others = [*others, *self._tally_if_retried(message, new), *await self.report_writes(message, new)]
+        return await self._write(*replacement(message, new), others)
+
+    async def report_writes(self, old: DurableMessage, new: DurableMessage | None) -> list[Write]:
+        """Build the writes that report a job's failure or cancellation, if its type has a reporter."""
+        if new is None or not (has_ended_badly(new) and old.is_pending):
+            return []
+        reporter = reporter_type(agent_type_of(new.agent))
+        is_outside_cluster = not self.is_hosted(agent_type_of(new.agent))  # then only the store knows the types
+        is_announced = is_outside_cluster and any(await self.store.get_records([f"{ANNOUNCEMENT.prefix}{reporter}/"]))
+        if not (is_announced or self.is_hosted(reporter)):
+            return []
+        trace = None
+        with suppress(msgspec.DecodeError):  # a damaged body may be why the job has failed
+            trace = decode_body(old.body or (await self.get(old.key) or old).body or b"").trace
+        report = OutcomeReport(new.agent, new.id, new.state)
+        reminder = versioned(reminder_of(report, report_name(new), trace, self.clock.now_us()))
+        notices = [self._notice_of(replace(reminder, version=1))] if is_outside_cluster else []
+        return [Write(reminder.key, None, record_of(reminder)), *notices]
 
     def _tally_if_retried(self, old: DurableMessage, new: DurableMessage | None) -> list[Write]:
         """Build the writes that make a retried job count towards its user's quotas again.
@@ -378,6 +407,7 @@ class MessageStore:
         the transaction was applied, or False on a conflict with another writer.
         """
         writes = [replacement(old, new)[0], self._notice_of(old), *others, *self._tally_if_retried(old, new)]
+        writes += await self.report_writes(old, new)
         return all(await self.store.transact([Transaction(writes)]))
 
     async def notify_hosts(self, outdated: Iterable[DurableMessage]) -> None:
@@ -525,9 +555,9 @@ class Codec:
     def _encode_as_item(self, value: Any, error: SerializationError) -> Payload:
         """Serialize a value by wrapping it in a one-item list.
 
-        This is for values that can't be serialized directly, such as a named tuple or a set of
-        messages. ``error`` is the exception from serializing the value directly. It is raised if the list fails too,
-        unless the value holds an SDK's response.
+        This is for values that can't be serialized directly, such as a named tuple or a set of messages. ``error`` is
+        the exception from serializing the value directly. It is raised if the list fails too, unless the value holds an
+        SDK's response.
         """
         try:
             payload = self.encode([value])

@@ -44,6 +44,22 @@ async def test_unread_signals_are_logged_and_counted_without_failing_a_strict_jo
     assert not await warnings_of(job)
 
 
+@pytest.mark.parametrize("has_step", [False, True])
+async def test_signal_is_counted_if_the_job_never_waits(start_host, has_step):
+    host, clicked = await start_host(Actor), asyncio.Event()
+
+    async def busy(agent):
+        calls["busy"] += 1
+        await (step("work", clicked.wait) if has_step else clicked.wait())
+
+    job = await host.submit(script(busy), ACTOR)
+    await eventually(lambda: calls["busy"])
+    await job.signal("stop")
+    clicked.set()
+    await job.result()
+    assert (await host.stats()).unread_signals == {"actor": 1}
+
+
 @pytest.mark.parametrize("commit", [False, True])
 async def test_forced_replay_warns_of_a_change_unless_it_is_committed(start_host, commit):
     async def booking(agent):
