@@ -15,16 +15,17 @@ from autogen_core import MessageContext, RoutedAgent, rpc
 from autogen_ext.models.replay import ReplayChatCompletionClient
 from langchain_core.language_models import FakeListChatModel
 from langchain_core.messages import AIMessage, HumanMessage
+from langgraph.config import get_stream_writer
 from langgraph.graph import START, MessagesState, StateGraph
 from pydantic_ai import Agent
-from pydantic_ai.models.function import DeltaToolCall, FunctionModel
+from pydantic_ai.models.function import DeltaThinkingPart, DeltaToolCall, FunctionModel
 
 from zmqagents import wait_for_signal
 from zmqagents.conversations import Adapter, TextDelta, TurnResponse, TurnResult, host
 
 
-async def unpaused():
-    while Path("paused").exists():  # noqa: ASYNC110, ASYNC240
+async def unpaused(switch="paused"):
+    while Path(switch).exists():  # noqa: ASYNC110, ASYNC240
         await asyncio.sleep(0.02)
 
 
@@ -58,6 +59,26 @@ def pydantic_desk():
     return Agent(FunctionModel(stream_function=model), tools=[reserve])
 
 
+def pydantic_scribe():
+    """Thinks about the prompt, answers, saves a note, and says so."""
+
+    async def model(messages, info):
+        if len(messages) % 4 == 1:
+            yield {0: DeltaThinkingPart(content="Let me see. ")}
+            yield {0: DeltaThinkingPart(content=messages[-1].parts[-1].content)}
+            await unpaused()
+            yield "We open at nine."
+            yield {2: DeltaToolCall("save_note", '{"topic": "hours"}')}
+        else:
+            yield "Noted."
+            await unpaused("unfinished")
+
+    def save_note(topic: str) -> str:
+        return f"{topic} " * 1_000
+
+    return Agent(FunctionModel(stream_function=model), tools=[save_note])
+
+
 def agentchat_team():
     """Only the writer streams."""
     writer = AssistantAgent(
@@ -89,6 +110,24 @@ def graph_team():
     )
     graph.add_edge(START, "chair").add_conditional_edges("chair", lambda _: ["pro", "contra"])
     return graph.add_edge(["pro", "contra"], "judge").compile()
+
+
+class Stock(MessagesState):
+    counted: int
+
+
+def graph_with_progress():
+    def begin(state):
+        get_stream_writer()("Counting")
+        return {"counted": 1}
+
+    def report(state):
+        return {"counted": 2, "messages": [AIMessage("\n\n".join(f"Shelf {number}" for number in range(60)))]}
+
+    async def end(state):
+        await unpaused()
+
+    return StateGraph(Stock).add_sequence([begin, report, end]).add_edge(START, "begin").compile()
 
 
 class Book(TypedDict):
@@ -155,6 +194,8 @@ class Shelf(RoutedAgent):
 async def setup(runtime):
     await host(runtime, "script", name="script", adapter=Script)
     await host(runtime, pydantic_desk(), name="desk")
+    await host(runtime, pydantic_scribe(), name="scribe", reasoning=True)
+    await host(runtime, graph_with_progress(), name="stock", shared_state=["counted"])
     await host(runtime, agentchat_team, name="poets")
     await host(runtime, graph_team(), name="debate")
     await host(runtime, graph_without_messages(), name="blurbs")

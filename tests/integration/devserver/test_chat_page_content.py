@@ -13,7 +13,7 @@ from playwright.async_api import async_playwright, expect
 
 from tests.integration.accessibility import contrast_violations
 from tests.integration.devserver.projects import dev_project
-from tests.integration.devserver.test_chat_page import Developer
+from tests.integration.devserver.test_chat_page import MARKUP, Developer
 from tests.requirements import require_tool
 from tests.timeouts import DEADLINE_S
 
@@ -50,10 +50,6 @@ class Reader(Developer):
         await expect(self.page.get_by_role("button", name=re.compile("Regenerate|Try again"))).to_be_visible()
         await expect(self.page.locator(".speaker, .message.agent, .tool b")).to_have_text(list(lines))
 
-    async def reload_without_storage(self):
-        await self.page.evaluate("localStorage.clear()")
-        await self.page.reload()
-
     async def replace_worker(self):
         starts = self.project.output.count("ready")
         self.project.edit("app.py", "import asyncio\n", "import asyncio\n\n")
@@ -86,7 +82,7 @@ async def reader(served):
         page.on("pageerror", lambda error: problems.append(str(error)))
         page.on("request", lambda sent: sent.url.startswith((project.url, "data:")) or problems.append(sent.url))
         yield Reader(page, project)
-    for switch in ("paused", "broken"):
+    for switch in ("paused", "unfinished", "broken"):
         (project.folder / switch).unlink(missing_ok=True)
     assert problems == []
 
@@ -135,8 +131,88 @@ async def test_all_that_was_said_stays_and_the_server_has_it_after_a_reload(read
     await reader.open(name)
     await reader.say("Go")
     await reader.sees(*lines)
-    await reader.reload_without_storage()
+    await reader.page.reload()
     await reader.sees(*lines)
+
+
+SCRIBE = ["scribe", "Reasoning", "We open at nine.", "save_note", "Noted."]
+
+
+async def test_answer_before_a_tool_call_is_there_after_a_restart_in_another_profile(reader):
+    await reader.open("scribe")
+    await reader.say("When?")
+    await reader.sees(*SCRIBE)
+    await reader.replace_worker()
+    async with await reader.page.context.browser.new_context() as profile:
+        page, urls = await profile.new_page(), []
+        page.on("request", lambda sent: urls.append(sent.url))
+        await page.goto(reader.page.url)
+        await Reader(page, reader.project).sees(*SCRIBE)
+        await expect(page.locator(".tool.done summary")).to_contain_text("abridged")
+        await expect(page.locator(".reasoning p")).to_have_text("Let me see. When?")
+        await expect(page.locator(".reasoning p")).to_be_hidden()
+        await check_appearance(page)
+    assert [url for url in urls if url.endswith("/events")] == []
+
+
+async def test_reasoning_streams_as_plain_text_into_a_folded_block_that_the_keyboard_opens(reader):
+    summary, text = reader.page.locator(".reasoning summary"), reader.page.locator(".reasoning p")
+    await reader.open("scribe")
+    (reader.project.folder / "paused").touch()
+    await reader.say(MARKUP)
+    await expect(summary.locator("> *")).to_have_text(["Reasoning", MARKUP, "thinking"])
+    await expect(text).to_be_hidden()
+    await summary.press("Enter")
+    (reader.project.folder / "paused").unlink()
+    await reader.sees(*SCRIBE)
+    await expect(summary).to_be_focused()
+    await expect(summary).not_to_contain_text("thinking")
+    await expect(text).to_be_visible()
+    await expect(text).to_have_text(f"Let me see. {MARKUP}")
+
+
+@pytest.mark.parametrize("is_stopped", [False, True], ids=["finished", "stopped"])
+async def test_opened_blocks_stay_open_when_the_turn_ends(reader, is_stopped):
+    await reader.open("scribe")
+    (reader.project.folder / "unfinished").touch()
+    await reader.say("When?")
+    await reader.reads("Noted.")
+    for summary in await reader.page.locator(".tool summary").all():
+        await summary.click()
+    if is_stopped:
+        await reader.button("Stop").click()
+    else:
+        (reader.project.folder / "unfinished").unlink()
+    await expect(reader.button("Regenerate")).to_be_visible()
+    await expect(reader.page.locator(".tool[open] b")).to_have_text(["Reasoning", "save_note"])
+    await reader.sees(*SCRIBE)
+
+
+async def test_progress_ends_with_the_turn_while_the_latest_state_and_the_scroll_position_stay(reader):
+    page = reader.page
+    state, line = page.locator(".tool", has_text="shared state"), page.get_by_text("Shelf 25")
+    await reader.open("stock")
+    (reader.project.folder / "paused").touch()
+    await reader.say("Count")
+    await expect(state).to_contain_text('{"counted":2}')
+    await expect(page.locator(".custom")).to_have_text(["Counting"])
+    await state.locator("summary").click()
+    await line.evaluate("line => line.scrollIntoView()")
+    position = await line.bounding_box()
+    (reader.project.folder / "paused").unlink()
+    await expect(reader.button("Regenerate")).to_be_visible()
+    await expect(page.locator(".custom")).to_have_count(0)
+    await expect(state.locator("pre")).to_be_visible()
+    assert await line.bounding_box() == pytest.approx(position, abs=1)
+
+
+async def test_transcripts_of_an_earlier_release_are_removed_and_no_new_ones_stored(reader):
+    await reader.open("script")
+    await reader.page.evaluate("localStorage['transcript /conversations/desk/a/t 2026'] = localStorage.other = '[]'")
+    await reader.page.reload()
+    await reader.say("Hello")
+    await reader.sees("script", "Hello")
+    assert await reader.page.evaluate("Object.keys(localStorage)") == ["other"]
 
 
 @needs_agent_framework

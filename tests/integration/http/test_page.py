@@ -43,10 +43,9 @@ async def test_end_user_sees_what_a_team_streams_and_nothing_else_and_can_send_d
         await page.keyboard.press("Enter")
         await page.get_by_label("Message").fill("A poem")
         await page.get_by_role("button", name="Send").click()
-        lines = ["A poem", "writer", "Roses are red.", "Roses are blue.", "poets", "APPROVE"]
+        lines = ["A poem", "writer", "Roses are red.", "Roses are blue.", "critic", "APPROVE"]
         await expect(page.locator(".speaker, .message")).to_have_text(lines)
         assert await page.evaluate("localStorage.length") == 0
-        await page.evaluate("sessionStorage.clear(); sessionStorage.token = 'ann'")
         await page.reload()
         await expect(page.locator(".speaker, .message")).to_have_text(lines)
 

@@ -2,10 +2,13 @@
 
 import { session } from "./api.js";
 import { composer } from "./composer.js";
+import { partsOf } from "./conversation.js";
 import { html } from "./lit-html.js";
 import { markdown } from "./markdown.js";
 import { requestCard } from "./requests.js";
-import { asLine, asText, code, copyButton, iconButton, keyed, memo, preview } from "./view.js";
+import { asLine, asText, code, copyButton, iconButton, keyed, keyedList, memo, preview } from "./view.js";
+
+const THOUGHT_CHARS = 200; // of the end of a model's reasoning, in which its latest sentence is sought
 
 export function chatView(chat, inbox) {
   const turns = chat.shownTurns;
@@ -16,7 +19,7 @@ export function chatView(chat, inbox) {
       <div class="column">
         ${isEmpty ? html`<p class="empty">Send ${chat.form ? "an input" : "a message"} to <b>${chat.name}</b>.</p>` : null}
         ${chat.hasEarlierTurns ? html`<button class="quiet" @click=${() => chat.showEarlier()}>Show earlier turns</button>` : null}
-        ${[...turns, ...(chat.active ? [chat.active] : [])].map(turn => turnView(chat, turn, asked))}
+        ${keyedList(`${chat.url} turns`, [...turns, ...(chat.active ? [chat.active] : [])].map(turn => turnView(chat, turn, asked)))}
         ${chat.active ? null : openRequests(chat)}
         ${inbox.viewOf(request => request.agent === chat.agent)}
       </div>
@@ -30,18 +33,15 @@ function turnView(chat, turn, asked) {
   const key = `${chat.url}/${turn.id}`;
   const steps = chat.stepsOf(turn);
   const isActive = turn === chat.active;
-  const ended = response?.requests.length ? "asked" : "cut off";
-  const parts = chat.transcriptOf(turn).shown(response?.text);
   const actions = html`<div class="actions">
     ${copyButton(input.text || asText(input.data ?? ""))}
     ${turn === chat.repeatable ? iconButton("edit", "Edit", () => chat.edit()) : null}
   </div>`;
   return keyed(key, html`<article>
     ${input.answers ? answersView(input, asked) : html`<div class="sent">${actions}<div>${inputView(input, key)}</div></div>`}
-    ${parts.map((part, index) => html`
-      ${isNewSpeaker(parts, index) ? html`<small class="speaker">${speakerOf(part, chat.name)}</small>` : null}
-      ${partView(part, `${key} ${index}`, isActive ? "running" : ended)}`)}
-    ${response ? outputView(response, key) : null}
+    ${partsView(chat, turn, key)}
+    ${dataView("shared state", chat.sharedStateOf(turn), key)}
+    ${response ? [filesView(response.files), dataView("output", response.data, key, !response.text)] : null}
     ${response || isActive ? null : steps.failure("The turn has failed.")}
     <footer>${isActive ? progress(turn, steps) : outcome(chat, turn, steps)}</footer>
     ${steps?.warnings()}${steps?.timeline()}
@@ -91,11 +91,11 @@ function inputView({ text, files = [], data = null }, key) {
     ${data === null ? null : memo(`${key} data`, [data], () => html`<div class="message user">${code(data)}</div>`)}`;
 }
 
-function outputView({ text, files, data }, key) {
-  const output = () => html`<details class="tool" ?open=${!text}>
-    <summary><b>output</b>${preview(data)}</summary><div class="copyable">${code(data)}${copyButton(asText(data))}</div>
-  </details>`;
-  return html`${filesView(files)}${data === null ? null : memo(`${key} output`, [data], output)}`;
+function dataView(label, data, key, isOpen = false) {
+  if (data === null) return null;
+  return memo(`${key} ${label}`, [data], () => html`<details class="tool" ?open=${isOpen}>
+    <summary><b>${label}</b>${preview(data)}</summary><div class="copyable">${code(data)}${copyButton(asText(data))}</div>
+  </details>`);
 }
 
 const filesView = files => (files.length ? html`<div class="files">${files.map(fileView)}</div>` : null);
@@ -112,21 +112,50 @@ function fileView({ media_type: type, content, url, name }) {
     : html`<a class="chip" href="data:application/octet-stream;base64,${content}" download=${name || "file"}>${label}</a>`;
 }
 
-function partView(part, key, unfinished) {
-  if (part.kind === "gap") return html`<small>Some of this turn is no longer available.</small>`;
-  if (part.kind === "custom") return memo(`${key} custom`, [part], () => html`<small class="custom">${asLine(part.data)}</small>`);
-  if (part.kind === "tool") return memo(`${key} tool`, [part, unfinished], () => toolView(part, unfinished));
-  return memo(`${key} text`, [part.text], () =>
-    html`<div class="said"><div class="message agent">${markdown(part.text)}</div>${copyButton(part.text)}</div>`);
+function partsView(chat, turn, key) {
+  const parts = partsOf(turn).filter(part => !["text", "reasoning"].includes(part.kind) || part.text.trim());
+  const counts = new Map();
+  return keyedList(`${key} parts`, parts.map((part, index) => {
+    // A part keeps its element when the history replaces the events, although its index may change.
+    const group = JSON.stringify([part.kind, part.source, part.id ?? ""]);
+    counts.set(group, (counts.get(group) ?? 0) + 1);
+    const speaker = isNewSpeaker(parts, index) && speakerOf(part, chat.name);
+    const status = statusOf(part, turn, turn === chat.active);
+    return memo(`${key} ${group} ${counts.get(group)}`, [part.text || part, speaker, status], () =>
+      html`${speaker ? html`<small class="speaker">${speaker}</small>` : null}${PART_VIEWS[part.kind](part, status)}`);
+  }));
 }
 
-function toolView(part, unfinished) {
-  const ended = part.is_error ? "failed" : "done";
-  const status = part.hasEnded ? ended : unfinished;
+function statusOf(part, { response, transcript }, isActive) {
+  if (part.kind === "reasoning" && isActive && transcript.isOpen(part)) return "thinking";
+  if (part.kind !== "tool") return "";
+  if (part.has_result) return part.is_error ? "failed" : "done";
+  if (isActive) return "running";
+  return response?.requests.length ? "asked" : "cut off";
+}
+
+const PART_VIEWS = {
+  text: ({ text }) => html`<div class="said"><div class="message agent">${markdown(text)}</div>${copyButton(text)}</div>`,
+  reasoning: reasoningView,
+  tool: toolView,
+  custom: ({ data }) => html`<small class="custom">${asLine(data)}</small>`,
+  gap: () => html`<small>Some of this turn is no longer available.</small>`,
+};
+
+/** While the model thinks, the folded block shows its latest sentence. */
+function reasoningView({ text }, status) {
+  const excerpt = status ? text.slice(-THOUGHT_CHARS).trim().split(/[.?!]\s|\n/).at(-1) : text;
+  return html`<details class="tool reasoning">
+    <summary><b>Reasoning</b>${preview(excerpt)}<span>${status}</span></summary><p>${text.trim()}</p>
+  </details>`;
+}
+
+function toolView(part, status) {
   const hint = part.is_error && session.site.dev ? "; the turn's steps have its error" : "";
+  const mark = part.abridged ? html`<small title="The history has only the start of a long value">abridged · </small>` : null;
   return html`<details class="tool ${status}">
-    <summary><b>${part.name}</b>${preview(part.arguments ?? "")}<span>${status}</span></summary>
-    ${part.arguments ? code(part.arguments) : null}${part.hasEnded ? code(hint ? part.result + hint : part.result) : null}
+    <summary><b>${part.name}</b>${preview(part.arguments ?? "")}<span>${mark}${status}</span></summary>
+    ${part.arguments ? code(part.arguments) : null}${part.has_result ? code(hint ? part.result + hint : part.result) : null}
   </details>`;
 }
 

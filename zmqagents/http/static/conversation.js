@@ -8,7 +8,7 @@ import { forget } from "./storage.js";
 import { Transcript } from "./transcript.js";
 import { focusComposer, redraw, sentence } from "./view.js";
 
-const PAGE_TURNS = 30; // each that is shown takes a request for its events
+const PAGE_TURNS = 30; // drawing all of a long conversation would delay its opening
 
 /** By agent and worker. */
 const forms = new Map();
@@ -19,7 +19,7 @@ export class Conversation {
   agent = null;
   /** For an agent that takes data instead of text, which only dev reveals: as `fieldOf`, with a `version`. */
   form = null;
-  /** Finished turns: {id, input, finished, response}. One that has failed has `replaces` instead of a response. */
+  /** Finished turns: {id, input, finished, response}. One that has failed has `replaces` and `transcript`, and no response. */
   turns = [];
   requests = [];
   /** The unfinished turn: {id, input, replaces, transcript}. */
@@ -35,18 +35,14 @@ export class Conversation {
 
   #message;
   #edit;
-  #events = null;
-  #replay = null;
+  /** The active turn, or else the last one that was active on this page. */
+  #followed = null;
   #refreshes = 0;
   #isClosed = false;
   #isStale = false;
   #unsent = null;
   #shownCount = PAGE_TURNS;
   #steps = new Map();
-  /** Of finished turns, by `#keyOf`. */
-  #transcripts = new Map();
-  /** Of those that this page has followed to their end, by id, until the server lists them. */
-  #followed = new Map();
   #onLoaded;
   #loaded = new Promise(resolve => (this.#onLoaded = resolve));
 
@@ -62,8 +58,7 @@ export class Conversation {
 
   close() {
     this.#isClosed = true;
-    this.#events?.close();
-    this.#replay?.close();
+    for (const turn of [...this.turns, this.active]) turn?.transcript?.events.close();
   }
 
   /** Called every second. An approver's decision continues the conversation without this page. */
@@ -96,7 +91,6 @@ export class Conversation {
 
   showEarlier() {
     this.#shownCount += PAGE_TURNS;
-    this.#loadTranscripts();
     redraw();
   }
 
@@ -106,13 +100,10 @@ export class Conversation {
     return this.#steps.get(turn.id);
   }
 
-  transcriptOf(turn) {
-    return turn.transcript ?? this.#transcripts.get(this.#keyOf(turn)) ?? new Transcript();
-  }
-
-  /** An id can be used again after a deletion, and a failed turn can be retried. */
-  #keyOf(turn) {
-    return `${this.url}/${turn.id} ${turn.finished}`;
+  /** Only events carry it. It stays after its turn has ended, until a later turn or a rollback may have changed it. */
+  sharedStateOf(turn) {
+    const isCurrent = this.active ? turn === this.active : turn === this.turns.at(-1) && turn.response;
+    return isCurrent && turn.id === this.#followed?.id ? this.#followed.transcript.sharedState : null;
   }
 
   async refresh() {
@@ -128,7 +119,7 @@ export class Conversation {
     }
     this.agent = failed.agent;
     if (form !== undefined) this.form = form;
-    this.turns = turnsOf(stored.history, failed.turns);
+    this.turns = turnsOf(stored.history, failed.turns).map(turn => (turn.response ? turn : this.#withTranscript(turn)));
     this.requests = stored.requests;
     this.isLoaded = true;
     this.#onLoaded();
@@ -136,30 +127,35 @@ export class Conversation {
       if (!this.stepsOf(turn).job?.last_error) this.stepsOf(turn).load();
     }
     // An open stream has the last parts to come, even if its turn has finished. Its end refreshes again.
-    const isFollowing = this.active && this.#events.readyState !== EventSource.CLOSED;
+    const isFollowing = this.active && this.active.transcript.events.readyState !== EventSource.CLOSED;
     if (!isFollowing) this.#follow(stored.active_turn);
-    this.#loadTranscripts();
     redraw();
   }
 
+  /** Only its events tell what a failed turn has done. If it is retried and fails again, it has new ones. */
+  #withTranscript(failed) {
+    const isSameRun = turn => turn.id === failed.id && turn.finished === failed.finished;
+    const known = this.active?.id === failed.id ? this.active : this.turns.find(isSameRun);
+    return { ...failed, transcript: known?.transcript ?? new Transcript(this.#urlOf(failed)) };
+  }
+
   #follow(turn) {
-    this.#events?.close();
+    this.active?.transcript.events.close();
     if (this.stepsOf(this.active)?.isOpen) this.stepsOf(this.active).load();
-    this.active = turn && { ...turn, transcript: new Transcript() };
+    this.active = null;
     if (!turn) return;
-    const active = this.active;
-    this.#events = active.transcript.follow(this.#urlOf(turn), {
-      done: outcome => this.#finish(active, outcome),
+    const transcript = new Transcript(this.#urlOf(turn), {
+      done: outcome => this.#finish(turn, outcome),
       lost: () => setTimeout(() => this.refresh(), RETRY_MS),
     });
+    this.active = this.#followed = { ...turn, transcript };
   }
 
   #urlOf(turn) {
     return `${this.url}/turns/${encodeURIComponent(turn.id)}`;
   }
 
-  async #finish({ id, input, replaces, transcript }, { state, error }) {
-    this.#followed.set(id, transcript);
+  async #finish({ id, input, replaces }, { state, error }) {
     if (state === "cancelled") this.note = "Stopped.";
     if (state === "failed" && !session.site.dev) this.note = sentence(error.detail);
     this.stepsOf({ id })?.load(); // for its warnings
@@ -169,32 +165,6 @@ export class Conversation {
     const draft = replaces ? this.#edit : this.#message;
     if (isRolledBack && !input.answers && draft.isEmpty) draft.load(input, this.form, replaces);
     this.changed();
-  }
-
-  /** Takes each from this page or the browser's storage if it can. The others are read one at a time, newest first. */
-  #loadTranscripts() {
-    const isMissing = turn => !this.#transcripts.has(this.#keyOf(turn));
-    for (const turn of this.shownTurns.filter(isMissing)) {
-      const followed = this.#followed.get(turn.id);
-      this.#followed.delete(turn.id);
-      const hasSucceeded = Boolean(turn.response) && !turn.response.stopped;
-      const isOfEarlierRun = hasSucceeded && followed?.state !== "succeeded"; // somebody has retried it since
-      if (followed && !isOfEarlierRun) followed.remember(this.#keyOf(turn));
-      const transcript = (!isOfEarlierRun && followed) || Transcript.recall(this.#keyOf(turn));
-      if (transcript) this.#transcripts.set(this.#keyOf(turn), transcript);
-    }
-    const turn = this.shownTurns.findLast(isMissing);
-    if (!turn || this.#replay) return;
-    const replayed = new Transcript();
-    const proceed = transcript => {
-      this.#transcripts.set(this.#keyOf(turn), transcript);
-      transcript.remember(this.#keyOf(turn));
-      this.#replay = null;
-      this.#loadTranscripts();
-      redraw();
-    };
-    // A turn has no events if it was a call, or if its job has expired.
-    this.#replay = replayed.follow(this.#urlOf(turn), { done: () => proceed(replayed), lost: () => proceed(new Transcript()) });
   }
 
   async #submit(body) {
@@ -277,8 +247,8 @@ export class Conversation {
     const isDismissal = last?.input.answers && !Object.keys(last.input.answers).length; // its calls have only asked
     if (!last?.response?.stopped || isDismissal) return false;
     const exchange = this.turns.slice(Math.max(this.turns.findLastIndex(turn => !turn.input.answers), 0));
-    const calls = exchange.flatMap(turn => this.transcriptOf(turn).parts).filter(part => part.kind === "tool");
-    return calls.some(call => !calls.some(other => other.id === call.id && other.hasEnded));
+    const calls = exchange.flatMap(partsOf).filter(part => part.kind === "tool");
+    return calls.some(call => !calls.some(other => other.id === call.id && other.has_result));
   }
 
   async regenerate({ force = false } = {}) {
@@ -328,9 +298,11 @@ export class Conversation {
   }
 }
 
+export const partsOf = turn => turn.response?.messages ?? turn.transcript.parts;
+
 function turnsOf(history, failed) {
   // The job of a turn that was kept may have failed, before that or in a later retry. The history has its outcome.
-  const turns = failed.filter(turn => !history.some(entry => entry.turn_id === turn.id)).map(turn => ({ ...turn }));
+  const turns = failed.filter(turn => !history.some(entry => entry.turn_id === turn.id));
   for (let index = 0; index < history.length; index += 2) {
     const [input, response] = history.slice(index, index + 2);
     if (!response.cancelled) turns.push({ id: input.turn_id, input, response, finished: response.finished });

@@ -65,6 +65,17 @@ export function memo(key, inputs, template) {
   return element;
 }
 
+/** Lists `keyed` elements. lit-html would move all that follow an added or removed one, losing focus and scroll offsets. */
+export function keyedList(key, elements) {
+  const list = memo(key, [], () => null);
+  const wanted = new Set(elements);
+  for (const child of [...list.children].filter(one => !wanted.has(one))) child.remove();
+  for (const [index, element] of elements.entries()) {
+    if (list.children[index] !== element) list.insertBefore(element, list.children[index] ?? null);
+  }
+  return list;
+}
+
 export const asText = value => (typeof value === "string" ? value : JSON.stringify(value, null, 2));
 export const asLine = value => (typeof value === "string" ? value : JSON.stringify(value));
 export const sentence = text => text.charAt(0).toUpperCase() + text.slice(1).replace(/\.?\s*$/, ".");
