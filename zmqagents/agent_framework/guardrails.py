@@ -6,16 +6,28 @@ caller streams. Here the host has chosen to stream, and the text of a job is sto
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Iterable
 from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
-from agent_framework import AgentContext, AgentResponse, AgentResponseUpdate, ChatContext, Message, WorkflowAgent
+from agent_framework import (
+    AgentContext,
+    AgentResponse,
+    AgentResponseUpdate,
+    ChatContext,
+    Message,
+    WorkflowAgent,
+    WorkflowEvent,
+)
 
 from zmqagents.agent_framework.compat import AgentMiddlewarePipeline, ChatMiddlewarePipeline, intercept, named_arguments
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.history.message_log import StoredMessage
-from zmqagents.conversations.messages import ReasoningDelta, TextDelta, TextEdit, unstreamed_message
+from zmqagents.conversations.messages import ReasoningDelta, TextDelta, TextEdit
+
+_POLL_S = 0.001  # nothing signals that a workflow has emptied its queue of events
 
 current_text: ContextVar[TurnText | None] = ContextVar("zmqagents_turn_text", default=None)
 """None within a tool: the text of an agent in it is not streamed."""
@@ -24,14 +36,16 @@ current_text: ContextVar[TurnText | None] = ContextVar("zmqagents_turn_text", de
 class TurnText:
     """Emits the text and the reasoning of a response."""
 
-    def __init__(self, turn: TurnContext, agent: object) -> None:
+    def __init__(self, turn: TurnContext, agent: Any) -> None:
         self._turn = turn
+        self._agent = agent
         self._is_workflow = isinstance(agent, WorkflowAgent)
         self._sent: list[str] = []
         self._held: list[TextDelta | ReasoningDelta] = []
         self._message_ids: dict[str, str] = {}
         """Of each source's latest text."""
-        self._dialogue: list[str] = []
+        self._replayed: set[str] = set()
+        """The unstreamed texts that the paused turn has recorded, which this one continues."""
         self.is_guarded = False
 
     async def send(self, update: AgentResponseUpdate) -> None:
@@ -54,11 +68,22 @@ class TurnText:
             self._sent.append(part.text if isinstance(part, TextDelta) else "")
             await self._turn.emit(part)
 
-    async def show_dialogue(self, text: str, source: str) -> None:
-        """Show a message that the workflow's response may not include."""
-        self._dialogue.append(text)
-        await self._turn.emit(unstreamed_message(text, source))
-        await self._turn.emit(TextEdit(text, source))
+    async def flush(self) -> None:
+        """Wait until a workflow has relayed the queued updates, which its agents' tool calls would overtake."""
+        if self._is_workflow and self._agent.workflow._is_run_active():  # noqa: SLF001
+            queue = self._agent.workflow._runner_context  # noqa: SLF001
+            # No caller sees this event. The workflow takes it only when the update before it has been sent.
+            await queue.add_event(WorkflowEvent.warning("flush"))
+            while await queue.has_events():  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_S)
+
+    async def record(self, messages: Iterable[Message], source: str) -> None:
+        """Record a model's unstreamed messages now: a tool may ask, and a workflow's response omits many of them."""
+        for message in messages:
+            if self._turn.is_catching_up:
+                self._replayed.add(message.text)
+            await self._turn.emit(ReasoningDelta(self._reasoning_of(message), source))
+            await self._turn.emit(TextEdit(message.text, source))
 
     async def finish(self, response: AgentResponse[Any]) -> None:
         """The response has passed all middleware. That of a workflow consists of its updates."""
@@ -69,12 +94,15 @@ class TurnText:
             await self._turn.emit(ReasoningDelta("\n\n".join(filter(None, map(self._reasoning_of, response.messages)))))
             if rest := response.text.removeprefix("".join(self._sent)):
                 await self._turn.emit(TextDelta(rest))
-        self._turn.messages.reconcile(self._accepted(response), self._dialogue)
+        accepted = [] if self._is_workflow and self._turn.is_streaming else self._accepted(response)
+        self._turn.messages.reconcile(accepted, keeps_others=self._is_workflow)
 
     def _accepted(self, response: AgentResponse[Any]) -> list[StoredMessage]:
         own_calls = {one["id"] for one in self._turn.messages.within() if "arguments" in one}
         accepted: list[StoredMessage] = []
         for message in (one for one in response.messages if one.role == "assistant"):
+            if self._is_workflow and message.text in self._replayed:
+                continue
             texts = {"reasoning": self._reasoning_of(message), "text": message.text}
             accepted += [{"kind": kind, "source": self._source_of(message), "text": texts[kind]} for kind in texts]
             calls = [content.call_id for content in message.contents if content.type == "function_call"]
@@ -99,10 +127,12 @@ def install_patches() -> None:
     intercept(ChatMiddlewarePipeline, "execute", _notice_guards)
 
 
-async def _notice_guards(_turn: TurnContext, execute: partial[Any]) -> Any:
+async def _notice_guards(turn: TurnContext, execute: partial[Any]) -> Any:
+    context, text = named_arguments(execute)["context"], current_text.get()
+    if text is not None and not turn.is_streaming and isinstance(context, AgentContext):
+        text.is_guarded = True  # without a stream, nothing tells whether it will change the response
     result = await execute()
-    context = named_arguments(execute)["context"]
-    if (text := current_text.get()) is not None and context.stream and _judges_result(context):
+    if text is not None and context.stream and _judges_result(context):
         text.is_guarded = True
     return result
 

@@ -29,7 +29,7 @@ from zmqagents.agent_framework.effects import Holder, StepEffects, dump_record, 
 from zmqagents.agent_framework.unfinished import counted_once
 from zmqagents.agent_framework.wire import to_dict
 from zmqagents.conversations.context import TurnContext
-from zmqagents.conversations.messages import TextEdit, ToolCall, ToolResult, Usage, shows_dialogue
+from zmqagents.conversations.messages import ToolCall, ToolResult, Usage, shows_dialogue, unstreamed_message
 from zmqagents.conversations.model_streams import may_require_stream, warn_of_missing_usage
 from zmqagents.conversations.turn import digest_of
 
@@ -92,7 +92,8 @@ class _ModelCall:
         text = guardrails.current_text.get()  # None in a tool
         has_updates = is_streamed and executors.is_forwarded.get()
         if text is not None and executors.path.get() and not has_updates and shows_dialogue() and response.text:
-            await text.show_dialogue(response.text, executors.source.get())
+            await text.record(response.messages, executors.source.get())
+            await self._turn.emit(unstreamed_message(response.text, executors.source.get()))
 
     async def _request(self) -> Any:
         try:
@@ -150,11 +151,13 @@ def _key_of(instructions: str | None, messages: Sequence[Message]) -> str:
 
 
 def _updates_of(response: ChatResponse[Any]) -> Iterator[ChatResponseUpdate]:
-    for message in response.messages:
-        is_last = message is response.messages[-1]
+    """One for each content, since a workflow drops an update that has a tool call, including its text."""
+    pieces = [(one, one.contents[n : n + 1]) for one in response.messages for n in range(len(one.contents) or 1)]
+    for number, (message, contents) in enumerate(pieces, 1):
+        is_last = number == len(pieces)
         usage = [Content.from_usage(response.usage_details)] if is_last and response.usage_details else []
         yield ChatResponseUpdate(
-            contents=[*message.contents, *usage],
+            contents=[*contents, *usage],
             role=message.role,  # type: ignore[arg-type]
             author_name=message.author_name,
             message_id=message.message_id,
@@ -179,10 +182,12 @@ def arguments_of(call: Content) -> Any:
 async def _announce_calls(turn: TurnContext, process: partial[Any]) -> Any:
     """Here the model's response has passed the middleware, which may have removed calls from it."""
     response = named_arguments(process)["response"]
-    would_stream = guardrails.current_text.get() is not None and executors.is_forwarded.get()
-    is_in_dialogue = shows_dialogue() and bool(executors.path.get())
-    if would_stream and not (turn.is_streaming or is_in_dialogue):  # if a tool asks, no final response follows
-        await turn.emit(TextEdit(response.text, executors.source.get()))
+    if (text := guardrails.current_text.get()) is not None and executors.is_forwarded.get():
+        is_in_dialogue = shows_dialogue() and bool(executors.path.get())
+        if turn.is_streaming:
+            await text.flush()
+        elif not (is_in_dialogue or text.is_guarded):
+            await text.record(response.messages, executors.source.get())
     for call in (content for message in response.messages for content in message.contents):
         if call.type == "function_call":
             await turn.emit(ToolCall(call.call_id or "", call.name or "", arguments_of(call), executors.source.get()))

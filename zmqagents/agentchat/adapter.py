@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import aclosing
+from contextlib import aclosing, closing
 from typing import Any, TypeVar
 
 from autogen_agentchat.base import ChatAgent, Response, TaskResult, Team
@@ -27,11 +27,7 @@ from zmqagents.agentchat.remote import RemoteAgent
 from zmqagents.agentchat.seat import ChatSnapshot, Seat
 from zmqagents.conversations.adapter import Adapter, Resource, TurnResult
 from zmqagents.conversations.context import TurnContext
-from zmqagents.conversations.messages import (
-    File,
-    TurnInput,
-    TurnResponse,
-)
+from zmqagents.conversations.messages import File, TurnInput, TurnResponse
 
 T = TypeVar("T")
 
@@ -103,8 +99,8 @@ class AgentChatAdapter(Adapter[Participant]):
     async def run(self, turn: TurnContext) -> TurnResult:
         """See Adapter."""
         task = await _task_of(turn.input)
-        parts = TurnParts(turn, self.agent.name, self.seat.members.agents.values())
-        message, state = await self.using(turn.state, turn.token, lambda agent: _run_task(agent, task, turn, parts))
+        with closing(TurnParts(turn, self.agent.name, self.seat.members.agents.values())) as parts:
+            message, state = await self.using(turn.state, turn.token, lambda agent: _run_task(agent, task, turn, parts))
         if isinstance(message, MultiModalMessage):  # its images may need encoding
             return TurnResult(state, await asyncio.to_thread(neutral, message))
         return TurnResult(state, TurnResponse() if message is None else neutral(message))

@@ -80,6 +80,11 @@ class TurnParts:
         for part in (*parts, *_tool_parts_of(event, source)):
             await self._turn.emit(part)
 
+    def close(self) -> None:
+        """Keep unfinished messages out of the history. If a tool has asked, the turn that answers has them whole."""
+        for source, draft in self._drafts.items():
+            self._turn.messages.add(TextEdit(source=source, old="".join(draft.streamed)))
+
     def _deltas_of(self, chunk: str, source: str) -> Iterator[TurnPart]:
         if source and source not in self._drafts:
             yield TextDelta("", source)

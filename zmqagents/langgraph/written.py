@@ -4,6 +4,7 @@ A model's text is streamed before its node has decided what to do with it. So wh
 
 - A message that the task has written without streaming it is added.
 - If the task has written or removed messages, its models' other texts are withdrawn: drafts, JSON, or a summary.
+  So are those of a middleware's hook, such as a guardrail's verdict.
 - If the task has changed or removed the latest message, as a guardrail does, the history follows. Changes to earlier
   messages only shorten the prompt.
 - If the task has failed, its texts are withdrawn, since a retry starts anew.
@@ -31,6 +32,7 @@ from zmqagents.langgraph.tasks import Task
 
 HIDDEN_CALL = TextEdit()
 """Marks the tasks around a ``nostream`` model. As one of their parts, it is restored in a retry."""
+_HOOKS = (".before_agent", ".before_model", ".after_model", ".after_agent")  # as ``create_agent`` names their nodes
 
 
 class WrittenMessages:
@@ -61,7 +63,7 @@ class WrittenMessages:
         if isinstance(error, Exception) and not isinstance(error, GraphBubbleUp):
             for message in _own_texts(task):
                 self._put(TextEdit(source=message["source"], old=message["text"]))
-        elif written:
+        elif written or task.node.endswith(_HOOKS):
             for part in list(self._corrections(task, written)):
                 self._put(part)
 
@@ -72,7 +74,7 @@ class WrittenMessages:
         said = [one for one in _texts_of(task) if one["kind"] == "text"]
         # Reasoning may have divided a model's text.
         is_joined = is_same_text({"text": "".join(one["text"] for one in said)}, "".join(texts))
-        if is_joined or not (texts or has_removals):
+        if is_joined or not (texts or has_removals or task.node.endswith(_HOOKS)):
             return
         for message in _own_texts(task):
             is_written = any(is_same_text(message, _speech_of(one)) for one in reversed(written))

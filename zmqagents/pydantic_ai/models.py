@@ -107,7 +107,7 @@ class _Text:
         """Whether the members of a ``FallbackModel`` count the tokens."""
 
     async def show(self, response: ModelResponse) -> None:
-        await self._emit(ReasoningDelta(response.thinking or ""))
+        await self._emit(ReasoningDelta((response.thinking or "").strip()))
         await self._emit(TextDelta(response.text or ""))
 
     async def show_event(self, event: object) -> None:

@@ -116,7 +116,7 @@ class StepRecorder(AbstractCapability[Any]):
             response = node.model_response
             if any(_runs(ctx, call) for call in response.tool_calls):
                 self.released = response
-                await self.turn.emit(ReasoningDelta(response.thinking or ""))
+                await self.turn.emit(ReasoningDelta((response.thinking or "").strip()))
                 if response.text:
                     await self.turn.emit(TextDelta(response.text))
         elif Agent.is_model_request_node(node) and not (self.holds_text or self.is_delegate):

@@ -23,9 +23,9 @@ from zmqagents.conversations.messages import (
     ToolResult,
     to_json,
 )
-from zmqagents.conversations.replay.recorded import Path, is_in
 from zmqagents.conversations.tool_errors import ToolErrors, masked
 
+Path: TypeAlias = tuple[str, ...]  # of a step; it begins with that of the enclosing step
 StoredMessage: TypeAlias = dict[str, Any]
 
 MAX_VALUE_CHARS = 4_000  # of a tool's result or of one argument; the agent's own state has all of it
@@ -64,7 +64,11 @@ class MessageLog:
             if isinstance(part, TextEdit):
                 self._edit(part, step)
             else:
-                self._messages.append(_LoggedMessage(self._tool_message(part, source), step))
+                self._append(self._tool_message(part, source), step)
+
+    def _append(self, message: StoredMessage, step: Path) -> None:
+        self._open.pop((), None)  # a text outside all steps also ends at a tool call within one
+        self._messages.append(_LoggedMessage(message, step))
 
     def _add_delta(self, part: TextDelta | ReasoningDelta, source: str, step: Path) -> None:
         if not part.text:
@@ -114,13 +118,13 @@ class MessageLog:
 
     def within(self, step: Path = ()) -> list[StoredMessage]:
         """Return the messages of a step and of the steps inside it; by default all."""
-        messages = (one.stored() for one in self._messages if is_in(one.step, step))
+        messages = (one.stored() for one in self._messages if one.step[: len(step)] == step)
         return [one for one in messages if one["kind"] == "tool" or one["text"].strip()]
 
     def restore(self, messages: Iterable[StoredMessage], step: Path = ()) -> None:
         """Append what ``within`` has returned in an earlier attempt."""
         for message in messages:
-            self._messages.append(_LoggedMessage(message, step))
+            self._append(message, step)
             if message.get("is_error"):
                 self._tool_errors.add(message["result"])
 
@@ -133,12 +137,12 @@ class MessageLog:
 
     # -- the end of the turn -------------------------------------------------------------------------------------------
 
-    def reconcile(self, accepted: Sequence[StoredMessage], unchecked: Sequence[str] = ()) -> None:
+    def reconcile(self, accepted: Sequence[StoredMessage], *, keeps_others: bool) -> None:
         """Replace the texts with the accepted ones, for a framework that returns all messages of a turn.
 
         Args:
             accepted: The final texts and reasoning. The tool calls among them give them their places.
-            unchecked: Texts that stay although they are not accepted.
+            keeps_others: Whether texts stay although they are not among these.
         """
         unmatched = {one: _identity_of(one.stored()) for one in self._messages if "result" not in one.members}
         position = len(self._messages)
@@ -151,7 +155,7 @@ class MessageLog:
             elif message["kind"] != "tool":
                 self._messages.insert(position, _LoggedMessage(message))
         for one, (kind, _) in unmatched.items():
-            if kind != "tool" and one.stored()["text"] not in unchecked:
+            if kind != "tool" and not keeps_others:
                 self._messages.remove(one)
         self._has_response = True
 

@@ -16,9 +16,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
-from typing import Any, Generic, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
-from zmqagents.conversations.history.message_log import MessageLog
 from zmqagents.conversations.messages import Usage
 from zmqagents.conversations.replay.journal import TurnJournal
 from zmqagents.conversations.replay.ledger import Kind, Ledger, Unsettled
@@ -116,6 +115,19 @@ class StepArguments(Generic[T]):
         return "tool" if self.is_tool else "other"
 
 
+class StepMessages(Protocol):
+    """What steps need of the history's ``MessageLog``."""
+
+    def within(self, step: Path) -> list[dict[str, Any]]:
+        """Return the messages of a step and of the steps inside it."""
+
+    def restore(self, messages: list[dict[str, Any]], step: Path) -> None:
+        """Append the messages of a replayed step."""
+
+    def withdraw_texts(self, step: Path) -> None:
+        """Remove what a step has said before it failed."""
+
+
 def _remember_key(notes: TurnNotes, ledger: Ledger, entry: Any) -> None:
     notes.keys.append(entry)
     ledger.add_key(entry)
@@ -125,7 +137,7 @@ class Recording:
     """The steps of one attempt. All its methods belong in the turn's event loop."""
 
     def __init__(
-        self, journal: TurnJournal | None, notes: TurnNotes, ledger: Ledger, token: TurnToken, messages: MessageLog
+        self, journal: TurnJournal | None, notes: TurnNotes, ledger: Ledger, token: TurnToken, messages: StepMessages
     ) -> None:
         self._messages = messages
         self._journal = journal
@@ -267,7 +279,7 @@ class Recording:
         return record
 
     def _replay_messages(self, scope: StepScope) -> None:
-        self._messages.restore(self._ledger.messages.get(scope.names, ()), scope.names)
+        self._messages.restore(self._ledger.messages.get(scope.names, []), scope.names)
 
     def _account_for(
         self, scope: StepScope, call: StepArguments[T], result: T, earlier: Unsettled, *, is_noted: bool
