@@ -9,7 +9,16 @@ from autogen_core import AgentId
 from tests.integration.clusters import within
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from zmqagents import JobConflictError
-from zmqagents.conversations import Conversation, File, TurnResponse, TurnResult, host
+from zmqagents.conversations import (
+    Conversation,
+    File,
+    ToolCall,
+    ToolResult,
+    TurnMessage,
+    TurnResponse,
+    TurnResult,
+    host,
+)
 from zmqagents.runtime.serialization.state import encode_state
 
 pytestmark = pytest.mark.integration
@@ -121,6 +130,41 @@ async def test_bound_drops_the_oldest_large_contents_but_no_id(start):
     with pytest.raises(JobConflictError):
         await ann.submit(**message(0) | {"files": message(1)["files"]})
     assert len(runs) == 15
+
+
+async def test_adapter_that_emits_nothing_has_its_text_as_the_only_message(start):
+    _, ann = await start(lambda _: (None, TurnResponse("Fine.")))
+    await ann.send("Hello")
+    assert [entry.messages for entry in await ann.history()] == [(), (TurnMessage("text", "Fine."),)]
+
+
+async def copy_pages(turn):
+    for number, size in enumerate(turn.input.data):
+        await turn.emit(ToolCall(str(number), "copy", {"page": number, "text": "x" * size}))
+        await turn.emit(ToolResult(str(number), "copy", "x" * size))
+    return "Copied."
+
+
+async def test_long_arguments_and_results_are_abridged_and_marked(hosted):
+    ann = await hosted(copy_pages)
+    await ann.send(data=[4_000, 50_000])
+    short, long, _ = (await ann.history())[1].messages
+
+    assert (short.abridged, short.result) == (False, "x" * 4_000)
+    assert (long.abridged, long.result) == (True, f"{short.result}… [abridged from 50,000 characters]")
+    assert long.arguments == {"page": 1, "text": long.result}
+
+
+async def test_bound_drops_large_calls_before_any_text(cluster, store):
+    runtime = await cluster.host(state=store, max_message_bytes=LIMIT_BYTES)
+    await host(runtime, PlainAgent(copy_pages), adapter=PlainAdapter)
+    ann = Conversation(runtime, "plain", "ann")
+    for _ in range(5):
+        await ann.send(data=[4_000] * 10)
+    oldest = (await ann.history())[1]
+
+    assert await stored_bytes(runtime) < LIMIT_BYTES // 4
+    assert (oldest.truncated, oldest.messages) == (True, (TurnMessage("text", "Copied."),))
 
 
 async def test_history_never_fails_a_turn_whose_own_state_fits(start):

@@ -38,13 +38,14 @@ class Log:
             await asyncio.sleep(0.01)
 
 
-def plan(say, *rounds, hold=None, fail=False):
+def plan(say, *rounds, hold=None, fail=False, talks=False):
     """The model makes the calls of each round, and then reports all that it has heard and got.
 
     Its call with the number ``hold`` waits for the gate "go": the last call after its first word. With ``fail``, it
-    raises there until the gate "repaired" is open.
+    raises there until the gate "repaired" is open. With ``talks``, each call begins with reasoning, and each round has
+    a text.
     """
-    return json.dumps({"say": say, "rounds": rounds, "hold": hold, "fail": fail})
+    return json.dumps({"say": say, "rounds": rounds, "hold": hold, "fail": fail} | ({"talks": True} if talks else {}))
 
 
 def call(tool, **arguments):
@@ -58,6 +59,11 @@ class Call:
     arguments: dict
 
 
+@dataclass
+class Thought:
+    text: str
+
+
 class Report(BaseModel):
     heard: list[str]
 
@@ -67,12 +73,16 @@ class ModelDownError(Exception):
 
 
 async def respond(messages, results, *, is_structured=False):
-    """Yields words or calls, given the user's messages and the results of tools since the last one."""
+    """Yields thoughts, words or calls, given the user's messages and the results of tools since the last one."""
     log, plans = Log(), [json.loads(message) for message in messages]
     rounds, heard = plans[-1]["rounds"], [one["say"] for one in plans]
     number = next(n for n in range(len(rounds) + 1) if sum(map(len, rounds[:n])) == len(results))
     gate = "go" if plans[-1]["hold"] == number else ""
     log.add(f"model {heard[-1]} {number}")
+    if "talks" in plans[-1]:
+        words = ["Round ", f"{number}."] if number < len(rounds) else []
+        for item in (Thought("Hmm "), Thought(str(number)), *words):
+            yield item
     if number < len(rounds):
         await log.wait_for(gate)
         for name, arguments in rounds[number]:

@@ -13,6 +13,7 @@ import pytest_asyncio
 from tests.cache import mcp_2
 from tests.integration.clusters import eventually, new_cluster, within
 from tests.integration.conversations.conformance.script import Log, call, plan
+from tests.integration.conversations.histories import outlines
 from tests.integration.processes import programs
 from zmqagents import InvalidAnswerError, JobCancelledError, ReplaceRefusedError, Retry
 from zmqagents.conversations import Conversation, InputRequiredError, TextDelta, ToolCall, ToolResult
@@ -304,6 +305,25 @@ async def test_last_turn_is_replaced_after_and_through_a_kill(deployment):
     assert (await within(turn.result())).text == "Heard one three <b>"
     assert log.lines().count("start b") == 1
     assert (await within(chat.send(plan("four"), replaces=turn.id, force=True))).text == "Heard one four"
+
+
+async def test_history_has_the_same_messages_after_a_kill_as_without_one(deployment):
+    def message(hold=None, after=""):
+        return plan("one", [work("a")], [work("b", after)], hold=hold, talks=True)
+
+    stuck = {"model one 1": message(hold=1), "start b": message(after="go"), "model one 2": message(hold=2)}
+    undisturbed, chats = deployment.chat(), {line: deployment.chat() for line in stuck}
+    await said(undisturbed, message())
+    turns = [await chats[line].submit(text) for line, text in stuck.items()]
+    await eventually(lambda: all(line in deployment.log(chat).lines() for line, chat in chats.items()))
+    await deployment.kill()
+    for chat in chats.values():
+        deployment.log(chat).add("go")
+    await deployment.restart_host()
+    await within(asyncio.gather(*(turn.result() for turn in turns)))
+
+    for chat in (undisturbed, *chats.values()):
+        assert await outlines(chat) == [["Round 0.", "work: <a>", "Round 1.", "work: <b>", "Heard one <a> <b>"]]
 
 
 CALLS = ["model one 0", "start a", "model one 1", "broken", "model one 2", "start b", "start c", "model one 3"]

@@ -32,8 +32,10 @@ class Client(FunctionInvocationLayer, ChatMiddlewareLayer, BaseChatClient):
         async for item in script.respond(said, results, is_structured=is_structured):
             if isinstance(item, str):
                 content = Content.from_text(item)
-            else:
+            elif isinstance(item, script.Call):
                 content = Content.from_function_call(item.id, item.name, arguments=item.arguments)
+            else:
+                content = Content.from_text_reasoning(text=item.text)
             yield ChatResponseUpdate(role="assistant", contents=[content])
 
 

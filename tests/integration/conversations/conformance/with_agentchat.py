@@ -19,7 +19,7 @@ class Model(ReplayChatCompletionClient):
         self.model_info.update(function_calling=True, structured_output=True)
 
     async def create_stream(self, messages, *, json_output=None, **options):
-        said, results, text, calls = [], [], "", []
+        said, results, reasoning, text, calls = [], [], "", "", []
         for message in messages:
             if isinstance(message, UserMessage):
                 said, results = [*said, message.content], []
@@ -27,11 +27,17 @@ class Model(ReplayChatCompletionClient):
                 results += [result.content for result in message.content]
         async for item in script.respond(said, results, is_structured=bool(json_output)):
             if isinstance(item, str):
+                if reasoning and not text:
+                    yield "</think>"
                 text += item
                 yield item
-            else:
+            elif isinstance(item, script.Call):
                 calls.append(FunctionCall(item.id, json.dumps(item.arguments), item.name))
-        yield CreateResult(finish_reason="stop", content=calls or text, usage=RequestUsage(0, 0), cached=False)
+            else:  # as AutoGen's OpenAI client streams it
+                yield item.text if reasoning else f"<think>{item.text}"
+                reasoning += item.text
+        thought, usage = (text if calls else reasoning) or None, RequestUsage(0, 0)
+        yield CreateResult(finish_reason="stop", content=calls or text, usage=usage, cached=False, thought=thought)
 
 
 async def refund(order: int) -> str:

@@ -42,9 +42,12 @@ class Model(BaseChatModel):
         async for item in script.respond(said, results, is_structured=self.is_structured):
             if isinstance(item, str):
                 yield ChatGenerationChunk(message=AIMessageChunk(item))
-            else:
+            elif isinstance(item, script.Call):
                 chunk = {"id": item.id, "name": item.name, "args": json.dumps(item.arguments), "index": None}
                 yield ChatGenerationChunk(message=AIMessageChunk("", tool_call_chunks=[chunk]))
+            else:
+                message = AIMessageChunk("", additional_kwargs={"reasoning_content": item.text})
+                yield ChatGenerationChunk(message=message)
 
 
 def plain():

@@ -25,7 +25,7 @@ class Scripted(Model):
             if isinstance(item, str):
                 text += item
                 yield ResponseTextDeltaEvent.construct(type="response.output_text.delta", delta=item)
-            else:
+            elif isinstance(item, script.Call):
                 calls.append(function_call(item.name, item.arguments, call_id=item.id))
         response = Response.construct(id="response", output=calls or [assistant_message(text)])
         yield ResponseCompletedEvent.construct(type="response.completed", response=response)

@@ -2,7 +2,7 @@ import json
 
 from pydantic_ai import Agent, ModelRetry, PromptedOutput, Tool
 from pydantic_ai.mcp import MCPToolset, StdioTransport
-from pydantic_ai.models.function import DeltaToolCall, FunctionModel
+from pydantic_ai.models.function import DeltaThinkingPart, DeltaToolCall, FunctionModel
 
 from tests.integration.conversations.conformance import script
 
@@ -21,8 +21,10 @@ async def stream(messages, info):
         index += 1
         if isinstance(item, str):
             yield item
-        else:
+        elif isinstance(item, script.Call):
             yield {index: DeltaToolCall(item.name, json.dumps(item.arguments), tool_call_id=item.id)}
+        else:
+            yield {0: DeltaThinkingPart(content=item.text)}
 
 
 def plain():

@@ -1,0 +1,177 @@
+"""Which of the texts that a graph's models and nodes produce enter the history."""
+
+import pytest
+from langchain.agents import create_agent
+from langchain.agents.middleware import (
+    PIIMiddleware,
+    SummarizationMiddleware,
+    after_agent,
+    after_model,
+    before_model,
+    wrap_model_call,
+)
+from langchain_core.language_models import FakeListChatModel
+from langchain_core.messages import AIMessage, RemoveMessage
+from langgraph.graph import START, MessagesState, StateGraph
+from langgraph.graph.message import REMOVE_ALL_MESSAGES
+from langgraph.types import RetryPolicy, interrupt
+
+from tests.integration.conversations.graphs.support import Model, calling, chain, refund, retried
+from tests.integration.conversations.histories import dialogue, outlines, recorded
+
+pytestmark = pytest.mark.integration
+
+REFUNDING = ["At once.", "refund: refunded 7"]
+
+
+def saying(*texts, **options):
+    return FakeListChatModel(responses=list(texts), **options)
+
+
+def speaker(model):
+    async def speak(state):
+        return {"messages": [await model.ainvoke("Go")]}
+
+    return speak
+
+
+def writer(text):
+    return lambda _: {"messages": [("ai", text)]}
+
+
+def clerk(*middleware, last="Noted."):
+    first = AIMessage("At once.", tool_calls=calling("refund", order=7).tool_calls)
+    return create_agent(Model(responses=[first, AIMessage(last)]), [refund], middleware=middleware)
+
+
+def failing_once():
+    failures = [ConnectionError()]
+
+    def fail(state):
+        if failures:
+            raise failures.pop()
+
+    return fail
+
+
+async def test_messages_of_nodes_and_subgraphs_are_recorded_once_with_their_speakers(hosted):
+    desk = chain(MessagesState, greet=writer("Hello"), advise=speaker(saying("Buy")), fail=failing_once())
+    chat = await hosted(chain(MessagesState, desk=desk, echo=lambda state: state, leave=writer("Bye")))
+    for take_turn in (retried, recorded):
+        await take_turn(chat, "Go")
+        assert await dialogue(chat) == [("desk/greet", "Hello"), ("desk/advise", "Buy"), ("leave", "Bye")]
+
+
+async def test_concurrent_speakers_are_not_mixed(hosted):
+    graph = StateGraph(MessagesState)
+    for name in ("pro", "con"):
+        graph.add_node(name, speaker(saying(name * 5, sleep=0.001))).add_edge(START, name)
+    chat = await hosted(graph.compile())
+    await recorded(chat)
+    assert sorted(await dialogue(chat)) == [("con", "con" * 5), ("pro", "pro" * 5)]
+
+
+def with_secret(then):
+    desk = chain(MessagesState, greet=writer("Hello"), think=speaker(saying("PIN 1", tags=["nostream"])), then=then)
+    return chain(MessagesState, desk=desk, leave=writer("Bye"))
+
+
+async def test_hidden_text_is_not_recorded_with_or_without_a_retry(hosted):
+    chat = await hosted(with_secret(failing_once()))
+    await retried(chat, "Go")
+    await recorded(chat)
+    assert await outlines(chat) == [["Hello", "Bye"]] * 2
+
+
+async def test_hidden_text_is_not_recorded_after_an_interrupt(hosted):
+    chat = await hosted(with_secret(lambda _: interrupt("Sure?") and None))
+    [request] = (await chat.send("Go")).requests
+    await chat.send(answers={request.id: "Yes"})
+    assert await outlines(chat) == [["Hello"], ["Bye"]]
+
+
+async def test_broken_stream_before_a_fallback_is_not_recorded(hosted):
+    model = saying("Broken", error_on_chunk_number=3).with_fallbacks([saying("Whole")])
+    assert await recorded(await hosted(chain(MessagesState, a=speaker(model), b=writer("Bye")))) == ["Whole", "Bye"]
+
+
+async def test_failed_try_of_a_retry_policy_is_not_recorded(hosted):
+    speak, fail = speaker(saying("First", "Second")), failing_once()
+
+    async def flaky(state):
+        update = await speak(state)
+        fail(state)
+        return update
+
+    graph = StateGraph(MessagesState).add_node(flaky, retry_policy=RetryPolicy(initial_interval=0, jitter=False))
+    assert await recorded(await hosted(graph.add_edge(START, "flaky").compile())) == ["Second"]
+
+
+@after_agent
+def edit_in_place(state, runtime):
+    state["messages"][-1].content = "Sorry."
+
+
+@after_agent
+async def ask_a_judge(state, runtime):
+    if (await saying("UNSAFE").ainvoke("Is it safe?")).text == "UNSAFE":
+        state["messages"][-1].content = "Sorry."
+
+
+@after_model
+def replace_by_id(state, runtime):
+    last = state["messages"][-1]
+    return {"messages": [AIMessage("Sorry.", id=last.id)]} if "@" in last.text else None
+
+
+@after_model
+def remove(state, runtime):
+    last = state["messages"][-1]
+    return {"messages": [RemoveMessage(last.id)]} if "@" in last.text else None
+
+
+@wrap_model_call
+async def replace_response(request, handler):
+    response = await handler(request)
+    return AIMessage("Sorry.") if "@" in response.result[0].text else response
+
+
+@pytest.mark.parametrize(
+    "guardrail", [edit_in_place, ask_a_judge, replace_by_id, replace_response], ids=lambda one: one.name
+)
+async def test_text_that_a_guardrail_has_replaced_is_not_recorded(hosted, guardrail):
+    assert await recorded(await hosted(clerk(guardrail, last="Ask bob@example.com"))) == [*REFUNDING, "Sorry."]
+
+
+async def test_text_that_a_guardrail_has_removed_is_not_recorded(hosted):
+    assert await recorded(await hosted(create_agent(saying("Ask bob@example.com"), middleware=[remove]))) == []
+
+
+async def test_personal_data_that_middleware_redacts_is_not_recorded(hosted):
+    def owner() -> str:
+        """Finds the owner."""
+        return "bob@example.com"
+
+    model = Model(responses=[calling("owner"), AIMessage("Ask bob@example.com")])
+    agent = create_agent(
+        model, [owner], middleware=[PIIMiddleware("email", apply_to_output=True, apply_to_tool_results=True)]
+    )
+    assert await recorded(await hosted(agent)) == ["owner: None", "Ask [REDACTED_EMAIL]"]
+
+
+@before_model
+def trim(state, runtime):
+    return {"messages": [RemoveMessage(REMOVE_ALL_MESSAGES), *state["messages"][-1:]]}
+
+
+@after_model
+def delete_old(state, runtime):
+    return {"messages": [RemoveMessage(one.id) for one in state["messages"][:-1]]}
+
+
+SUMMARIZE = SummarizationMiddleware(saying("A summary"), trigger=("messages", 3), keep=("messages", 2))
+
+
+@pytest.mark.parametrize("middleware", [trim, delete_old, SUMMARIZE], ids=lambda one: one.name)
+async def test_shortening_the_prompt_neither_removes_nor_adds_a_message(hosted, middleware):
+    assert await recorded(await hosted(clerk(middleware))) == [*REFUNDING, "Noted."]
