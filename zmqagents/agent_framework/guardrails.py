@@ -28,6 +28,7 @@ from zmqagents.conversations.history.message_log import StoredMessage
 from zmqagents.conversations.messages import ReasoningDelta, TextDelta, TextEdit
 
 _POLL_S = 0.001  # nothing signals that a workflow has emptied its queue of events
+_MAX_POLLS = 1_000  # the order of messages is not worth holding up a tool for longer
 
 current_text: ContextVar[TurnText | None] = ContextVar("zmqagents_turn_text", default=None)
 """None within a tool: the text of an agent in it is not streamed."""
@@ -44,6 +45,7 @@ class TurnText:
         self._held: list[TextDelta | ReasoningDelta] = []
         self._message_ids: dict[str, str] = {}
         """Of each source's latest text."""
+        self._recorded: set[str] = set()
         self._replayed: set[str] = set()
         """The unstreamed texts that the paused turn has recorded, which this one continues."""
         self.is_guarded = False
@@ -56,6 +58,9 @@ class TurnText:
         if source and update.message_id and update.message_id != self._message_ids.get(source):
             self._message_ids[source] = update.message_id
             await self._send(TextDelta("", source))
+        # A workflow may end by streaming what its agents have said among themselves.
+        if update.text and update.text in self._recorded:
+            await self._turn.emit(TextEdit(source=source, old=update.text))
         if reasoning:
             await self._send(ReasoningDelta(reasoning, source))
         if update.text:
@@ -74,14 +79,15 @@ class TurnText:
             queue = self._agent.workflow._runner_context  # noqa: SLF001
             # No caller sees this event. The workflow takes it only when the update before it has been sent.
             await queue.add_event(WorkflowEvent.warning("flush"))
-            while await queue.has_events():  # noqa: ASYNC110
+            for _ in range(_MAX_POLLS):
+                if not await queue.has_events():
+                    break
                 await asyncio.sleep(_POLL_S)
 
     async def record(self, messages: Iterable[Message], source: str) -> None:
         """Record a model's unstreamed messages now: a tool may ask, and a workflow's response omits many of them."""
         for message in messages:
-            if self._turn.is_catching_up:
-                self._replayed.add(message.text)
+            (self._replayed if self._turn.is_catching_up else self._recorded).add(message.text)
             await self._turn.emit(ReasoningDelta(self._reasoning_of(message), source))
             await self._turn.emit(TextEdit(message.text, source))
 

@@ -4,7 +4,7 @@ A model's text is streamed before its node has decided what to do with it. So wh
 
 - A message that the task has written without streaming it is added.
 - If the task has written or removed messages, its models' other texts are withdrawn: drafts, JSON, or a summary.
-  So are those of a middleware's hook, such as a guardrail's verdict.
+  So are those of a middleware's hook, such as a guardrail's verdict. Text before a tool call stays.
 - If the task has changed or removed the latest message, as a guardrail does, the history follows. Changes to earlier
   messages only shorten the prompt.
 - If the task has failed, its texts are withdrawn, since a retry starts anew.
@@ -25,6 +25,7 @@ from zmqagents.conversations.messages import (
     ReasoningDelta,
     TextDelta,
     TextEdit,
+    ToolCall,
     shows_dialogue,
     unstreamed_message,
 )
@@ -76,29 +77,31 @@ class WrittenMessages:
         is_joined = is_same_text({"text": "".join(one["text"] for one in said)}, "".join(texts))
         if is_joined or not (texts or has_removals or task.node.endswith(_HOOKS)):
             return
-        for message in _own_texts(task):
+        parts = task.parts.joined()
+        last_call = max((index for index, part in enumerate(parts) if isinstance(part, ToolCall)), default=0)
+        for message in _own_texts(task, last_call):
             is_written = any(is_same_text(message, _speech_of(one)) for one in reversed(written))
             is_reasoning_of_answer = message["kind"] == "reasoning" and bool(texts)
             if not (is_written or is_reasoning_of_answer):
                 yield TextEdit(source=message["source"], old=message["text"])
-        for text in () if HIDDEN_CALL in task.parts.joined() else texts:
+        for text in () if HIDDEN_CALL in parts else texts:
             if not any(is_same_text(one, text) for one in said):
                 yield TextEdit(text, task.source)
                 if shows_dialogue():
                     yield unstreamed_message(text, task.source)
 
 
-def _texts_of(task: Task) -> list[StoredMessage]:
+def _texts_of(task: Task, first_part: int = 0) -> list[StoredMessage]:
     """Return the texts and the reasoning of a task and of the tasks inside it."""
     log = MessageLog()
-    for part in task.parts.joined():
+    for part in task.parts.joined()[first_part:]:
         if isinstance(part, TextDelta | ReasoningDelta | TextEdit):
             log.add(part)
     return log.within()
 
 
-def _own_texts(task: Task) -> list[StoredMessage]:
-    return [one for one in _texts_of(task) if one["source"].partition(" #")[0] == task.source]
+def _own_texts(task: Task, first_part: int = 0) -> list[StoredMessage]:
+    return [one for one in _texts_of(task, first_part) if one["source"].partition(" #")[0] == task.source]
 
 
 def _messages_in(values: Any) -> list[Any]:

@@ -17,7 +17,6 @@ from pydantic_ai.messages import (
     ModelMessage,
     ModelMessagesTypeAdapter,
     ModelRequest,
-    ModelResponse,
     UserContent,
     UserPromptPart,
     VideoUrl,
@@ -36,7 +35,7 @@ from zmqagents.conversations import (
     TurnResult,
 )
 from zmqagents.conversations.history.blocks import Block, blocks_of
-from zmqagents.conversations.messages import TextEdit, to_json
+from zmqagents.conversations.messages import to_json
 from zmqagents.conversations.replay.values import Packed, pack, unpack
 from zmqagents.conversations.shared_state import check_fields
 from zmqagents.pydantic_ai.approvals import requests_of, results_of
@@ -101,7 +100,10 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
             result = await self.agent.run(message_history=self._history(turn.state), infer_name=False, **options)
         progress.pop(turn, None)
         response = _response_of(result)
-        await _finish_text(recorder, result.response, response)
+        if recorder.holds_text and result.response is not recorder.released:
+            await turn.emit(ReasoningDelta((result.response.thinking or "").strip()))
+        if recorder.holds_text and response.text and response.output is None and not response.requests:
+            await turn.emit(TextDelta(response.text))
         state = self._state_of(result.all_messages(), turn)
         if isinstance(result.output, DeferredToolRequests) and result.output.metadata:
             state["deferred_metadata"] = _packed_metadata(result.output.metadata)
@@ -187,21 +189,6 @@ def _shared_after(turn: TurnContext) -> dict[str, Any]:
     """The shared state, with what the client and the turn have changed so far."""
     values = {**(turn.state or {}).get("shared", {}), **turn.shared_state}
     return {key: value for key, value in values.items() if key in turn.shared_keys}
-
-
-async def _finish_text(recorder: StepRecorder, last: ModelResponse, response: TurnResponse) -> None:
-    """Emit what has waited for the run to accept it, and make the output a message of its own."""
-    turn, whole = recorder.turn, last.text or ""
-    if recorder.holds_text:
-        if last is not recorder.released:
-            await turn.emit(ReasoningDelta(last.thinking or ""))
-        if response.text and response.output is None and not response.requests:
-            await turn.emit(TextDelta(response.text))
-    elif whole != response.text and whole.endswith(response.text):
-        # The model has also spoken before a tool of its provider, such as a web search.
-        await turn.emit(TextEdit(whole.removesuffix(response.text).rstrip(), old=whole))
-        await turn.emit(TextEdit(old=response.text))  # reasoning may have separated the two already
-        await turn.emit(TextEdit(response.text))
 
 
 def _takes_output_type(agent: AbstractAgent[Any, Any]) -> bool:

@@ -227,7 +227,7 @@ async def test_each_agent_of_an_orchestration_is_shown_once(reader, name):
 
 async def test_graph_is_shown_once_although_its_worker_is_replaced_during_the_turn_and_after_it(reader):
     said = reader.page.locator(".message.agent")
-    expected = ["Begin.", "Draw.", "Tea calms.", "Tea is cheap.", "Tea stains."]
+    expected = ["Begin.", "Draw.", "Tea is cheap.", "Tea stains."]  # a node has also streamed a draft
     await reader.open("debate")
     await reader.say("First")
     await expect(reader.button("Regenerate")).to_be_visible()
@@ -236,13 +236,13 @@ async def test_graph_is_shown_once_although_its_worker_is_replaced_during_the_tu
 
     (reader.project.folder / "paused").touch()
     await reader.say("Second")
-    await expect(said).to_have_count(9)
+    await expect(said).to_have_count(8)
     await reader.box.fill("Third")
     await reader.replace_worker()
     (reader.project.folder / "paused").unlink()
     await expect(reader.button("Regenerate")).to_be_visible()
     await reader.page.reload()
-    await expect(said).to_have_count(10)
+    await expect(said).to_have_count(8)
     assert sorted(await said.all_inner_texts()) == sorted(2 * expected)
     await expect(reader.box).to_have_value("Third")
 
@@ -254,7 +254,7 @@ async def test_graph_is_shown_once_although_its_worker_is_replaced_during_the_tu
         ([("a", ""), ("a", "x"), ("b", ""), ("b", "y"), ("a", "z")], "y xz", ["a", "xz", "b", "y"]),
         ([("", "It is")], "It is late.", ["script", "It is late."]),
         ([("", "I'll search."), ("", "Found it.")], "Found it.", ["script", "I'll search.", "Found it."]),
-        ([("", "It is -142")], "42", ["script", "It is -142", "42"]),
+        ([("", "It is -142")], "42", ["script", "42"]),
         ([("a", "No")], "Nobody came.", ["a", "No", "script", "Nobody came."]),
     ],
     ids=["turns", "at once", "cut off", "no boundary", "same end", "same start"],

@@ -29,6 +29,7 @@ Path: TypeAlias = tuple[str, ...]  # of a step; it begins with that of the enclo
 StoredMessage: TypeAlias = dict[str, Any]
 
 MAX_VALUE_CHARS = 4_000  # of a tool's result or of one argument; the agent's own state has all of it
+_SENTENCE_ENDS = tuple(".!?:…。\n")
 _VALUES = ("arguments", "result")  # stored even if they are 0, False or empty
 
 
@@ -169,12 +170,16 @@ class MessageLog:
         messages = _with_results(self.within())
         texts = [one for one in messages if one["kind"] == "text"]
         final = next((one for one in reversed(texts) if is_same_text(one, response_text)), None)
-        is_joined = is_same_text({"text": "".join(one["text"] for one in texts)}, response_text)
         if final is not None:
             final.update(text="", internal=False)
-        elif response_text.strip() and not (is_joined or self._has_response):
+        elif response_text.strip() and not (self._has_response or _is_joined_from(texts, response_text)):
             is_replaced = bool(texts) and texts[-1] is messages[-1] and not texts[-1]["source"]
-            messages = [*(messages[:-1] if is_replaced else messages), {"kind": "text"}]
+            streamed = messages.pop()["text"] if is_replaced else ""
+            # No part separates the response from what a model has said before its provider's own web search.
+            before = streamed.removesuffix(response_text)
+            if before != streamed and before.rstrip(" ").endswith(_SENTENCE_ENDS):
+                messages.append({"kind": "text", "text": before.rstrip()})
+            messages.append({"kind": "text"})
         return [{name: value for name, value in one.items() if value or name in _VALUES} for one in messages]
 
 
@@ -188,6 +193,11 @@ def messages_of(response: Mapping[str, Any]) -> list[StoredMessage]:
 def is_same_text(message: Mapping[str, Any], text: str) -> bool:
     """Return whether a message has this text. Whitespace doesn't count, since frameworks join texts with their own."""
     return _squeezed(message.get("text", "")) == _squeezed(text)
+
+
+def _is_joined_from(messages: Sequence[StoredMessage], text: str) -> bool:
+    """Return whether the text consists of several messages. Concurrent speakers may be in any order."""
+    return len(messages) > 1 and sorted(_squeezed(text)) == sorted(_squeezed("".join(one["text"] for one in messages)))
 
 
 def _identity_of(message: StoredMessage) -> tuple[str, str]:

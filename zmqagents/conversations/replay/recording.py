@@ -16,8 +16,9 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
-from typing import Any, Generic, Protocol, TypeVar
+from typing import Any, Generic, TypeVar
 
+from zmqagents.conversations.history.message_log import MessageLog
 from zmqagents.conversations.messages import Usage
 from zmqagents.conversations.replay.journal import TurnJournal
 from zmqagents.conversations.replay.ledger import Kind, Ledger, Unsettled
@@ -115,19 +116,6 @@ class StepArguments(Generic[T]):
         return "tool" if self.is_tool else "other"
 
 
-class StepMessages(Protocol):
-    """What steps need of the history's ``MessageLog``."""
-
-    def within(self, step: Path) -> list[dict[str, Any]]:
-        """Return the messages of a step and of the steps inside it."""
-
-    def restore(self, messages: list[dict[str, Any]], step: Path) -> None:
-        """Append the messages of a replayed step."""
-
-    def withdraw_texts(self, step: Path) -> None:
-        """Remove what a step has said before it failed."""
-
-
 def _remember_key(notes: TurnNotes, ledger: Ledger, entry: Any) -> None:
     notes.keys.append(entry)
     ledger.add_key(entry)
@@ -137,7 +125,7 @@ class Recording:
     """The steps of one attempt. All its methods belong in the turn's event loop."""
 
     def __init__(
-        self, journal: TurnJournal | None, notes: TurnNotes, ledger: Ledger, token: TurnToken, messages: StepMessages
+        self, journal: TurnJournal | None, notes: TurnNotes, ledger: Ledger, token: TurnToken, messages: MessageLog
     ) -> None:
         self._messages = messages
         self._journal = journal
