@@ -12,9 +12,10 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
-from pydantic import BaseModel
+from pydantic import BaseModel, RootModel
 
 from zmqagents.errors import SerializationError
 from zmqagents.runtime.serialization.annotations import children, find
@@ -54,7 +55,9 @@ def holds_sdk_model(value: Any) -> bool:
 
 def _parsed_fields(value: Any) -> dict[str, Any]:
     """Return the fields that an SDK has added to a response and excludes from dumps, such as ``parsed_output``."""
-    names = getattr(type(value), "__api_exclude__", ())
+    names = getattr(type(value), "__api_exclude__", None)
+    if not isinstance(names, set):  # a property only relays the exclusions of the models inside
+        return {}
     return {name: vars(value)[name] for name in names if vars(value).get(name) is not None}
 
 
@@ -70,18 +73,21 @@ def has_lost_parsed_output(value: Any, decoded: Any) -> bool:
         return False
 
 
-def unpack(value: Any) -> Any:
-    """Return ``value`` with an ``UnpackedModel`` in place of each SDK model, and of each object around one."""
-    cls = type(value)
-    if not is_structured(cls) or not holds_sdk_model(value):
-        return _map_items(unpack, value)
+def unpack(value: Any, *, is_deep: bool = False) -> Any:
+    """Return ``value`` with an ``UnpackedModel`` in place of each SDK model, and of each object around one.
+
+    With ``is_deep``, all other models and dataclasses are unpacked too, so that no validator can change their values.
+    """
+    cls, inner = type(value), partial(unpack, is_deep=is_deep)
+    if not is_structured(cls) or isinstance(value, RootModel) or not (is_deep or holds_sdk_model(value)):
+        return _map_items(inner, value)
     if not isinstance(value, BaseModel):
-        return UnpackedModel(class_key(cls), unpack(dict(children(value))), {}, [], is_of_sdk=False)
+        return UnpackedModel(class_key(cls), inner(dict(children(value))), {}, [], is_of_sdk=False)
     # An SDK creates ``Model[T]`` during a request, so the process that replays the step may only have ``Model``.
     key = class_key(cls).partition("[")[0]
     fields = {name: item for name, item in children(value) if name in cls.model_fields} | _parsed_fields(value)
     extra = value.model_extra or {}
-    return UnpackedModel(key, unpack(fields), unpack(extra), sorted(value.model_fields_set), is_sdk_class(cls))
+    return UnpackedModel(key, inner(fields), inner(extra), sorted(value.model_fields_set), is_sdk_class(cls))
 
 
 def repack(value: Any) -> Any:

@@ -12,6 +12,7 @@ from langchain.agents.middleware import (
 )
 from langchain_core.language_models import FakeListChatModel
 from langchain_core.messages import AIMessage, RemoveMessage
+from langchain_core.tools import tool
 from langgraph.graph import START, MessagesState, StateGraph
 from langgraph.graph.message import REMOVE_ALL_MESSAGES
 from langgraph.types import RetryPolicy, interrupt
@@ -52,6 +53,17 @@ def failing_once():
             raise failures.pop()
 
     return fail
+
+
+async def test_node_with_its_own_loop_keeps_the_text_before_its_tool_call(hosted):
+    async def serve(state):
+        await saying("At once.").ainvoke("Go")
+        await tool(refund).ainvoke({"order": 7})
+        return {"messages": [await saying("Noted.").ainvoke("Go")]}
+
+    chat = await hosted(chain(MessagesState, serve=serve))
+    await chat.send("Go")
+    assert [one.text or one.name for one in (await chat.history())[-1].messages] == ["At once.", "refund", "Noted."]
 
 
 async def test_messages_of_nodes_and_subgraphs_are_recorded_once_with_their_speakers(hosted):

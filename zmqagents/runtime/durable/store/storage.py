@@ -571,9 +571,12 @@ class Codec:
 
     def _encode_unpacked(self, value: Any) -> Payload:
         """Serialize a value without validating the SDK responses in it. Releases before 0.6.0 can't read this form."""
-        payload = SDK_VALUE, *self.encode([unpack(value)])[1:]
-        # Reading it back also validates the application's classes. ``unpack`` skips subclasses of ``dict``.
-        if has_lost_parsed_output(value, self.decode_own(payload, "")):
+        for is_deep in (False, True):  # the latter if a validator changes ``parsed`` again, as from euros to cents
+            payload = SDK_VALUE, *self.encode([unpack(value, is_deep=is_deep)])[1:]
+            decoded = self.decode_own(payload, "")  # this also validates the application's classes
+            if decoded == value:
+                break
+        if has_lost_parsed_output(value, decoded):  # ``unpack`` skips subclasses of ``dict``
             raise SerializationError("a response would lose its parsed output, unless it is in a list, tuple or dict")
         return payload
 

@@ -12,7 +12,7 @@ from typing import Any
 
 import anthropic
 import openai
-from pydantic import BaseModel, HttpUrl
+from pydantic import BaseModel, HttpUrl, field_validator
 
 
 class Size(enum.Enum):
@@ -24,6 +24,13 @@ class City(BaseModel):
     size: Size
     founded: dt.date
     site: HttpUrl
+
+
+class Suburb(City):
+    @field_validator("name")
+    @classmethod
+    def rename(cls, name):
+        return f"Neu-{name}"
 
 
 @dataclass
@@ -117,6 +124,9 @@ REQUESTS = {
     "responses parsed": partial(responses, "parse", text_format=City, tools=TOOLS),
     "responses with parsed arguments": partial(responses, "parse", tools=TOOLS),
     "responses streamed": partial(responses, "stream", text_format=City),
+    "responses parsed with a new value": partial(responses, "parse", {"status": "tired"}, text_format=City),
+    "chat with a validator": partial(chat, "parse", response_format=Suburb),
+    "messages with a validator": partial(messages, "parse", output_format=Suburb),
     "embeddings": embeddings,
     "messages": messages,
     "messages with a new reason": partial(messages, changes={"stop_reason": "tired"}),
