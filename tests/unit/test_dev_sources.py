@@ -121,7 +121,9 @@ async def test_watch_follows_a_new_folder(tmp_path):
     watching = asyncio.create_task(Sources(tmp_path, Footprint, edits.put_nowait).watch())
     try:
         for name in ("shop/a.py", "shop/b.py", "shop/c.py"):
-            write(tmp_path / name)
+            write(tmp_path / ".draft")  # the watcher's thread could see a file that is written in place twice
+            (tmp_path / "shop").mkdir(exist_ok=True)
+            (tmp_path / ".draft").rename(tmp_path / name)
             assert await asyncio.wait_for(edits.get(), DEADLINE_S) == [Path(name)]
     finally:
         watching.cancel()

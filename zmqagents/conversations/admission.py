@@ -275,7 +275,7 @@ def admit(
     if (repeat := _repeat(request, earlier)) is not None:
         return repeat
     phase = transcript.phase
-    context = phase.context or request.context
+    context = request.context if isinstance(phase, Idle) else phase.context or {}
     tally = earlier.tally
     if tally is None:
         try:
@@ -433,5 +433,5 @@ def fields_after(
     # The tool that has called `ask` runs again, and needs the same key for what it has done before.
     paused = {"input": dump(turn.input), "is_trusted": turn.is_trusted, **turn.notes.stored()}
     if turn.shared_state:  # the agent's state is as before this turn, but the client must not lose its changes
-        paused["shared_state"] = turn.shared_state
+        paused |= {"shared_state": turn.shared_state, "client_state": turn.client_state}
     return {**members, "before": start.phase.before, "key": key, "paused": paused}

@@ -110,7 +110,7 @@ class LangGraphAdapter(Adapter[Graph]):
         return None if has_own_response or isinstance(keys, str) or STRUCTURED in keys else keys
 
     def shareable_keys(self) -> Collection[str]:
-        """Return the graph's input keys whose values a checkpoint holds, except ``messages``."""
+        """Return the graph's keys whose values a checkpoint holds, except ``messages``."""
         return shareable_keys_of(self.agent)
 
     def shared_values(self, state: Any, keys: Collection[str]) -> Mapping[str, Any]:
@@ -172,7 +172,7 @@ class LangGraphAdapter(Adapter[Graph]):
         self._long_lists = None
         graph = self._graph_with(run.saver)
         if answers is None:
-            given = with_client_state(self.agent, self.input_of(turn), turn)
+            given = self.input_of(turn)
         else:
             asked = await graph.aget_state(run.config)
             given = resumption_of(turn.input, asked)
@@ -181,6 +181,7 @@ class LangGraphAdapter(Adapter[Graph]):
             # Denying a breakpoint rolls the conversation back to the state that was saved below as "before".
             if answers.get(BREAKPOINT) is False:
                 return TurnResult(state["before"], TurnResponse())
+        given = with_client_state(self.agent, given, turn)
         structured_version = _version_of(STRUCTURED, run)
         run.catch_up()
         self._run = run

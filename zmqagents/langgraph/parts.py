@@ -25,7 +25,7 @@ from zmqagents.conversations.messages import EmittedPart, ReasoningDelta, TextEd
 from zmqagents.conversations.model_streams import hint_at_stream
 from zmqagents.langgraph import internals
 from zmqagents.langgraph.tasks import current_task
-from zmqagents.langgraph.written import HIDDEN_CALL
+from zmqagents.langgraph.written import HIDDEN_CALL, messages_in
 
 
 class PutPart(Protocol):
@@ -123,10 +123,14 @@ class PartCollector(BaseCallbackHandler):
         self._put(call)
 
     def on_tool_end(self, output: Any, *, run_id: UUID, **kwargs: Any) -> None:
+        if isinstance(output, Command):  # the rest of its update is the graph's state, which may be private
+            call, _ = self._tools[run_id]
+            own = (one for one in reversed(messages_in(output)) if getattr(one, "tool_call_id", None) == call.id)
+            output = next(own, None)
         if isinstance(output, ToolMessage):
             self._end_tool(run_id, output.content, is_error=output.status == "error")
         else:
-            self._end_tool(run_id, None if isinstance(output, Command) else output, is_error=False)
+            self._end_tool(run_id, output, is_error=False)
 
     def on_tool_error(self, error: BaseException, *, run_id: UUID, **kwargs: Any) -> None:
         if isinstance(error, Exception) and not isinstance(error, GraphBubbleUp):

@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
+from dataclasses import replace
 from typing import Any, cast, get_args, get_origin
 
 import msgspec
 from langgraph.channels import BinaryOperatorAggregate, LastValue
+from langgraph.graph.state import CompiledStateGraph
+from langgraph.types import Command
 from pydantic import BaseModel, PydanticUserError, TypeAdapter, ValidationError
 from typing_extensions import NotRequired, Required, get_type_hints
 
@@ -21,8 +24,8 @@ from zmqagents.langgraph.tasks import Graph
 
 
 def shareable_keys_of(graph: Graph) -> set[str]:
-    """Return the input keys whose values a checkpoint holds. With ``messages``, a client could forge any role's."""
-    keys = input_keys_of(graph) - {"messages", internals.ROOT}
+    """Return the keys whose values a checkpoint holds. With ``messages``, a client could forge any role's."""
+    keys = set(graph.builder.channels if isinstance(graph, CompiledStateGraph) else ()) - {"messages", internals.ROOT}
     return {key for key in keys if isinstance(graph.channels.get(key), LastValue | BinaryOperatorAggregate)}
 
 
@@ -35,22 +38,25 @@ def values_in(graph: Graph, state: Any, keys: Collection[str]) -> dict[str, Any]
 
 
 def with_client_state(graph: Graph, given: Any, turn: TurnContext) -> Any:
-    """Return the graph's input with the values that the client has changed."""
-    if not turn.client_state:
+    """Return the graph's input, or its resumption, with the values that the client has changed."""
+    values = validated(graph, copied(turn.client_state)) if turn.client_state else {}
+    if ignored := sorted(turn.client_state.keys() - values.keys()):
+        turn.warn_once("read-only state", f"a client's changes to {ignored} are ignored, since those are no input keys")
+    if not values:
         return given
-    values = validated(graph, copied(turn.client_state))
     # A client sends whole values, which a reducer would append to the old ones. An empty channel ignores the marker.
     reduced = [key for key in values if isinstance(graph.channels[key], BinaryOperatorAggregate)]
-    return {**values, **{key: {"__overwrite__": values[key]} for key in values_in(graph, turn.state, reduced)}, **given}
+    values |= {key: {"__overwrite__": values[key]} for key in values_in(graph, turn.state, reduced)}
+    return {**values, **dict(given)} if turn.input.answers is None else replace(given or Command(), update=values)
 
 
 def validated(graph: Graph, values: Mapping[str, Any]) -> dict[str, Any]:
-    """Convert JSON data to the types in the graph's input schema. Raises SharedStateError."""
+    """Convert JSON data to the types in the graph's input schema, without other keys. Raises SharedStateError."""
     schema = cast("Any", graph).builder.input_schema
     if isinstance(schema, type) and issubclass(schema, BaseModel):
         check_fields(schema, values)
     hints = get_type_hints(schema, include_extras=True)
-    return {key: _as_type(key, value, hints[key]) for key, value in values.items()}
+    return {key: _as_type(key, value, hints[key]) for key, value in values.items() if key in input_keys_of(graph)}
 
 
 def _as_type(key: str, value: Any, hint: Any) -> Any:

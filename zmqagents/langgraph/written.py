@@ -48,14 +48,14 @@ class WrittenMessages:
 
     def try_started(self, task: Task) -> None:
         """Note the messages that a task has got."""
-        if messages := _messages_in(task.input):
+        if messages := messages_in(task.input):
             self._known.update(zip(map(_identity_of, messages), messages, strict=True))
             self._latest[task] = messages[-1], _speech_of(messages[-1])
 
     def try_ended(self, task: Task, outputs: Any, error: BaseException | None) -> None:
         """Correct the messages by what a task has returned or raised."""
         latest, text = self._latest.pop(task, (None, ""))
-        written = _messages_in(outputs)
+        written = messages_in(outputs)
         if text:
             now = next((one for one in reversed(written) if _identity_of(one) == _identity_of(latest)), latest)
             is_cleared = sum(map(_is_removal, written)) > 1 and _is_removal(now)
@@ -104,10 +104,10 @@ def _own_texts(task: Task, first_part: int = 0) -> list[StoredMessage]:
     return [one for one in _texts_of(task, first_part) if one["source"].partition(" #")[0] == task.source]
 
 
-def _messages_in(values: Any) -> list[Any]:
+def messages_in(values: Any) -> list[Any]:
     """Return the ``messages`` of a node's input or output. An output may be a ``Command``, or a list of those."""
     if isinstance(values, list):
-        return [message for one in values if isinstance(one, Command) for message in _messages_in(one)]
+        return [message for one in values if isinstance(one, Command) for message in messages_in(one)]
     if isinstance(values, Command):
         values = values.update
     given = values.get("messages", []) if isinstance(values, dict) else getattr(values, "messages", [])

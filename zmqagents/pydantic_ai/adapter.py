@@ -159,9 +159,9 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         return state
 
     def shareable_keys(self) -> Collection[str] | None:
-        """Return the fields of the model in ``deps.state``; None if that is a dictionary."""
+        """Return the fields of the model in ``deps.state``, by their aliases; None if that is a dictionary."""
         model = state_model_of(self.agent.deps_type)
-        return None if model is None else list(model.model_fields)
+        return None if model is None else [field.alias or name for name, field in model.model_fields.items()]
 
     def shared_values(self, state: Any, keys: Collection[str]) -> Mapping[str, Any]:  # noqa: ARG002
         """Return the shared fields of ``deps.state``, as the last turn has left them."""

@@ -39,11 +39,17 @@ def deps_with_state(deps_type: Any, given: Any, values: Mapping[str, Any]) -> An
     """Return the run's ``deps`` with these values in their state. ``given`` is from the host's options, or None."""
     model = state_model_of(deps_type)
     # The options may return one object for all conversations.
-    fields = copy.deepcopy({**({} if given is None else dict(given.state)), **values})
+    fields = copy.deepcopy({**({} if given is None else _fields_of(given.state)), **values})
     state = fields if model is None else model.model_validate(fields, by_name=True)
     deps = deps_type(state=state) if given is None else copy.copy(given)
     deps.state = state
     return deps
+
+
+def _fields_of(state: Any) -> dict[str, Any]:
+    """Return the values by the names that a client uses."""
+    aliases = {name: field.alias for name, field in getattr(type(state), "model_fields", {}).items()}
+    return {aliases.get(name) or name: value for name, value in dict(state).items()}
 
 
 @dataclass
@@ -68,9 +74,13 @@ class StateSharing(AbstractCapability[Any]):
         values = self.turn.shared_state
         for event in _state_events(message):
             values = {**values, **event["snapshot"]} if "snapshot" in event else self._patched(values, event["delta"])
-        in_deps = {key: to_json(value) for key, value in dict(ctx.deps.state).items() if key in self.turn.shared_keys}
+        fields = _fields_of(ctx.deps.state)
+        in_deps = {key: to_json(value) for key, value in fields.items() if key in self.turn.shared_keys}
         # A tool may change `deps` and also describe that in an event, so the changed fields prevail.
         changed = dict(item for item in in_deps.items() if item not in self._in_deps.items())
+        if any(self.turn.shared_state[key] != self._in_deps[key] for key in changed.keys() & self._in_deps.keys()):
+            text = "a change of deps.state overwrites that of an earlier state event: use only one of the two"
+            self.turn.warn_once("state events", text)
         self._in_deps = in_deps
         await self.turn.share({**values, **changed})
 

@@ -8,6 +8,9 @@ from typing import Annotated, TypedDict
 
 import pytest
 from ag_ui.core import StateDeltaEvent, StateSnapshotEvent
+from langchain.agents import create_agent
+from langchain.agents.middleware import TodoListMiddleware
+from langchain_core.messages import AIMessage
 from langgraph.graph import START, MessagesState, StateGraph, add_messages
 from langgraph.types import interrupt
 from pydantic import BaseModel, Field
@@ -16,9 +19,11 @@ from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.ui import StateDeps
 
+from tests.integration.conversations.graphs.support import Model, calling
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from tests.integration.http.ag_ui_clients import ag_ui_client, texts
 from tests.integration.http.servers import all_events, problem
+from zmqagents import User
 from zmqagents.conversations import Conversation, SharedStateError, ask, host
 from zmqagents.errors import ConfigError
 from zmqagents.http.access import user_key
@@ -157,6 +162,68 @@ async def test_page_replaces_a_reduced_key_of_a_graph_and_writes_no_other(worker
     assert (await run(add=say("b")))["state"] == {"items": ["rice", "salt", "salt"]}
     asked = await run(state={"items": ["tea"]}, add=say("confirm"))
     assert (await run(resume=approved(asked)))["state"] == (await run(open="c"))["state"] == {"items": ["tea", "salt"]}
+    asked = await run(add={"id": "again", "content": "confirm"})
+    assert (await run(state={"items": ["oil"]}, resume=approved(asked)))["state"] == {"items": ["oil"]}
+
+
+@pytest.mark.parametrize("make", [cook, graph])
+async def test_regenerating_undoes_the_agents_changes_but_not_the_pages(worker, run, make):
+    await host(worker, make(), name="cook", shared_state=["items"])
+    await run(open="c", state={"items": ["rice"]}, add=say("mutate"))
+    regenerate = partial(run, until="mutate", forwardedProps={"replaces": "mutate", "force": True})
+    for _ in range(2):
+        assert (await regenerate())["state"] == {"items": ["rice", "salt"]}
+    assert (await regenerate(state={"items": ["tea"]}))["state"] == {"items": ["tea", "salt"]}
+
+
+async def test_result_of_a_frontend_tool_brings_the_pages_state(worker, run):
+    await host(worker, cook(), name="cook", shared_state=["items"], frontend_tools=True)
+    run = partial(run, tools=[{"name": "shop", "description": "Runs in the page"}])
+    [call_id] = (await run(open="c", add=say("shop")))["pending"]
+    result = await run(
+        state={"items": ["tea"]}, add={"id": "r", "role": "tool", "toolCallId": call_id, "content": "ok"}
+    )
+    assert (texts(result)[-1], result["state"]) == ("guest has tea", {"items": ["tea"]})
+
+
+async def test_answer_changes_no_state_that_an_approver_decides_on(worker):
+    agent = cook()
+    agent.tool_plain(name="order", requires_approval=True)(lambda: "Ordered")
+    await host(worker, agent, name="cook", shared_state=["items"], approvers={"order": "chefs"})
+    ann = Conversation(worker, "cook", "ann")
+    [request] = (await ann.send("order", context={"state": {"items": ["rice"]}}, user="ann")).requests
+    answer = {"answers": {request.id: True}, "context": {"state": {"items": ["caviar"]}}}
+    assert (await ann.send(**answer, user=User("bob", groups={"chefs"}))).text == "guest has rice"
+
+
+async def test_fields_are_shared_by_their_aliases(worker):
+    class Guest(BaseModel):
+        first_name: str = Field(alias="firstName")
+
+    class Table(BaseModel):
+        main_guest: Guest | None = Field(None, alias="mainGuest")
+
+    def shout(ctx: RunContext):
+        ctx.deps.state.main_guest.first_name += "!"
+
+    await host(
+        worker, Agent("test", deps_type=StateDeps[Table], tools=[shout]), name="cook", shared_state=["mainGuest"]
+    )
+    ann = Conversation(worker, "cook", "ann")
+    await ann.send("Hi", context={"state": {"mainGuest": {"firstName": "Ann"}}})
+    assert await ann.shared_state() == {"mainGuest": {"firstName": "Ann!"}}
+
+
+@needs_3_11
+async def test_key_that_is_no_input_is_read_only_and_a_commands_message_is_its_result(worker):
+    todos = [{"content": "Shop", "status": "pending"}]
+    model = Model(responses=[calling("write_todos", todos=todos), AIMessage("Planned"), AIMessage("Hello")])
+    await host(worker, create_agent(model, middleware=[TodoListMiddleware()]), name="cook", shared_state=["todos"])
+    ann = Conversation(worker, "cook", "ann")
+    await ann.send("Plan")
+    assert "Shop" in (await ann.history())[-1].messages[0].result
+    await ann.send("Hi", context={"state": {"todos": []}})
+    assert await ann.shared_state() == {"todos": todos}
 
 
 async def test_state_streams_before_the_turn_ends(worker, client):

@@ -516,8 +516,10 @@ def _turn(given: TurnInput, turn_id: str | None, context: Any, replaces: Any, *,
     validation.check("force", force, bool, "True or False")
     if context is not None:
         validation.check("context", context, Mapping, "a dictionary of JSON data")
-    if given.answers is not None and (context or replaces is not None):
-        raise ValueError("answers take neither context nor replaces: they continue the turn that has asked")
+    if given.answers is not None and (set(context or ()) - {"state"} or replaces is not None):
+        raise ValueError(
+            "answers take neither context nor replaces, except a shared state: they continue the turn that has asked"
+        )
     if replaces is None and force:
         raise ValueError("force=True needs replaces=")
     if not context and replaces is None:  # workers of release 0.3.0 can take this one

@@ -162,7 +162,10 @@ class MessageLog:
 
     def added_to(self, response: dict[str, Any]) -> dict[str, Any]:
         """Return a dumped response as the history stores it: with the messages, which include the response's text."""
-        messages = self._final(str(response.get("text") or ""))
+        text = str(response.get("text") or "")
+        # A graph that is interrupted after a handoff has that tool's result as its last message.
+        is_leftover = response.get("requests") and any(one.members.get("result") == text for one in self._messages)
+        messages = self._final("" if is_leftover else text)
         is_plain = messages in ([], [{"kind": "text"}])
         return self._tool_errors.noted(response if is_plain else {**response, "messages": messages})
 

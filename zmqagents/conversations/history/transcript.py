@@ -44,7 +44,9 @@ class Transcript:
     turns: list[StoredTurn] = field(default_factory=list)
     phase: ConversationPhase = field(default_factory=Idle)
     undo: dict[str, Any] | None = None
-    """After an exchange has ended: the number of its ``turns``, and the state ``before`` them as a difference."""
+    """After an exchange has ended: the number of its ``turns``, and the state ``before`` them as a difference.
+
+    ``state`` has the shared state that came with its message, if any."""
 
     @classmethod
     def of(cls, stored: Mapping[str, Any]) -> Transcript:

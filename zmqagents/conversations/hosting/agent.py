@@ -70,7 +70,7 @@ from zmqagents.conversations.objects import copied
 from zmqagents.conversations.order import UNFINISHED, TurnOrder
 from zmqagents.conversations.replay.journal import TurnJournal, is_overtaken
 from zmqagents.conversations.replay.notes import TurnNotes
-from zmqagents.conversations.shared_state import changes_by_client, shared_in
+from zmqagents.conversations.shared_state import SharedKeys
 from zmqagents.conversations.tool_errors import ToolErrors
 from zmqagents.conversations.turn import Turn, TurnToken
 from zmqagents.errors import (
@@ -126,6 +126,9 @@ class ConversationAgent(LoadedConversation):
     def _approvers(self) -> Approvers:
         return Approvers(self.runtime, self.id, self.hosting.approvers, self._source.first.can_edit_arguments)
 
+    def _shared(self, state: Any, transcript: Transcript) -> SharedKeys:
+        return SharedKeys(self.hosting.shared_keys, self._source.first, state, transcript)
+
     # -- messages ------------------------------------------------------------------------------------------------------
 
     @rpc
@@ -161,10 +164,9 @@ class ConversationAgent(LoadedConversation):
         view.media_types = list(self.hosting.media_types or adapter.media_types)
         if message.data_schema:
             view.data_schema = adapter.data_schema(self.hosting.input_keys)
-        if message.client_state is not None and (keys := self.hosting.shared_keys):
-            paused = transcript.phase.paused.get("shared_state", {}) if isinstance(transcript.phase, Paused) else {}
-            changes = changes_by_client(adapter, self._state, keys, message.client_state)
-            view.shared_state = {**shared_in(adapter, self._state, keys), **paused, **changes}
+        if message.client_state is not None and self.hosting.shared_keys:
+            shared = self._shared(self._state, transcript)
+            view.shared_state = {**shared.values(), **shared.changes(message.client_state)}
         requester = transcript.phase.requester
         view.requester = None if requester is None else requester.id
         if message.replaces:
@@ -271,6 +273,7 @@ class ConversationAgent(LoadedConversation):
         if request.replaces and await check_replaceable(
             self._cluster, self._approvers, transcript, request.replaces, force=request.force
         ):
+            request = replace(request, context=self._shared(state, transcript).context_for_replacing(request.context))
             state = self._state_before()
             transcript = transcript.rolled_back()
         earlier = await self._earlier_work(request, transcript, job_id, is_stopped=is_stopped)
@@ -421,8 +424,8 @@ class ConversationAgent(LoadedConversation):
         if notes is None and journal is None and not self._all_hosts_are_current():  # one may answer a call's `ask`
             notes = TurnNotes(is_legacy=True)
         tool_errors = ToolErrors()
-        # An answer has the context of the exchange's message, whose state the agent may have changed since.
-        sent_state = start.context.get("state") if resumed.answers is None else None
+        # The start's context is that of the exchange's message, whose state the agent may have changed since.
+        sent_state = (start.context if isinstance(start.phase, Idle) else request.context).get("state")
         return WatchedTurn(
             Turn(self._name, self.id.key, turn_id, origin, copied(start.context), start.user),
             resumed,
@@ -440,7 +443,7 @@ class ConversationAgent(LoadedConversation):
             input_keys=self.hosting.input_keys,
             shows_reasoning=self.hosting.reasoning,
             shared_keys=self.hosting.shared_keys,
-            client_state=changes_by_client(self._source.first, start.state, self.hosting.shared_keys, sent_state),
+            client_state=self._shared(start.state, start.transcript).to_write(sent_state),
         )
 
     def _count_tokens(self, usage: Usage) -> None:
@@ -505,7 +508,8 @@ class ConversationAgent(LoadedConversation):
 
     def _undo(self, start: TurnStart, state: Any, turns: int) -> dict[str, Any]:
         before = start.phase.before or self._pack(start.state)
-        return {"turns": turns, "before": difference(self._pack(state), before)}
+        sent = self._shared(start.state, start.transcript).listed(start.context.get("state"))
+        return {"turns": turns, "before": difference(self._pack(state), before), **({"state": sent} if sent else {})}
 
     def _all_hosts_are_current(self) -> bool:
         """Whether every host can expand a history that shares contents. Release 0.3.0 can't."""

@@ -7,7 +7,6 @@ from typing import Any, cast
 
 from autogen_core import AgentId, MessageContext, RoutedAgent, TopicId, rpc
 
-from zmqagents.conversations.client.handles import query
 from zmqagents.conversations.messages import ConversationQuery, InputRequest, TurnEnded, load
 from zmqagents.conversations.order import is_turn
 from zmqagents.errors import JobNotFoundError
@@ -47,7 +46,6 @@ async def _left_open_by(job: Job, runtime: ZmqAgentRuntime) -> list[dict[str, An
     """Return the requests that a failed or cancelled turn was to answer, and that still need a person."""
     with suppress(JobNotFoundError):  # it has expired, or was deleted with its conversation
         if answers := getattr(await job.message(), "input", {}).get("answers"):
-            return [
-                one for one in (await query(runtime, job.agent, ConversationQuery())).requests if one["id"] in answers
-            ]
+            view = await runtime.send_message(ConversationQuery(), job.agent)
+            return [one for one in view.requests if one["id"] in answers]
     return []

@@ -28,7 +28,7 @@ from zmqagents.http.access import check_id
 from zmqagents.http.bodies import invalid_field
 from zmqagents.http.jobs import UNFINISHED
 from zmqagents.http.problems import ProblemError
-from zmqagents.http.turns import ConversationService, history_since, input_of, open_requests
+from zmqagents.http.turns import ConversationService, MaskedConversation, history_since, input_of, open_requests
 from zmqagents.runtime.durable.jobs.handle import Job, JobStatus
 
 MAX_LINKED_TURNS = 8  # each costs a query of the history
@@ -142,7 +142,7 @@ class RunStarter:
     def __init__(
         self,
         service: ConversationService,
-        chat: Conversation,
+        chat: MaskedConversation,
         run: RunInput,
         jobs: list[Job],
         history: list[HistoryEntry],
@@ -211,8 +211,10 @@ class RunStarter:
         if (job := next((job for job in self._jobs if job.id == turn_id), None)) is not None:
             return await self._continue(job)
         answers = {**results, **resumed}
+        shared = await self._chat.shared_state_with(self._run.state) if self._run.state else {}
         try:
-            return await self._service.submit(self._chat, turn_id, TurnInput(answers=answers))
+            context = {"state": shared} if shared else None
+            return await self._service.submit(self._chat, turn_id, TurnInput(answers=answers), context=context)
         except UnsupportedError:  # workers of release 0.3.0 take no reason, which its server dropped
             plain = {
                 one.id: False for one in self._requests if one.kind == "approval" and _is_rejection(answers.get(one.id))

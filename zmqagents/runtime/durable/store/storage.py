@@ -569,13 +569,12 @@ class Codec:
             raise error from None
         return self._encode_unpacked(value) if has_lost_parsed_output(value, decoded) else (ITEM_VALUE, *payload[1:])
 
-    def _encode_unpacked(self, value: Any) -> Payload:
+    def _encode_unpacked(self, value: Any, *, is_deep: bool = False) -> Payload:
         """Serialize a value without validating the SDK responses in it. Releases before 0.6.0 can't read this form."""
-        for is_deep in (False, True):  # the latter if a validator changes ``parsed`` again, as from euros to cents
-            payload = SDK_VALUE, *self.encode([unpack(value, is_deep=is_deep)])[1:]
-            decoded = self.decode_own(payload, "")  # this also validates the application's classes
-            if decoded == value:
-                break
+        payload = SDK_VALUE, *self.encode([unpack(value, is_deep=is_deep)])[1:]
+        decoded = self.decode_own(payload, "")  # this also validates the application's classes
+        if not is_deep and decoded != value:  # a validator has changed ``parsed`` again, as from euros to cents
+            return self._encode_unpacked(value, is_deep=True)
         if has_lost_parsed_output(value, decoded):  # ``unpack`` skips subclasses of ``dict``
             raise SerializationError("a response would lose its parsed output, unless it is in a list, tuple or dict")
         return payload
