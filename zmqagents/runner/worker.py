@@ -64,10 +64,12 @@ async def serve(
 def _inventory_of(runtime: ZmqAgentRuntime) -> Inventory:
     from zmqagents.conversations.hosting.agent import ConversationAgent  # noqa: PLC0415 - other workers may never need them
     from zmqagents.conversations.turn import agent_type, conversation_type  # noqa: PLC0415
+    from zmqagents.runtime.durable.store.reports import reporter_type  # noqa: PLC0415
 
     classes = runtime._registry.catalog.factories.classes.values()  # noqa: SLF001 - not part of the public interface
     names = {cls.hosting.name for cls in classes if cls is not None and issubclass(cls, ConversationAgent)} - {""}
     their_types = {type_of(name) for name in names for type_of in (agent_type, conversation_type)}
+    their_types |= set(map(reporter_type, their_types))
     return Inventory(tuple(sorted(runtime._lifecycle.hosted_types - their_types)), tuple(sorted(names)))  # noqa: SLF001
 
 

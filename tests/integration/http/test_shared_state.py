@@ -287,6 +287,16 @@ async def test_host_refuses_a_key_that_the_agent_lacks(worker, make, options, te
         await host(worker, make(), name="cook", **options)
 
 
+@pytest.mark.parametrize(
+    ("keys", "output"),
+    [([], None), (["role"], {"role": "chef"}), (["structured_response"], {"items": [], "role": "chef"})],
+)
+async def test_output_keys_select_a_structured_response_or_its_fields(worker, client, keys, output):
+    agent = create_agent(Model(responses=[calling("Kitchen", role="chef")]), response_format=Kitchen)
+    await host(worker, agent, name="cook", output_keys=keys)
+    assert (await all_events(client, "/ag-ui/cook", "POST", json=body("a")))[-1].data.get("result") == output
+
+
 async def test_clients_of_every_protocol_get_only_the_output_keys(worker, client):
     await host(worker, graph(), name="cook", output_keys=["items"])
     own = Conversation(worker, "cook", user_key("ann", "c"))

@@ -38,7 +38,10 @@ class Hosting:
 
     def with_output_keys(self, response: dict[str, Any]) -> dict[str, Any]:
         """Return a dumped response with the keys to which an HTTP server must limit its output."""
-        return response if self.output_keys is None else {**response, "output_keys": list(self.output_keys)}
+        keys = self.output_keys
+        # LangChain's key for a `response_format`, whose value is then the whole output. A dict may be the state.
+        is_listed_whole = "structured_response" in (keys or ()) and response.get("output_type", "dict") != "dict"
+        return response if keys is None or is_listed_whole else {**response, "output_keys": list(keys)}
 
 
 class TurnOutcome(NamedTuple):
