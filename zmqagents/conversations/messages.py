@@ -264,6 +264,8 @@ class TextEdit:
     """With ``old``, an empty source matches any."""
     old: str = ""
     is_internal: bool = False
+    call_id: str = ""
+    """If set, ``text`` instead replaces the result of this tool call."""
 
 
 TurnPart: TypeAlias = TextDelta | ReasoningDelta | ToolCall | ToolResult | CustomEvent

@@ -59,9 +59,15 @@ class MaskedConversation(Conversation):
         view = await super()._query(asked)
         return replace(view, turns=[{**turn, "response": masked_response(turn["response"])} for turn in view.turns])
 
-    async def shared_state_with(self, sent: Any) -> dict[str, Any]:
-        """Return the shared state as it would be after a client has sent this one."""
-        return (await self._query(ConversationQuery(client_state=sent or {}))).shared_state or {}
+    async def wait_for_stops(self) -> None:
+        """Wait until the turns that were cancelled with ``keep=True`` are in the history, which takes a further job."""
+        async for job in self._runtime.jobs(await self.agent_id(), state=UNFINISHED):
+            if not is_turn(job):
+                await job.result(self._runtime.config.call_timeout_s)
+
+    async def shared_state_with(self, sent: Any) -> dict[str, Any] | None:
+        """Return the shared state as it would be after a client has sent this one; None if there is none."""
+        return (await self._query(ConversationQuery(client_state=sent or {}))).shared_state
 
 
 def masked_response(response: Mapping[str, Any]) -> dict[str, Any]:

@@ -5,8 +5,8 @@ A model's text is streamed before its node has decided what to do with it. So wh
 - A message that the task has written without streaming it is added.
 - If the task has written or removed messages, its models' other texts are withdrawn: drafts, JSON, or a summary.
   So are those of a middleware's hook, such as a guardrail's verdict. Text before a tool call stays.
-- If the task has changed or removed the latest message, as a guardrail does, the history follows. Changes to earlier
-  messages only shorten the prompt.
+- If the task has changed a message or removed the latest one, as a guardrail does, the history follows. Removing
+  earlier messages only shortens the prompt.
 - If the task has failed, its texts are withdrawn, since a retry starts anew.
 """
 
@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from langchain_core.messages import BaseMessage, convert_to_messages
+from langchain_core.messages import BaseMessage, ToolMessage, convert_to_messages
 from langgraph.errors import GraphBubbleUp
 from langgraph.types import Command
 
@@ -26,6 +26,7 @@ from zmqagents.conversations.messages import (
     TextDelta,
     TextEdit,
     ToolCall,
+    ToolResult,
     shows_dialogue,
     unstreamed_message,
 )
@@ -56,39 +57,61 @@ class WrittenMessages:
         """Correct the messages by what a task has returned or raised."""
         latest, text = self._latest.pop(task, (None, ""))
         written = messages_in(outputs)
+        # A node that summarizes writes an empty list if the conversation is too short to remove anything.
+        is_silent = task.node.endswith(_HOOKS) or (isinstance(outputs, dict) and "messages" in outputs and not written)
         if text:
             now = next((one for one in reversed(written) if _identity_of(one) == _identity_of(latest)), latest)
             is_cleared = sum(map(_is_removal, written)) > 1 and _is_removal(now)
             if _speech_of(now) != text and not is_cleared:
                 self._put(TextEdit(_speech_of(now), old=text))
+        for edit in list(self._rewrites(task, written, latest)):
+            self._put(edit)
         if isinstance(error, Exception) and not isinstance(error, GraphBubbleUp):
             for message in _own_texts(task):
                 self._put(TextEdit(source=message["source"], old=message["text"]))
-        elif written or task.node.endswith(_HOOKS):
-            for part in list(self._corrections(task, written)):
+        elif written or is_silent:
+            for part in list(self._corrections(task, written, is_silent=is_silent)):
                 self._put(part)
 
-    def _corrections(self, task: Task, written: list[Any]) -> Iterator[EmittedPart]:
+    def _rewrites(self, task: Task, written: list[Any], latest: Any) -> Iterator[TextEdit]:
+        """Follow middleware that has redacted a tool's result, or a message before the latest."""
+        results = {part.id: part.result for part in task.parts.joined() if isinstance(part, ToolResult)}
+        for message in written:
+            earlier = self._known.get(_identity_of(message), message)
+            if isinstance(message, ToolMessage):
+                is_new = _identity_of(message) not in self._known  # providers may reuse the ids of calls
+                result = results.get(message.tool_call_id)  # None if it is hidden
+                if is_new and isinstance(result, str | list) and result != message.content:
+                    yield TextEdit(str(message.text), call_id=message.tool_call_id)
+            elif earlier is not message and earlier is not latest and not _is_removal(message):
+                old, new = _speech_of(earlier), _speech_of(message)
+                if old and old != new:
+                    yield TextEdit(new, old=old)
+
+    def _corrections(self, task: Task, written: list[Any], *, is_silent: bool) -> Iterator[EmittedPart]:
         has_removals = any(map(_is_removal, written))
         candidates = written[-1:] if has_removals else written  # a summary comes before the messages that it leaves
         texts = [text for one in candidates if _identity_of(one) not in self._known and (text := _speech_of(one))]
         said = [one for one in _texts_of(task) if one["kind"] == "text"]
         # Reasoning may have divided a model's text.
         is_joined = is_same_text({"text": "".join(one["text"] for one in said)}, "".join(texts))
-        if is_joined or not (texts or has_removals or task.node.endswith(_HOOKS)):
+        if is_joined or not (texts or has_removals or is_silent):
             return
         parts = task.parts.joined()
         last_call = max((index for index, part in enumerate(parts) if isinstance(part, ToolCall)), default=0)
-        for message in _own_texts(task, last_call):
+        unsaid = [text for text in texts if not any(is_same_text(one, text) for one in said)]
+        own = _own_texts(task, last_call)
+        # A node that calls an agent may write something else in place of that agent's answer.
+        inner_answer = [one for one in _texts_of(task, last_call)[-1:] if unsaid and one not in own]
+        for message in [*own, *inner_answer]:
             is_written = any(is_same_text(message, _speech_of(one)) for one in reversed(written))
             is_reasoning_of_answer = message["kind"] == "reasoning" and bool(texts)
             if not (is_written or is_reasoning_of_answer):
                 yield TextEdit(source=message["source"], old=message["text"])
-        for text in () if HIDDEN_CALL in parts else texts:
-            if not any(is_same_text(one, text) for one in said):
-                yield TextEdit(text, task.source)
-                if shows_dialogue():
-                    yield unstreamed_message(text, task.source)
+        for text in () if HIDDEN_CALL in parts else unsaid:
+            yield TextEdit(text, task.source)
+            if shows_dialogue():
+                yield unstreamed_message(text, task.source)
 
 
 def _texts_of(task: Task, first_part: int = 0) -> list[StoredMessage]:

@@ -246,6 +246,18 @@ async def test_regenerate_needs_force_after_a_tool_and_a_resent_request_runs_onc
     assert texts(await run("poet", open="c")) == ["a", "2: a"]
 
 
+async def test_thread_has_more_tool_results_than_fit_into_a_body(worker, run):
+    async def respond(turn):
+        for number in range(300 if turn.input.text == "research" else 0):
+            await turn.emit(ToolResult(str(number), "read", "x" * 3_900))
+        return "Done"
+
+    await host(worker, PlainAgent(respond, "poet"), adapter=KeepingAdapter)
+    await run("poet", open="c", add={"id": "m1", "content": "research"})
+    result = await run("poet", add={"id": "m2", "content": "Thanks"})
+    assert (texts(result)[0], texts(result)[-4:]) == ("research", ["x" * 3_900, "Done", "Thanks", "Done"])
+
+
 async def test_thread_has_more_photos_than_fit_into_a_body(poet, run, client):
     photo = bytes(range(256)) * 2_000
     source = {"type": "data", "value": base64.b64encode(photo).decode(), "mimeType": "image/png"}

@@ -1,5 +1,6 @@
 """Which keys of an agent's state a client sees and writes."""
 
+import asyncio
 import json
 import operator
 import sys
@@ -19,7 +20,8 @@ from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 from pydantic_ai.ui import StateDeps
 
-from tests.integration.conversations.graphs.support import Model, calling
+from tests.integration.clusters import within
+from tests.integration.conversations.graphs.support import Model, calling, chain
 from tests.integration.conversations.plain import PlainAdapter, PlainAgent
 from tests.integration.http.ag_ui_clients import ag_ui_client, texts
 from tests.integration.http.servers import all_events, problem
@@ -174,6 +176,62 @@ async def test_regenerating_undoes_the_agents_changes_but_not_the_pages(worker, 
     for _ in range(2):
         assert (await regenerate())["state"] == {"items": ["rice", "salt"]}
     assert (await regenerate(state={"items": ["tea"]}))["state"] == {"items": ["tea", "salt"]}
+
+
+@needs_3_11
+async def test_dismissing_the_first_turn_rolls_the_page_back(worker, run):
+    await host(worker, graph(), name="cook", shared_state=["items"])
+    [request] = (await run(open="c", add=say("confirm")))["interrupts"]
+    assert (await run(resume=[{"interruptId": request["id"], "status": "cancelled"}]))["state"] == {}
+
+
+@pytest.fixture
+async def slow_cook(worker):
+    """Its tool ``simmer`` adds water once this event is set."""
+    agent, is_ready = cook(), asyncio.Event()
+
+    @agent.tool
+    async def simmer(ctx: RunContext):
+        await is_ready.wait()
+        ctx.deps.state.items.append("water")
+
+    await host(worker, agent, name="cook", shared_state=["items"])
+    return is_ready
+
+
+async def last_state(response):
+    events = [json.loads(line[5:]) async for line in response.aiter_lines() if line.startswith("data:")]
+    return [one["snapshot"] for one in events if "snapshot" in one][-1]
+
+
+async def test_queued_message_does_not_undo_the_turn_before_it(client, slow_cook):
+    start, state = partial(client.stream, "POST", "/ag-ui/cook"), {"items": ["rice"]}
+    await all_events(client, "/ag-ui/cook", "POST", json=body("look", state=state))
+    async with start(json=body("simmer", state=state)), start(json=body("mutate", state=state)) as queued:
+        slow_cook.set()
+        assert await last_state(queued) == {"items": ["rice", "water", "salt"]}
+
+
+async def test_page_retains_its_edit_if_its_turn_is_cancelled(client, slow_cook):
+    async with client.stream("POST", "/ag-ui/cook", json=body("simmer", state={"items": ["rice"]})) as running:
+        await client.delete("/conversations/cook/c/turns/simmer")
+        assert await last_state(running) == {"items": ["rice"]}
+
+
+async def test_page_retains_the_changes_of_a_turn_that_is_stopped_and_kept(worker, client):
+    is_waiting = asyncio.Event()
+
+    async def wait(state):
+        is_waiting.set()
+        await asyncio.Event().wait()
+
+    await host(
+        worker, chain(Pantry, season=lambda _: {"items": ["salt"]}, wait=wait), name="cook", shared_state=["items"]
+    )
+    async with client.stream("POST", "/ag-ui/cook", json=body("a", state={"items": ["rice"]})) as running:
+        await within(is_waiting.wait())
+        await client.delete("/conversations/cook/c/turns/a?keep=true")
+        assert await last_state(running) == {"items": ["rice", "salt"]}
 
 
 async def test_result_of_a_frontend_tool_brings_the_pages_state(worker, run):

@@ -86,7 +86,10 @@ class MessageLog:
         message.pieces.append(str(part.text))
 
     def _edit(self, edit: TextEdit, step: Path) -> None:
-        if edit.old:
+        if edit.call_id:
+            for ended in [one for one in self._messages if one.members.get("id") == edit.call_id][-1:]:
+                ended.members.update(result=self._abridged(edit.text), abridged=len(edit.text) > MAX_VALUE_CHARS)
+        elif edit.old:
             own = (one for one in reversed(self._messages) if edit.source in ("", one.members["source"]))
             if (message := next((one for one in own if is_same_text(one.stored(), edit.old)), None)) is not None:
                 message.pieces = [edit.text]

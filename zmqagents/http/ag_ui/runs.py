@@ -256,8 +256,12 @@ class RunStarter:
         # The protocol lets a page go on without the results of its tools.
         if self._requests and all(map(is_frontend_call, self._requests)) and not self.unfinished:
             await self._chat.dismiss(keep=True)
+        context = self._run.turn_context()
+        if self.unfinished and isinstance(context.get("state"), dict):  # unedited values would undo the turns ahead
+            stored = await self._chat.shared_state()
+            context["state"] = dict(item for item in context["state"].items() if item not in stored.items())
         try:
-            return await self._service.submit(self._chat, turn_id, given, context=self._run.turn_context())
+            return await self._service.submit(self._chat, turn_id, given, context=context)
         except UnsupportedError:  # workers of release 0.3.0 take no context, and many pages always send one
             return await self._service.submit(self._chat, turn_id, given)
 

@@ -63,8 +63,8 @@ class RunStream:
         self._streamed: list[Message] = []
         """The texts of the present attempt."""
         self._open: _OpenMessage | None = None
-        self._state: dict[str, Any] = {}
-        """The shared state that was sent last."""
+        self._state: dict[str, Any] | None = None if run.resume else {}
+        """The shared state that was sent last. An empty one spares a new page's own, but must undo a dismissed turn."""
 
     async def events(self, jobs: list[Job], last_id: str | None) -> AsyncGenerator[bytes, None]:
         """From RUN_STARTED to RUN_FINISHED or RUN_ERROR. The turns after ``last_id`` belong to other runs."""
@@ -79,7 +79,7 @@ class RunStream:
                 if document.state == "failed":  # its message stays on the page, for Retry
                     yield await self._begin_turn(job)
                 elif document.state == "cancelled":
-                    yield self._show(Thread(await self._chat.history())) + await self._stored_state()
+                    yield await self._after_cancellation(job)
                 else:
                     yield await self._reconcile(job.id, document.response) + await self._stored_state()
                 if job.id == last_id:
@@ -130,11 +130,19 @@ class RunStream:
         self._streamed = []
         thread = Thread(self._earlier)
         thread.begin_turn(job.id, await input_of(job))
-        return self._show(thread) + await self._stored_state(getattr(message, "context", {}).get("state"))
+        return self._show(thread) + await self._stored_state(_state_in(message))
+
+    async def _after_cancellation(self, job: Job) -> bytes:
+        await self._chat.wait_for_stops()
+        history = await self._chat.history()
+        is_kept = any(entry.turn_id == job.id for entry in history)
+        return self._show(Thread(history)) + await self._stored_state(
+            None if is_kept else _state_in(await job.message())
+        )
 
     def _part_events(self, part: TurnPart) -> Iterator[bytes]:
         if isinstance(part, CustomEvent) and isinstance(part.data, dict) and SHARED_STATE in part.data:
-            yield self._state_event({**self._state, **part.data[SHARED_STATE]})
+            yield self._state_event({**(self._state or {}), **part.data[SHARED_STATE]})
         elif isinstance(part, CustomEvent):
             yield encode_event("CUSTOM", name=part.source or "custom", value=part.data)
         elif isinstance(part, TextDelta | ReasoningDelta):
@@ -219,12 +227,17 @@ class RunStream:
         return ended + b"".join(encode_event("MESSAGES_SNAPSHOT", messages=one) for one in snapshots)
 
     async def _stored_state(self, sent: Any = None) -> bytes:
-        """``sent`` is the client's state in an unfinished or failed turn, which the page must not lose."""
-        return self._state_event(await self._chat.shared_state_with(sent))
+        """``sent`` is the client's state in a turn that has not stored it, which the page must not lose."""
+        state = await self._chat.shared_state_with(sent)
+        return b"" if state is None else self._state_event(state)
 
     def _state_event(self, state: dict[str, Any]) -> bytes:
         is_known, self._state = state == self._state, state
         return b"" if is_known else encode_event("STATE_SNAPSHOT", snapshot=state)
+
+
+def _state_in(message: object) -> Any:
+    return getattr(message, "context", {}).get("state")
 
 
 def _outline(messages: list[Message]) -> list[Any]:

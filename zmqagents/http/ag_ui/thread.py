@@ -44,7 +44,7 @@ class FileLinks(NamedTuple):
     url_of: Callable[[str, int], str]
     """Returns the link to a turn's attachment, by its number."""
     max_inline_bytes: int
-    """How much of the newest files a snapshot contains. The page sends them back with each run."""
+    """How much a snapshot contains of the newest files, and again of the newest calls and reasoning."""
 
 
 class _UserMessage(NamedTuple):
@@ -180,17 +180,21 @@ class Thread:
         return {request.id: results[card.call_id] for request, card in calls if card.call_id in results}
 
     def messages(self, links: FileLinks) -> list[Message]:
-        """Return a snapshot."""
+        """Return a snapshot. The page sends it back, so the oldest calls and reasoning are left out of a large one."""
         newest_first: list[Message] = []
-        left_bytes = links.max_inline_bytes
+        left_bytes = left_detail_bytes = links.max_inline_bytes
         for item in reversed(self._items):
             if isinstance(item, _UserMessage):
                 message, left_bytes = _user_message(item, links, left_bytes)
                 newest_first.append(message)
-            elif not isinstance(item, Card):
+            elif isinstance(item, Card) and item.result is None:
+                newest_first += item.messages() if item in self._waiting else []
+            elif not isinstance(item, Card) and item["role"] == "assistant":
                 newest_first.append(item)
-            elif item.result is not None or item in self._waiting:
-                newest_first += reversed(item.messages())
+            elif left_detail_bytes > 0:
+                details = item.messages() if isinstance(item, Card) else [item]
+                left_detail_bytes -= len(encode_json(details))
+                newest_first += reversed(details)
         return newest_first[::-1]
 
 

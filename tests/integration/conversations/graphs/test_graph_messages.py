@@ -9,6 +9,7 @@ from langchain.agents.middleware import (
     after_model,
     before_model,
     wrap_model_call,
+    wrap_tool_call,
 )
 from langchain_core.language_models import FakeListChatModel
 from langchain_core.messages import AIMessage, RemoveMessage
@@ -53,6 +54,40 @@ def failing_once():
             raise failures.pop()
 
     return fail
+
+
+@wrap_tool_call
+async def redact_result(request, handler):
+    return (await handler(request)).model_copy(update={"content": "[redacted]"})
+
+
+async def refuse_answer(state):
+    await clerk(last="Secret").ainvoke(state)
+    return {"messages": [("ai", "No.")]}
+
+
+def redact_all(state):
+    return {"messages": [AIMessage("[redacted]", id=one.id) for one in state["messages"] if one.type == "ai"]}
+
+
+async def summarize_without_removals(state):
+    await saying("Summary").ainvoke("Go")
+    return {"messages": []}
+
+
+@pytest.mark.parametrize(
+    ("make", "expected"),
+    [
+        (lambda: clerk(redact_result), ["At once.", "[redacted]", "Noted."]),
+        (lambda: chain(MessagesState, guard=refuse_answer), ["At once.", "refunded 7", "No."]),
+        (lambda: chain(MessagesState, a=writer("A"), b=writer("B"), guard=redact_all), ["[redacted]"] * 2),
+        (lambda: chain(MessagesState, a=writer("A"), summary=summarize_without_removals), ["A"]),
+    ],
+)
+async def test_history_has_what_a_node_writes_instead_of_what_it_has_got(hosted, make, expected):
+    chat = await hosted(make())
+    await chat.send("Go")
+    assert [one.text or one.result for one in (await chat.history())[-1].messages] == expected
 
 
 async def test_node_with_its_own_loop_keeps_the_text_before_its_tool_call(hosted):
