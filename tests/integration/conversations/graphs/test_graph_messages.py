@@ -1,5 +1,7 @@
 """Which of the texts that a graph's models and nodes produce enter the history."""
 
+import sys
+
 import pytest
 from langchain.agents import create_agent
 from langchain.agents.middleware import (
@@ -194,6 +196,7 @@ async def test_text_that_a_guardrail_has_removed_is_not_recorded(hosted):
     assert await recorded(await hosted(create_agent(saying("Ask bob@example.com"), middleware=[remove]))) == []
 
 
+@pytest.mark.skipif(sys.version_info < (3, 11), reason="needs LangChain 1.7, whose PIIMiddleware sets nostream")
 async def test_personal_data_that_middleware_redacts_is_not_recorded(hosted):
     def owner() -> str:
         """Finds the owner."""
