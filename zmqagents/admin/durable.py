@@ -46,7 +46,8 @@ from zmqagents.runtime.durable.store.storage import (
     position_write,
     tally_writes,
 )
-from zmqagents.runtime.inspection.stored import agent_types, kept_turns, unfinished
+from zmqagents.runtime.inspection.stored import agent_types, unfinished
+from zmqagents.runtime.inspection.turns import kept_turns
 from zmqagents.runtime.legacy.reminders import ReminderRow
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord, Transaction, Write

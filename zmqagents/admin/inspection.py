@@ -96,7 +96,8 @@ class ClusterInspector:
 
     async def list_page(self, request: ListRequest) -> Inspection:
         """Its ``listing`` is None if there is no store. Raises StoreError or ConfigError."""
-        return await self._read_whole_store(InspectRequest("", stored=True, listing=request), request.agent)
+        inspect = InspectRequest("", stored=True, listing=request, payload_chars=self._payload_chars)
+        return await self._read_whole_store(inspect, request.agent)
 
     async def summary(self) -> Inspection:
         """As ``list_page``. Its ``due_since`` has only the types that no process hosts."""
@@ -196,6 +197,7 @@ def _add_running_steps(job: JobDetails, hosts: list[HostView]) -> None:
             continue
         running = TimelineEntry(kind="step", name=step.name, started=step.started, duration_s=step.running_s)
         running.status = "running"
+        running.path = step.path
         running.detail = f"try {step.tries + 1}" if step.tries else ""
         job.timeline = [row for row in job.timeline if row not in rows or row.status.startswith("failed")]
         job.timeline.append(running)

@@ -28,7 +28,8 @@ from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.journal_records import Signal
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.inspection.reports import NOT_RETRIED, JobDetails, Repeats, TimelineEntry
-from zmqagents.runtime.inspection.stored import details_of, iso_time, readable, repeated_by_retry, summary_of
+from zmqagents.runtime.inspection.stored import details_of, readable, repeated_by_retry, summary_of
+from zmqagents.runtime.inspection.timeline import iso_time
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import RecordStore
 

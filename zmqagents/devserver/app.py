@@ -41,7 +41,7 @@ from zmqagents.runtime.durable.core.message import Kind
 from zmqagents.runtime.durable.jobs.handle import Job
 from zmqagents.runtime.durable.store.approvals import OpenRequest, read_all
 from zmqagents.runtime.durable.store.schema import APPROVALS, key_of
-from zmqagents.runtime.inspection.stored import details_of, readable, request_summary_of
+from zmqagents.runtime.inspection.stored import details_of, expanded, readable, request_summary_of
 from zmqagents.runtime.runtime import internals_of
 from zmqagents.state.group_commit import GroupCommit
 
@@ -213,10 +213,10 @@ class DevApp:
         message = None if records is None else await records.get(key_of(agent, Kind.JOB, job_id))
         if view.job is None or records is None or message is None:
             return json_response({"job": None})
-        job = await details_of(cast("GroupCommit", records.store), message, readable, brief=readable, max_entries=None)
+        job = await details_of(cast("GroupCommit", records.store), message, readable, brief=expanded, max_entries=None)
         # Only a host knows the steps that are running, and the first report has them.
         payloads = {(one.kind, one.name, one.started): one.payload for one in job.timeline}
-        job.timeline = view.job.timeline
+        job.timeline, job.omitted = view.job.timeline, view.job.omitted
         for one in job.timeline:
             one.payload = payloads.get((one.kind, one.name, one.started))
         for approval in (one.approval for one in await self._runtime.open_requests()):

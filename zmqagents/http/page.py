@@ -18,10 +18,12 @@ from zmqagents.errors import ConfigError
 from zmqagents.http.settings import AppSettings
 
 _STATIC = Path(__file__).with_name("static")
+_DASHBOARD = _STATIC.parent.parent / "dashboard" / "static"
 _FILES = {
     **{file.name: file for file in _STATIC.iterdir() if file.is_file()},
     "markdown-it.js": _STATIC / "vendor" / "markdown-it.esm.min.mjs",
-    "lit-html.js": _STATIC.parent.parent / "dashboard" / "static" / "vendor" / "lit-html.js",
+    "lit-html.js": _DASHBOARD / "vendor" / "lit-html.js",
+    **{name: _DASHBOARD / name for name in ("format.js", "tree.js", "tree.css")},
 }
 _MEDIA_TYPES = {".html": "text/html", ".js": "text/javascript", ".mjs": "text/javascript", ".css": "text/css"}
 _HEADERS = {

@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import concurrent.futures
 import threading
+import traceback
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager, suppress
@@ -22,8 +23,11 @@ from typing import Any
 from uuid import UUID
 
 from langchain_core.callbacks import AsyncCallbackHandler
+from langgraph.errors import GraphBubbleUp, ParentCommand
 
+from zmqagents._secrets import redacted
 from zmqagents._tasks import create_task, setting
+from zmqagents._text import abridged, printable
 from zmqagents.conversations import ToolCall, ToolResult, TurnContext
 from zmqagents.conversations.messages import ConversationPart, EmittedPart, ReasoningDelta, TextEdit, TurnPart
 from zmqagents.conversations.replay.notes import warn_of_unread_refusal
@@ -31,7 +35,8 @@ from zmqagents.errors import MessageTooLargeError
 from zmqagents.langgraph.context import ContextLog, paths_in
 from zmqagents.langgraph.memos import Kind, Memo, Memos, without
 from zmqagents.langgraph.tasks import Task, TaskParts, current_prefix, current_task, digest_of_tool, running_tasks
-from zmqagents.runtime.durable.jobs.steps import warn_of_tool_change
+from zmqagents.runtime.durable.core.message import MAX_ERROR_CHARS
+from zmqagents.runtime.durable.jobs.steps import show_discarded_step, warn_of_tool_change
 from zmqagents.runtime.events.storage import step_prefix
 
 MAX_THREAD_WAIT_S = 1.0  # for the event loop, which may itself be waiting for this thread
@@ -354,6 +359,7 @@ class Recorder:
             has_begun.set()
             if not await is_logged:
                 self._turn.decline()
+                show_discarded_step(*_ending_of(task))
 
         async def hold() -> None:
             prefix = "" if task.outer is None else f"{task.outer.name}/"
@@ -621,6 +627,17 @@ def _running_loop() -> asyncio.AbstractEventLoop | None:
         return asyncio.get_running_loop()
     except RuntimeError:
         return None
+
+
+def _ending_of(task: Task) -> tuple[str, str]:
+    """Return the status and the detail that the job's timeline shows for a task whose result is not saved."""
+    if isinstance(task.error, GraphBubbleUp):
+        return "handed off" if isinstance(task.error, ParentCommand) else "paused", ""
+    if isinstance(task.error, Exception):
+        text = redacted(traceback.format_exception_only(task.error)[0].strip())
+        return "failed", printable(abridged(text, MAX_ERROR_CHARS), lines=True)
+    has_returned = task.error is None and task.run_id is None
+    return "not recorded" if has_returned else "cut off", ""
 
 
 def _name_of(task: Task | None) -> str:

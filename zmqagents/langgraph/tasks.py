@@ -110,6 +110,8 @@ class Task:
     run_id: UUID | None = None
     """LangChain's run id for the current try; None while the task is not running."""
     output: Any = None
+    error: BaseException | None = None
+    """The exception that ended the latest try, which may be an interrupt or a cancellation."""
     parts: TaskParts = field(default_factory=TaskParts)
     """The response parts that this task and its nested tasks have streamed."""
     busy_sources: set[str] = field(default_factory=set)
@@ -340,6 +342,7 @@ class TaskTracker(BaseCallbackHandler):
         if task is not None and task.run_id == run_id:  # a try that has timed out may end after the next has begun
             self._try_listener.try_ended(task, outputs, kwargs.get("error"))
             task.output = outputs
+            task.error = kwargs.get("error")
             task.input = task.input_items = None
             task.run_id = None
         self._listener.run_ended(run_id)

@@ -122,6 +122,9 @@ class ToolCalls:
             try:
                 self._recorder.task_started(call.task)
                 yield
+            except BaseException as error:
+                call.task.error = error
+                raise
             finally:
                 self._recorder.commit_call(call.task, self._new_memo(call, serde) if call.outputs else None)
 

@@ -1,9 +1,10 @@
 // The views of one agent, one job, and one type.
 
 import { html } from "./vendor/lit-html.js";
-import { ago, count, duration, plural } from "./format.js";
+import { count, duration, plural } from "./format.js";
 import { List, requestCards } from "./lists.js";
-import { agentLink, badge, classOf, empty, linkTo, listLink, moment, notesOf, problem, repetitionOf, Resource, stateOf, table, warningMark } from "./widgets.js";
+import { StepTree } from "./tree.js";
+import { agentLink, badge, costCells, durationOf, empty, linkTo, listLink, moment, problem, repetitionOf, Resource, runCell, stateOf, table, tokensOf, warningMark } from "./widgets.js";
 
 const PREVIEWED = 5;
 const KINDS = { job: "Jobs", reminder: "Reminders", event: "Stored events" };
@@ -15,7 +16,6 @@ export function linkOfSearch(text) {
   return linkTo(job !== undefined && !agent.includes("/") ? `${agent}/default` : agent, job);
 }
 
-const clock = (time) => new Date(time).toLocaleString("sv").replace(new Date().toLocaleDateString("sv"), ""); // ISO order; no date for today
 const omitted = (number) => (number > 0 ? empty(`and ${count(number)} more`) : "");
 const payload = (text) => (text === null ? empty(html`Hidden. <code>zmqagents dashboard --show-payloads</code> shows payloads.`) : html`<pre>${text}</pre>`);
 
@@ -34,10 +34,10 @@ function messages(view, kind) {
   const listed = stored.messages.filter((one) => one.kind === kind);
   if (!listed.length && kind === "event") return "";
   const isType = !view.agent.includes("/");
-  const row = (one) => html`<tr><td class="id lead"><a href=${linkTo(one.agent, one.id)} title=${one.id}>${one.id}</a></td>${isType ? html`<td class="id">${agentLink(one.agent)}</td>` : ""}
-    <td>${one.message_type}</td><td>${badge(stateOf(one))}${warningMark(one)}</td><td>${one.attempts}</td><td>${moment(one.submitted)}</td><td class="note" title=${notesOf(one)}>${notesOf(one)}</td></tr>`;
+  const row = (one) => html`<tr>${runCell(one)}${isType ? html`<td class="id">${agentLink(one.agent)}</td>` : ""}
+    <td>${badge(stateOf(one))}${warningMark(one)}</td>${kind === "job" ? costCells(one) : ""}<td>${one.attempts}</td><td>${moment(one.submitted)}</td></tr>`;
   return html`<section class="full"><h2>${isType && kind === "job" ? "Unfinished jobs" : KINDS[kind]} <small>${stored.is_complete || !counts.length ? "" : "at least "}${counts.map(([state, number]) => `${count(number)} ${state}`).join(", ")}</small></h2>
-    ${listed.length ? table(`rows messages ${kind}`, ["Id", ...(isType ? ["agent"] : []), "message", "state", "attempts", "submitted", ""], listed.map(row)) : empty("None.")}
+    ${listed.length ? table(`rows runs messages ${kind}`, ["Message", ...(isType ? ["agent"] : []), "state", ...(kind === "job" ? ["duration", "tokens"] : []), "attempts", "submitted"], listed.map(row)) : empty("None.")}
     ${omitted(counts.reduce((sum, [, number]) => sum + number, 0) - listed.length)}</section>`;
 }
 
@@ -64,23 +64,13 @@ function agentView(view) {
     ${stored ? Object.keys(KINDS).map((kind) => messages(view, kind)) : ""}`;
 }
 
-function timeline(entries) {
-  const from = Math.min(...entries.map((one) => Date.parse(one.started)));
-  const span = Math.max(...entries.map((one) => Date.parse(one.started) + 1_000 * (one.duration_s ?? 0))) - from || 1;
-  const row = (one) => html`<tr class=${one.kind}><td><time datetime=${one.started} title=${new Date(one.started).toLocaleString()}>${clock(one.started)}</time></td>
-    <td class="id" title=${one.name}><small>${one.kind}</small> ${one.child ? html`<a href=${linkTo(...one.child)}>${one.name}</a>` : one.name}</td><td>${badge(one.status)}</td><td>${one.duration_s === null ? "" : duration(one.duration_s)}</td>
-    <td class="gantt"><div class="track"><i class=${classOf(one.status)} style="left:min(${(100 * (Date.parse(one.started) - from)) / span}%, 100% - 3px);width:${(100_000 * (one.duration_s ?? 0)) / span}%"></i></div></td>
-    <td class="note" title=${[one.detail, one.payload].filter(Boolean).join("\n")}>${one.detail}${one.deadline ? `${one.kind === "step" ? "; next try" : "ends"} ${ago(one.deadline)}` : ""} ${one.payload === null ? "" : html`<code>${one.payload}</code>`}</td></tr>`;
-  return table("history rows", ["Time", "event", "status", "duration", "", ""], entries.map(row));
-}
-
-function jobView(view, id, actions) {
+function jobView(view, id, actions, tree) {
   const { job } = view;
   if (!job) return view.store_error ? "" : html`<section class="full">${empty(`${view.agent} has no job ${id}. Finished jobs are deleted after their retention time.`)}</section>`;
   const running = view.hosts.flatMap((host) => host.live?.handlers ?? []).filter((one) => one.message_id === job.id);
   const facts = [
     ["State", html`${badge(stateOf(job))}${job.cleaning_up ? ", cleaning up" : ""}`], ["Message", job.message_type], ["Sender", job.sender && agentLink(job.sender)], ["Parent job", job.parent && html`<a href=${linkTo(...job.parent)}>${job.parent.join(" ")}</a>`], ["Submitted", moment(job.submitted)],
-    ["Waits for", job.waits_for], [job.waits_for ? "Wait ends" : "Due", job.due && job.state !== "running" && moment(job.due)], ["Repeats", repetitionOf(job)],
+    ["Duration", durationOf(job)], ["Tokens", tokensOf(job)], ["Waits for", job.waits_for], [job.waits_for ? "Wait ends" : "Due", job.due && job.state !== "running" && moment(job.due)], ["Repeats", repetitionOf(job)],
     ["Attempts", `${job.attempts}${job.crashes ? `, ${job.crashes} of them crashed` : ""}`], ["Last error", !job.cause && job.last_error], ["Deleted", job.expires && moment(job.expires)],
   ];
   return html`${job.cause ? html`<section class="full"><h2>Cause</h2><pre class="cause">${job.cause}</pre></section>` : ""}
@@ -88,7 +78,7 @@ function jobView(view, id, actions) {
       ${job.warnings.map((one) => html`<p class="warning">${one.text}${one.accepted ? html` <small>accepted by a resume or retry</small>` : ""}</p>`)}</section>` : ""}
     <section class="narrow"><h2>Status <span class="buttons">${actions.messageButtons(job, view.store)}</span></h2><dl>${facts.filter(([, value]) => value).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl></section>
     <section class="wide"><h2>Message</h2>${payload(job.message ?? job.damaged)}${job.result === null ? "" : html`<h2 class="below">Result</h2>${payload(job.result)}`}</section>
-    <section class="full"><h2>Timeline <small>attempts, steps, waits and children</small></h2>${job.omitted ? empty(`${count(job.omitted)} earlier entries are left out; zmqagents jobs show prints all.`) : ""}${timeline(job.timeline)}</section>
+    <section class="full history"><h2>Timeline <small>attempts, steps, waits and children</small></h2>${tree.render(job)}</section>
     ${running.length ? html`<section class="full"><h2>Running <small>and where it awaits</small></h2>${running.map((one) => handler(one, view))}</section>` : ""}
     ${job.traceback ? html`<section class="full"><h2>Traceback</h2><pre>${job.traceback}</pre></section>` : ""}`;
 }
@@ -97,6 +87,7 @@ export class Details {
   constructor(page, query) {
     Object.assign(this, { page, agent: query.get("agent"), job: query.get("job") });
     this.type = this.agent.split("/", 1)[0];
+    this.tree = new StepTree({ redraw: () => page.redraw(), textOf: String, block: (text) => html`<pre tabindex="0">${text}</pre>`, linkTo });
     this.resource = new Resource(page, `inspect?${query}`);
     const previewed = this.agent === this.type && this.job === null ? ["list=dead", "list=runs&state=failed", "list=approvals"] : [];
     this.previews = previewed.map((one) => new List(page, new URLSearchParams(`${one}&prefix=${encodeURIComponent(this.type)}/`), PREVIEWED));
@@ -107,7 +98,7 @@ export class Details {
   }
 
   sections(view) {
-    if (this.job !== null) return jobView(view, this.job, this.page.actions);
+    if (this.job !== null) return jobView(view, this.job, this.page.actions, this.tree);
     if (this.agent !== this.type) return agentView(view);
     return view.stored ? [this.previews.map((one) => one.preview()), Object.keys(KINDS).map((kind) => messages(view, kind))] : "";
   }

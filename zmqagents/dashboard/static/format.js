@@ -1,4 +1,13 @@
-// Numbers and names as the page shows them.
+// Numbers and names as the page shows them. The chat page shares this file.
+
+const STATE_CLASSES = {
+  failed: "hot", "dead letter": "hot", running: "good",
+  "timed out": "warm", waiting: "warm", retrying: "warm", unread: "warm", paused: "warm",
+  cancelled: "calm", suspended: "calm", interrupted: "calm", abandoned: "calm", "late signal": "calm", "cut off": "calm",
+};
+
+export const classOf = (state) => STATE_CLASSES[state.split(",", 1)[0]] ?? ""; // also of "failed, released"
+export const isTurn = (job) => /^(Extended)?ConversationTurn$/.test(job.message_type);
 
 export function count(value) {
   if (value > 0 && value < 10 && !Number.isInteger(value)) return value.toFixed(1);

@@ -3,7 +3,7 @@
 import { html } from "./vendor/lit-html.js";
 import { requestText } from "./actions.js";
 import { ago, count, plural } from "./format.js";
-import { agentLink, badge, empty, linkTo, listLink, moment, notesOf, problem, repetitionOf, Resource, stateOf, table, warningMark } from "./widgets.js";
+import { agentLink, badge, costCells, empty, linkTo, listLink, moment, problem, repetitionOf, Resource, runCell, stateOf, table, warningMark } from "./widgets.js";
 
 export const LISTS = { runs: "Runs", approvals: "Approvals", dead: "Dead letters", schedules: "Schedules" };
 const STATES = ["", "failed", "waiting", "running", "queued", "finished", "succeeded", "cancelled"];
@@ -124,8 +124,9 @@ export class List {
       return table("rows", ["Name", "agent", "message", "repeats", "next, in your time zone", "last error", ""], messages.map(row));
     }
     const isDead = this.subject === "dead";
-    const row = (one) => html`<tr>${names(one)}<td>${isDead ? one.kind : badge(stateOf(one))}${warningMark(one)}</td><td>${moment(one.changed ?? one.submitted)}</td>
-      ${note(notesOf(one))}<td class="buttons">${this.page.actions.messageButtons(one, store)}</td></tr>`;
-    return table("rows", ["Id", "agent", "message", isDead ? "kind" : "state", "changed", "", ""], messages.map(row));
+    const row = (one) => html`<tr>${runCell(one)}<td class="id">${agentLink(one.agent)}</td><td>${isDead ? one.kind : badge(stateOf(one))}${warningMark(one)}</td>
+      ${isDead ? "" : costCells(one)}<td>${moment(one.changed ?? one.submitted)}</td>
+      <td class="buttons">${this.page.actions.messageButtons(one, store)}</td></tr>`;
+    return table("rows runs", ["Message", "agent", ...(isDead ? ["kind"] : ["state", "duration", "tokens"]), "changed", ""], messages.map(row));
   }
 }

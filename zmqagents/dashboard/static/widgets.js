@@ -1,22 +1,16 @@
 // What the views of the store share. Templates escape every value, so text from users is never markup.
 
 import { html } from "./vendor/lit-html.js";
-import { ago, duration, plural } from "./format.js";
+import { ago, classOf, count, duration, isTurn, plural } from "./format.js";
 
 const REFRESH_MS = 2_000;
 const SLOW_FACTOR = 10; // what takes long to load, such as a job with many large steps, is refreshed less often
-const STATE_CLASSES = {
-  failed: "hot", "dead letter": "hot", running: "good",
-  "timed out": "warm", waiting: "warm", retrying: "warm", unread: "warm",
-  cancelled: "calm", suspended: "calm", interrupted: "calm", abandoned: "calm", "late signal": "calm", "cut off": "calm",
-};
 
 export const linkTo = (agent, job) => `#${new URLSearchParams(job === undefined ? { agent } : { agent, job })}`;
 export const listLink = (list, filters = {}) => `#${new URLSearchParams([["list", list], ...Object.entries(filters).filter(([, value]) => value)])}`;
 export const agentLink = (agent) => html`<a href=${linkTo(agent)} title=${agent}>${agent}</a>`;
 
 export const stateOf = (message) => (message.dead ? "dead letter" : message.state);
-export const classOf = (state) => STATE_CLASSES[state.split(",", 1)[0]] ?? ""; // also of "failed, released"
 export const badge = (state) => html`<span class=${classOf(state)}>${state}</span>`;
 export const warningMark = ({ warnings }) => (warnings?.length ? html` <small class="warm" title=${warnings.map((one) => one.text).join("\n")}>${plural(warnings.length, "warning")}</small>` : "");
 export const moment = (time) => html`<time datetime=${time} title=${new Date(time).toLocaleString()}>${ago(time)}</time>`;
@@ -24,6 +18,25 @@ export const empty = (text) => html`<p class="empty">${text}</p>`;
 export const problem = (text) => (text ? html`<p class="problem" role="alert">${text}</p>` : "");
 export const table = (name, headings, rows) => html`<div class="scroll"><table class=${name}>
   <thead><tr>${headings.map((one) => html`<th>${one}</th>`)}</tr></thead><tbody>${rows}</tbody></table></div>`;
+
+export const tokensOf = ({ usage }) => (usage?.input_tokens || usage?.output_tokens ? `${count(usage.input_tokens)} in, ${count(usage.output_tokens)} out` : "");
+
+// Since its submission, so with the time in queues and waits.
+export function durationOf({ kind, state, submitted, changed, attempts }) {
+  if (kind !== "job" || !changed || (state === "queued" && !attempts)) return "";
+  const endMs = ["succeeded", "failed", "cancelled"].includes(state) ? Date.parse(changed) : Date.now();
+  return duration(Math.max(endMs - Date.parse(submitted), 1) / 1_000);
+}
+
+// What a run was about, above its id and its error or wait.
+export function runCell(run) {
+  const title = isTurn(run) ? run.preview || "Turn" : html`${run.message_type} <span class="calm">${run.preview}</span>`;
+  const id = run.id.replace(/^([0-9a-f]{8})[0-9a-f-]{24,}$/, "$1…");
+  return html`<td class="run lead"><a href=${linkTo(run.agent, run.id)} title=${run.preview ?? ""}>${title}</a>
+    <p><a class="calm" href=${linkTo(run.agent, run.id)} title=${run.id} tabindex="-1">${id}</a> <span class="note" title=${notesOf(run)}>${notesOf(run)}</span></p></td>`;
+}
+
+export const costCells = (run) => html`<td>${durationOf(run)}</td><td class="tokens">${tokensOf(run) && html`<span>${tokensOf(run)}</span>`}</td>`;
 
 export function repetitionOf(message) {
   if (message.cron) return `${message.cron} (${message.timezone})`;

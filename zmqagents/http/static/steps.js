@@ -1,15 +1,22 @@
 // A job's steps, warnings and traceback. Only `zmqagents dev` has them.
 
-import { parse, read, session } from "./api.js";
+import { read, session } from "./api.js";
 import { html } from "./lit-html.js";
-import { asText, code, copyButton, memo, preview, redraw } from "./view.js";
+import { StepTree } from "./tree.js";
+import { asText, code, copyButton, memo, redraw, redrawInPlace } from "./view.js";
 
-const duration = seconds => (seconds < 1 ? `${Math.round(seconds * 1000)} ms` : `${seconds.toFixed(1)} s`);
+const linkTo = (agent, job) => `${session.site.dev.dashboard}#${new URLSearchParams({ agent, job })}`;
 
 export class Steps {
   isOpen = false;
   /** Undefined until it is loaded; null if the job has expired. */
   job = undefined;
+  #tree = new StepTree({
+    redraw: redrawInPlace,
+    linkTo,
+    textOf: asText,
+    block: text => html`<div class="copyable">${code(text)}${copyButton(text)}</div>`,
+  });
 
   constructor(agent, id) {
     this.agent = agent;
@@ -53,38 +60,9 @@ export class Steps {
     if (!this.isOpen) return null;
     if (this.job === undefined) return html`<p class="steps faint">Loading…</p>`;
     if (this.job === null) return html`<p class="steps faint">No steps are stored: it was a call, or has expired.</p>`;
-    return memo(`steps ${this.#query}`, [this.job], () => html`<div class="steps">
-      ${this.job.timeline.filter(entry => entry.kind !== "submitted").map(row)}
-      <a href="${session.site.dev.dashboard}#${this.#query}" target="_blank">Open in the dashboard</a>
+    return memo(`steps ${this.#query}`, [this.job, this.#tree.version], () => html`<div class="steps">
+      ${this.#tree.render(this.job)}
+      <a href=${linkTo(this.agent, this.id)} target="_blank">Open in the dashboard</a>
     </div>`);
   }
-}
-
-/** Adapters store a framework's JSON as a text, and models send a tool's arguments as one. */
-function unwrapped(value) {
-  if (typeof value === "string" && /^\s*[[{]/.test(value)) {
-    try {
-      return unwrapped(parse(value));
-    } catch {
-      return value;
-    }
-  }
-  if (Array.isArray(value)) return value.map(unwrapped);
-  if (value?.constructor !== Object) return value;
-  return Object.fromEntries(Object.entries(value).map(([name, member]) => [name, unwrapped(member)]));
-}
-
-function row({ kind, name, status, duration_s: seconds, detail, payload }) {
-  const hasPayload = payload !== null && payload !== undefined;
-  payload = unwrapped(payload);
-  const label = kind === "step" ? name.replace(/^(tool \S+) \S+/, "$1").replace(/ @\d+$/, "") : `${kind} ${name}`;
-  return html`<details class=${status.startsWith("failed") ? "failed" : ""}>
-    <summary>
-      <b title=${name}>${label}</b>
-      ${preview(detail || (hasPayload ? payload : ""))}
-      <span>${status}${seconds === null ? "" : ` · ${duration(seconds)}`}</span>
-    </summary>
-    ${detail ? code(detail) : null}
-    ${hasPayload ? html`<div class="copyable">${code(payload)}${copyButton(asText(payload))}</div>` : null}
-  </details>`;
 }

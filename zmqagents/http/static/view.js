@@ -13,6 +13,7 @@ const ICONS = {
 
 let page = () => null;
 let isScheduled = false;
+let isInPlace = false;
 let frame = null;
 let drawn = new Map();
 let previous = new Map();
@@ -29,6 +30,12 @@ export function redraw() {
   queueMicrotask(draw);
 }
 
+/** For a row that the reader unfolds, which must not scroll out of view as the log grows. */
+export function redrawInPlace() {
+  isInPlace = true;
+  redraw();
+}
+
 /** For a stream. Drawing forces a layout, and tokens may come much faster than frames. */
 export function redrawNextFrame() {
   frame ??= requestAnimationFrame(() => {
@@ -40,7 +47,8 @@ export function redrawNextFrame() {
 function draw() {
   isScheduled = false;
   const old = document.querySelector(".log");
-  const wasAtEnd = old && old.scrollHeight - old.scrollTop - old.clientHeight < FOLLOW_PX;
+  const wasAtEnd = !isInPlace && old && old.scrollHeight - old.scrollTop - old.clientHeight < FOLLOW_PX;
+  isInPlace = false;
   const focused = document.querySelector(":focus-visible");
   previous = drawn;
   drawn = new Map();

@@ -21,7 +21,6 @@ from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.durable.replay.steps import StepRunner
-from zmqagents.runtime.inspection import stored
 from zmqagents.runtime.inspection.reports import (
     HandlerReport,
     Inspection,
@@ -31,6 +30,7 @@ from zmqagents.runtime.inspection.reports import (
     RunningStep,
     StackFrame,
 )
+from zmqagents.runtime.inspection.timeline import iso_time
 from zmqagents.runtime.limits.limiter import Limiter
 from zmqagents.runtime.operations.requests import OperationSpec
 from zmqagents.runtime.telemetry.counters import RunRecorder
@@ -171,6 +171,6 @@ class Inspector:
 def _running_steps(steps: StepRunner) -> list[RunningStep]:
     now_ms = steps.journal.now_ms()
     return [
-        RunningStep(one.name, stored.iso_time(one.started_ms), max(now_ms - one.started_ms, 0) / 1_000, one.tries)
+        RunningStep(one.name, iso_time(one.started_ms), max(now_ms - one.started_ms, 0) / 1_000, one.tries, one.names)
         for one in islice(steps.running.values(), MAX_STEPS)
     ]

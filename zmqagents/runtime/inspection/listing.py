@@ -14,6 +14,7 @@ from functools import partial
 from typing import NamedTuple, TypeAlias
 
 import msgspec
+from msgspec.structs import replace
 
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.approvals import is_open, read_requests
@@ -38,9 +39,13 @@ from zmqagents.runtime.inspection.reports import (
     InspectRequest,
     Listing,
     ListRequest,
+    MessageSummary,
     RequestSummary,
     StoreSummary,
 )
+from zmqagents.runtime.inspection.runs import add_contents
+from zmqagents.runtime.inspection.timeline import iso_time
+from zmqagents.runtime.inspection.turns import owners_requests
 from zmqagents.runtime.legacy import reminders
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord
@@ -48,6 +53,8 @@ from zmqagents.state.records import MAX_NUMBER, RecordStore, StoredRecord
 BUDGET = 2_000  # of one listing, in headers; the costs below are in the same unit
 QUERY_COST = 10  # of a query that serves one queue or one item
 BYTES_PER_COST = 2_048  # of states and requests, which limits a page to about 4 MiB
+RUN_BYTES_PER_COST = 32_768  # of jobs' bodies, which may hold photos; this limits a page to about 64 MiB
+MAX_BATCH_BYTES = 4 << 20  # of the messages that are read at once
 LARGE_PAGE = 32  # records or rows that are read with their contents
 
 _FINISHED_STATES = ("succeeded", "failed", "cancelled")
@@ -61,6 +68,8 @@ class _Scanned(NamedTuple):
     """Continues after it. None if a page can't end there, as between the requests of one conversation."""
     item: DurableMessage | RequestSummary | None
     cost: int = 1
+    summary: MessageSummary | None = None
+    """Of a message whose contents were read."""
 
 
 _Scan: TypeAlias = AsyncGenerator[_Scanned, None]
@@ -72,19 +81,50 @@ async def read(store: GroupCommit, request: InspectRequest) -> Inspection:
         return await stored.read(store, request)
     await store.open()  # reads its clock
     if request.listing is not None:
-        return Inspection(store=store.name, listing=await list_page(store, request.listing))
+        page = await list_page(store, request.listing, with_previews=request.payload_chars > 0)
+        return Inspection(store=store.name, listing=page)
     return Inspection(store=store.name, summary=await summarize(store))
 
 
-async def list_page(store: GroupCommit, request: ListRequest) -> Listing:
-    """The next page of a listing."""
-    return await _collect(_scan(store, request), lambda item: _matches(request, item), request.limit)
+async def list_page(store: GroupCommit, request: ListRequest, *, with_previews: bool = False) -> Listing:
+    """The next page of a listing. Without previews the filter ignores payloads too, since it would reveal them."""
+    scan = _scan(store, request)
+    if request.subject in ("runs", "dead"):
+        scan = _with_contents(store, request, scan, with_previews=with_previews)
+    return await _collect(scan, partial(_matches, request), request.limit)
+
+
+async def _with_contents(store: GroupCommit, request: ListRequest, scan: _Scan, *, with_previews: bool) -> _Scan:
+    """Add a summary to each message that may match. They are read in batches, which the store serves in one query."""
+    candidates = replace(request, text="") if with_previews else request
+
+    async def described(step: _Scanned) -> _Scanned:
+        if not isinstance(step.item, DurableMessage) or not _matches(candidates, step):
+            return step
+        summary = stored.summary_of(step.item)
+        read_bytes = await add_contents(store, step.item, summary, with_preview=with_previews)
+        return step._replace(summary=summary, cost=step.cost + read_bytes // RUN_BYTES_PER_COST)
+
+    async with aclosing(scan):
+        while batch := await _next_batch(scan):
+            for step in await asyncio.gather(*map(described, batch)):
+                yield step
+
+
+async def _next_batch(scan: _Scan) -> list[_Scanned]:
+    batch, size_bytes = [], 0
+    async for step in scan:
+        batch.append(step)
+        size_bytes += step.item.size_bytes if isinstance(step.item, DurableMessage) else 0
+        if len(batch) == LARGE_PAGE or size_bytes >= MAX_BATCH_BYTES:
+            break
+    return batch
 
 
 async def summarize(store: GroupCommit) -> StoreSummary:
     """What may need an operator's attention."""
 
-    async def count(scan: _Scan, matches: Callable[[DurableMessage | RequestSummary], bool]) -> Listing:
+    async def count(scan: _Scan, matches: Callable[[_Scanned], bool]) -> Listing:
         listing = await _collect(scan, matches, BUDGET)
         return Listing(messages=listing.messages[:1], count=listing.count, scanned=listing.scanned, next=listing.next)
 
@@ -99,19 +139,20 @@ async def summarize(store: GroupCommit) -> StoreSummary:
     )
 
 
-def _is_retrying_reminder(item: DurableMessage | RequestSummary) -> bool:
+def _is_retrying_reminder(step: _Scanned) -> bool:
+    item = step.item
     if not isinstance(item, DurableMessage) or item.kind is not Kind.REMINDER:
         return False
     return item.is_pending and bool(item.error) and not item.is_blocked
 
 
-async def _collect(scan: _Scan, matches: Callable[[DurableMessage | RequestSummary], bool], limit: int) -> Listing:
+async def _collect(scan: _Scan, matches: Callable[[_Scanned], bool], limit: int) -> Listing:
     listing = Listing()
     spent = 0
     cursor = None
     async with aclosing(scan):
         async for step in scan:
-            is_match = step.item is not None and matches(step.item)
+            is_match = step.item is not None and matches(step)
             is_full = is_match and listing.count >= limit
             if cursor is not None and (is_full or spent >= BUDGET):
                 listing.next = cursor
@@ -121,17 +162,19 @@ async def _collect(scan: _Scan, matches: Callable[[DurableMessage | RequestSumma
             listing.scanned += step.item is not None
             listing.count += is_match
             if is_match and isinstance(step.item, DurableMessage):
-                listing.messages.append(stored.summary_of(step.item))
+                listing.messages.append(step.summary or stored.summary_of(step.item))
             elif is_match and isinstance(step.item, RequestSummary):
                 listing.requests.append(step.item)
     return listing
 
 
-def _matches(request: ListRequest, item: DurableMessage | RequestSummary) -> bool:
+def _matches(request: ListRequest, step: _Scanned) -> bool:
+    item = step.item
     if isinstance(item, RequestSummary):
         texts = [item.id, item.agent, item.tool, item.approvers, item.user]
-    elif _is_listed(request, item):
-        texts = [item.id, item.agent, item.type_name, item.error]
+    elif item is not None and _is_listed(request, item):
+        preview = step.summary and step.summary.preview
+        texts = [item.id, item.agent, item.type_name, item.error, preview if isinstance(preview, str) else None]
     else:
         return False
     wanted = request.text.casefold()
@@ -277,7 +320,7 @@ async def _due_since(store: GroupCommit) -> dict[str, str]:
         if len(agent_types) * QUERY_COST >= BUDGET:
             break
     oldest = await MessageStore(store).oldest([*map(queue_of, agent_types)], store.now_ms()) if agent_types else []
-    return {name: stored.iso_time(due_ms) for name, due_ms in zip(agent_types, oldest, strict=True) if due_ms}
+    return {name: iso_time(due_ms) for name, due_ms in zip(agent_types, oldest, strict=True) if due_ms}
 
 
 # -- finished messages ---------------------------------------------------------------------------------------------
@@ -329,7 +372,7 @@ async def _owners_requests(store: GroupCommit, prefix: str, after: str) -> _Scan
     """Only its state shows that a conversation waits for its owner."""
     while rows := await store.rows(prefix, after, LARGE_PAGE):
         for row in rows:
-            for request in stored.owners_requests(row.key, row.value or b""):
+            for request in owners_requests(row.key, row.value or b""):
                 yield _Scanned(None, request, cost=0)
             yield _Scanned(Cursor("states", key=row.key), None, _cost_of(row.value))
         after = rows[-1].key

@@ -8,7 +8,7 @@ from __future__ import annotations
 import json
 from typing import Annotated, Any, Literal
 
-from msgspec import Meta, Struct
+from msgspec import UNSET, Meta, Struct, UnsetType
 
 from zmqagents._text import MAX_TEXT_CHARS
 
@@ -42,7 +42,7 @@ class ListRequest(Struct, omit_defaults=True):
     agent: Text = ""
     """The start of the agents' ids."""
     text: Text = ""
-    """A part of the id, the agent, the message class or the error; of a request also its tool, group or user."""
+    """A part of the id, the agent, the message class, the preview or the error; or a request's tool, group or user."""
     after: Cursor | None = None
     limit: Annotated[int, Meta(ge=1, le=500)] = 50
 
@@ -81,6 +81,7 @@ class RunningStep(Struct):
     running_s: float
     tries: int = 0
     """Those that have failed."""
+    path: list[str] = []
 
 
 class HandlerReport(Struct):
@@ -127,6 +128,13 @@ class WarningReport(Struct):
     """Whether the job was resumed or retried since."""
 
 
+class TokenUsage(Struct, frozen=True):
+    """The tokens of a turn's model calls, in all its attempts."""
+
+    input_tokens: int = 0
+    output_tokens: int = 0
+
+
 class MessageSummary(Struct, kw_only=True):
     """A job, reminder or stored event, without its payload."""
 
@@ -152,6 +160,9 @@ class MessageSummary(Struct, kw_only=True):
     changed: str | None = None
     """When it last started, paused or ended."""
     warnings: list[WarningReport] = []
+    usage: TokenUsage | UnsetType = UNSET
+    preview: str | UnsetType = UNSET
+    """The start of its message, if the request allows payloads."""
 
 
 class RequestSummary(Struct, kw_only=True):
@@ -199,6 +210,8 @@ class TimelineEntry(Struct, kw_only=True):
     kind: str
     """One of submitted, attempt, step, wait, sleep, signal, child, cancelled and clean-up."""
     name: str = ""
+    path: list[str] = []
+    """Of a step or wait: its name, split into those of the enclosing steps and its own."""
     started: str
     duration_s: float | None = None
     """So far, if it has not ended."""

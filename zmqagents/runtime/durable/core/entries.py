@@ -239,7 +239,12 @@ class Entry(Struct, omit_defaults=True, gc=False):
     @property
     def name(self) -> str:
         """The entry's full name, including enclosing steps: ``plan/model#2`` is the second "model" inside "plan"."""
-        return "/".join([f"{name}#{count + 1}" if count else name for name, count in self.path])
+        return "/".join(self.names)
+
+    @property
+    def names(self) -> list[str]:
+        """The numbered names of the enclosing steps, outermost first, and then the entry's own."""
+        return [f"{name}#{count + 1}" if count else name for name, count in self.path]
 
     def follows(self, failure: Entry) -> bool:
         """Return True if this entry may be the job's reaction to ``failure``.

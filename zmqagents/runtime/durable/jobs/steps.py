@@ -8,12 +8,13 @@ import itertools
 import logging
 import math
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from datetime import datetime, timedelta, timezone
 from functools import partial
 from typing import Any, ParamSpec, Protocol, TypeVar, cast, overload
 
 from zmqagents._awaiting import must_be_awaited
-from zmqagents.errors import UnsupportedError
+from zmqagents.errors import MessageTooLargeError, UnsupportedError
 from zmqagents.runtime import validation
 from zmqagents.runtime.context import current_user, running_handler
 from zmqagents.runtime.durable.attempt.handler import (
@@ -417,6 +418,14 @@ def discard_step() -> None:
     """Keep the calling step's result or exception out of the journal. Its inner steps are still stored."""
     if (steps := current_steps()) is not None:
         steps.current_scope().is_discarded = True
+
+
+def show_discarded_step(status: str, detail: str) -> None:
+    """Add the calling step to the job's timeline, although its outcome is discarded. Replays ignore the note."""
+    steps = current_steps()
+    if steps is not None and (entry := steps.running.get(steps.current_scope())) is not None:
+        with suppress(MessageTooLargeError):  # a full journal is reported by the write that matters
+            steps.notes.add({"discarded": [entry.names, entry.started_ms, steps.journal.now_ms(), status, detail]})
 
 
 def allow_waits(on_wait: Callable[[], None]) -> None:

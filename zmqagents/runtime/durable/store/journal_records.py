@@ -14,7 +14,7 @@ The loser of that race rereads the mailbox, and no wake-up is lost.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -166,6 +166,8 @@ class JobHistory(NamedTuple):
     The value is a serialized result, exception or signal value. It is None if the entry has none of these.
     """
     signals: list[Signal]
+    notes: Sequence[bytes] = ()
+    """The JSON data that a framework's adapter has stored."""
 
 
 decode_output = msgspec.msgpack.Decoder(StepOutput).decode
@@ -313,9 +315,10 @@ async def read_history(store: RecordStore, job: DurableMessage) -> JobHistory:
             return signals[entry.signal].value
         return decode_output(body).result if body else None
 
+    notes = [body for entry, body in entries if entry.kind == "note" and not entry.path[0][0]]
     entries = [one for one in entries if one[0].kind != "note"]
     entries.sort(key=lambda one: one[0].started_ms)
-    return JobHistory([(entry, value_of(entry, body)) for entry, body in entries], signals)
+    return JobHistory([(entry, value_of(entry, body)) for entry, body in entries], signals, notes)
 
 
 async def load_job(store: RecordStore, key: str) -> DurableMessage:

@@ -1,0 +1,107 @@
+"""Decodes the writes of LangGraph's nodes from a turn's journal, for display.
+
+A node's step has no result: its writes are in the turn's log, as ``langgraph/entries.py`` and ``langgraph/blobs.py``
+describe. They are decoded as plain data, so no stored class is imported, and encrypted values stay unreadable.
+"""
+
+from __future__ import annotations
+
+import base64
+import io
+from collections.abc import Iterable
+from typing import Any
+
+import msgpack
+from pydantic_core import to_json
+
+from zmqagents.runtime.durable.core.message import Payload
+from zmqagents.runtime.serialization import json_text
+from zmqagents.runtime.serialization.content_types import JSON
+
+EARLIER_ITEMS = "(earlier items)"
+UNREADABLE = "(not shown: it includes a file or an earlier turn's value, or has a custom serializer)"
+
+_ROUTING_CHANNELS = ("branch:", "join:", "__no_writes__", "__resume__")
+_CHANNEL_LABELS = {"__return__": "(returned)", "__pregel_tasks": "(sent)"}
+_ARRAY_HEADERS = (*range(0x90, 0xA0), 0xDC, 0xDD)
+
+
+class GraphWrites:
+    """The writes in one job's notes. Only those that are asked for are decoded."""
+
+    def __init__(self, notes: Iterable[bytes]) -> None:
+        self._writes: dict[str, list[tuple[str, Any]]] = {}
+        """The channels and stored values of each step, by its name."""
+        self._values: dict[str, Any] = {}
+        """The stored values that others can refer to, by key."""
+        for note in map(json_text.decode, notes):
+            match note:
+                case {"entry": {"record": {"id": checkpoint, "values": values}}}:
+                    self._values |= {f"{checkpoint} {channel}": value for channel, value in values.items()}
+                case {"entry": {"record": {"writes": writes}} as entry, "revision": revision}:
+                    self._values |= {f"{one['task']} {one['index']}": one["value"] for one in writes}
+                    step = f"{entry.get('task')} @{revision}"
+                    self._writes[step] = [(one["channel"], one["value"]) for one in writes]
+                case {"entry": {"task": task, "memo": [_, "calls", {"output": output}]}, "revision": revision}:
+                    self._writes[f"{task} @{revision}"] = [("__return__", output)]
+
+    def of(self, step: str) -> Payload | None:
+        """Return a JSON object with the value of each state key that a step has written; None if it is no node."""
+        if step not in self._writes:
+            return None
+        written: dict[str, list[Any]] = {}
+        for channel, stored in self._writes[step]:
+            if not channel.startswith(_ROUTING_CHANNELS):
+                written.setdefault(_CHANNEL_LABELS.get(channel, channel), []).append(self._decode(channel, stored))
+        values = {channel: items if len(items) > 1 else items[0] for channel, items in written.items()}
+        return "", JSON, to_json(values, bytes_mode="base64", inf_nan_mode="strings", fallback=str)
+
+    def _decode(self, channel: str, stored: Any) -> Any:
+        try:
+            match _pieces_of(stored):
+                case ["null", *_]:
+                    return None
+                # A subgraph writes the whole list of messages, whose start may be in no note of this turn.
+                case ["msgpack", str(head), [key, _], *added] if key.endswith(f" {channel}") and _starts_list(head):
+                    return [EARLIER_ITEMS, *_unpack(self._joined(added))]
+                case ["msgpack", *pieces]:
+                    return _unpack(self._joined(pieces))[0]
+        except (LookupError, TypeError, ValueError, RecursionError):
+            pass
+        return UNREADABLE
+
+    def _joined(self, pieces: list[Any]) -> bytes:
+        """Raises KeyError for a reference to a value that the journal lacks."""
+        return b"".join(
+            base64.b64decode(piece)
+            if isinstance(piece, str)
+            else self._joined(_pieces_of(self._values[piece[0]])[1:])[piece[1] :]
+            for piece in pieces
+        )
+
+
+def _pieces_of(stored: Any) -> list[Any]:
+    return stored.rsplit(":", 1) if isinstance(stored, str) else list(stored)
+
+
+def _starts_list(head: str) -> bool:
+    """Whether this is only the header of a list, and the few bytes of its first item that a reference leaves out."""
+    content = base64.b64decode(head)
+    return content[0] in _ARRAY_HEADERS and len(content) <= 9
+
+
+def _unpack(content: bytes) -> list[Any]:
+    return list(msgpack.Unpacker(io.BytesIO(content), ext_hook=_fields_of, strict_map_key=False))
+
+
+def _fields_of(_code: int, content: bytes) -> Any:
+    """Return the data of an object, which LangGraph stores as its module, its class and its constructor's arguments."""
+    match _unpack(content)[0]:
+        case [_, "SecretStr" | "SecretBytes" | "Secret", *_]:
+            return "**********"
+        case [str(module), _, dict(fields), *_] if module.startswith("langchain_core.messages"):
+            return {name: value for name, value in fields.items() if value}  # most of a message's fields are empty
+        case [str(), str(), arguments, *_]:
+            return arguments
+        case other:
+            return other
