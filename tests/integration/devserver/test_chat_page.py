@@ -90,7 +90,7 @@ async def test_developer_chats_approves_and_fixes_a_bug_without_leaving_the_page
     await project.printed(r"(?s)frames of libraries.*in price\n.*KeyError: 17")
     await page.reload()
     await developer.button("Steps").click()
-    await expect(page.locator(".steps .failed").last).to_contain_text("tool price")
+    await expect(page.locator(".steps summary:has(.hot)").last).to_contain_text("tool price")
 
     paused.touch()
     await developer.say("Hello")
