@@ -129,6 +129,13 @@ class Concurrency:
 class RuntimeConfig:
     """All settings of ``ZmqAgentRuntime``. Times are in seconds, sizes in bytes.
 
+    Variables and secrets may have surrounding spaces or quotes, and an empty variable counts as unset. Keywords take
+    any capitalization, switches take ``1``, ``true``, ``yes``, ``on`` and their opposites, and ``tcp://`` is optional.
+    The cluster's name is literal, because it names the default store.
+
+    Files may be UTF-8, UTF-16 or UTF-32, with CRLF. In a key file, ``#`` and a space begin a comment. An HTTP token
+    file also accepts ``USER:TOKEN``, with a warning.
+
     Raises:
         ConfigError: A setting is invalid. The message says how to correct it, and repeats no secret.
     """
@@ -155,7 +162,12 @@ class RuntimeConfig:
     """Where to listen: ``"loopback"``; ``"all"`` interfaces through which other hosts can reach this one;
     interface names; or addresses, including the wildcards ``"0.0.0.0"`` and ``"::"``.
     The default is ``"all"`` with a cluster key, and loopback without one. Without a key, nothing else is allowed
-    unless ``insecure_lan`` is set. Environment: ``ZMQAGENTS_LISTEN``, separated by commas."""
+    unless ``insecure_lan`` is set. Environment: ``ZMQAGENTS_LISTEN``, separated by commas.
+
+    A process follows its machine's addresses within about 2 seconds, unless this names literal ones. Peers treat it as
+    lost after about three seconds without contact, and the cluster reunites within 30 seconds after an outage of any
+    length.
+    """
     advertise: tuple[str, ...] = ()
     """The addresses that others connect to, if these are not the ones this process listens on, as behind a port
     mapping: addresses or host names, which are looked up at the start. Add the port if it differs
@@ -167,7 +179,11 @@ class RuntimeConfig:
     """The key shared by all processes of the cluster; ``zmqagents keygen`` prints one. With it, everything is
     encrypted, only processes with the key can connect, and other hosts can connect by default. It is never logged.
     Environment: ``ZMQAGENTS_CLUSTER_KEY``, or ``ZMQAGENTS_CLUSTER_KEY_FILE``, a file with the key in its first
-    line."""
+    line.
+
+    A self-chosen key needs 32 to 1,024 printable ASCII characters without spaces, and must not begin with ``zak1-``. C#
+    processes need its generated form, from ``zmqagents keygen --convert --cluster shop --key-file FILE``.
+    """
     other_cluster_key: str | None = field(default=None, repr=False)
     """A second key that is accepted during key rotation. Environment: ``ZMQAGENTS_OTHER_CLUSTER_KEY``, or
     the second line of the key file."""
@@ -189,7 +205,18 @@ class RuntimeConfig:
     """The deadline of calls that don't set their own. None means no deadline, as in AutoGen."""
     send_timeout_s: float = 30.0
     """How long a message waits for a peer that has no capacity, before BackpressureError is raised; or for a member
-    that this process can't connect to, before it is undeliverable."""
+    that this process can't connect to, before it is undeliverable.
+
+    A member can be ``unreachable`` in ``peers()`` on a Wi-Fi with client isolation, behind another router, or while it
+    holds the GIL. A message for it logs a warning after ``discovery_timeout_s``. After this timeout:
+
+    - A call, stream, ``submit`` or ``remind`` raises UndeliverableException with ``executed=False``, or None if an
+      earlier attempt was cut off.
+    - A plain event is a dead letter, though one sent just before the cut may have been handled.
+    - A durable event is delivered from the store, or raises StateError if it can't be stored.
+
+    A shorter partition causes no error, except PeerLost for calls that were under way.
+    """
     weight: int = 100
     """This process's share of the agents and messages of each type, relative to the other processes that host it:
     200 gets twice as much as 100, and 0 gets nothing while another process has weight. Environment:
@@ -201,7 +228,12 @@ class RuntimeConfig:
     """``Concurrency``, or a dictionary of its fields, by agent type. It overrides the class's ``@concurrency``."""
     intervene_incoming: bool | None = None
     """Whether the intervention handlers also see calls, events and responses from other processes. If unset they
-    don't, and the first message that passes them is logged as a warning."""
+    don't, and the first message that passes them is logged as a warning.
+
+    ``on_send`` sees a job when it is submitted. With True, it also sees each attempt at a reminder or at another
+    process's job. If a handler raises, the caller gets the exception; an event is dropped and logged. Dropping an
+    incoming event affects only this process.
+    """
     guest: bool = False
     """Whether this process is only an observer, like the command line. Cluster views omit observers."""
     metrics: str | None = None
@@ -225,11 +257,21 @@ class RuntimeConfig:
     """How long ``stop_when_idle`` waits, once this process is idle, for the work that it caused in other processes.
     0 waits only for the handlers of its own messages."""
     event_retention_s: float = 86_400.0
-    """How long stored events wait for a subscriber that has no host, and how long it recognises their duplicates."""
+    """How long stored events wait for a subscriber that has no host, and how long it recognises their duplicates.
+
+    The store forgets a subscription about this long after its last host left. Events don't wait for types with a UUID
+    in their name, such as those of AgentChat teams.
+
+    The receipt of a plain event from outside a handler lasts only ten minutes. C# hosts and ``every_s`` agents write no
+    receipts.
+    """
     failed_retention_s: float | None = None
     """The minimum retention of a job that fails in this process, unless it was submitted with ``retention_s``."""
     strict_replay: bool = False
-    """Whether a warning makes a job a dead letter, before its next new step or its success."""
+    """Whether a warning makes a job a dead letter, before its next new step or its success.
+
+    It doesn't stop the clean-up of a cancelled job.
+    """
     always_replay: bool = False
     """For tests: a job runs again from the top after each outermost step, unless another step is running.
     A step that changes persisted state without ``commit=True`` gets a warning. Without ``per_agent=1``, that misses

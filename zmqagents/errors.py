@@ -102,6 +102,20 @@ class StoreError(ZmqAgentsError):
     """The state store failed. The next use reconnects.
 
     ``committed`` is False if the request certainly changed nothing, and None if that is unknown.
+
+    A working store may reject one agent's data, as when a constraint fails. (A revoked privilege counts as an outage
+    instead.) What follows depends on what was rejected:
+
+    - A handler's ``submit``, ``remind``, durable publish or nested call raises in the handler.
+    - A step, wait or journal makes its running job a dead letter, as an undecodable journal does. ``resume()`` repeats
+      the rejected step.
+    - A running job whose own record is rejected stays ``running``, and becomes a dead letter after the repair.
+    - An event or job whose agent's row is rejected becomes a dead letter after its retries.
+    - Other work, such as a cancelled job's clean-up, waits for the repair, and the log says so.
+
+    A full store, such as Redis at ``maxmemory``, refuses writes, but expiry and ``forget`` still work. Redis refuses
+    every change if its disk is full. PostgreSQL reuses space only after ``VACUUM``, and stops if its write-ahead log is
+    full, so give that its own disk.
     """
 
     committed: bool | None = None
@@ -207,7 +221,10 @@ class BackpressureError(DeliveryError):
 
 
 class DeadlockError(DeliveryError):
-    """Handlers waited for each other's turns (``@concurrency``), so this message was not executed."""
+    """Handlers waited for each other's turns (``@concurrency``), so this message was not executed.
+
+    Detection counts every call that a handler has started, even in the background.
+    """
 
     executed = False
 

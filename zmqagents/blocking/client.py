@@ -41,6 +41,9 @@ class BlockingClient:
     It ignores the environment variables for ``port``, ``gossip_port``, ``advertise`` and ``metrics``, because all
     processes of a web server share them.
 
+    After a fork, as with ``gunicorn --preload``, a stream that was already open raises ForkedProcessError in the child.
+    The client's conversations lack ``stream`` and ``turns``.
+
     Args:
         serializers: Replaces ``ZmqAgentRuntime.add_message_serializer``.
         exceptions: Exception classes that keep their class when a remote handler raises them.

@@ -1,4 +1,7 @@
-"""The forwarder: relays messages between nodes that can't reach each other (SPEC.md section 12). Needs no AutoGen."""
+"""The forwarder: relays messages between nodes that can't reach each other (SPEC.md section 12). Needs no AutoGen.
+
+The single-file build unpacks 25 MB into ``TMPDIR``. SIGKILL leaves that copy behind.
+"""
 
 from __future__ import annotations
 

@@ -2,6 +2,8 @@
 
 The kernel resolves the working directory when a process starts, so a relative path would name the first release for
 ever. The path with its links comes from ``--app-dir``, or from the shell's ``PWD``.
+
+Relative paths follow a switched link, except that of an SQLite store in ``ZMQAGENTS_STATE``.
 """
 
 from __future__ import annotations

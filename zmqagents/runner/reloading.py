@@ -5,6 +5,13 @@ may be answered by the code from before it. A spare process has imported the fra
 
 A request scans the sources itself, since it may arrive before the file system's event. Reloading modules in place would
 leave old classes and tasks behind.
+
+Other limits of ``zmqagents dev``:
+
+- Hidden folders, virtual environments and files that the application writes cause no reload. Its subprocesses' files
+  do, in folders that it lists.
+- After an edit, repeating a finished turn's id gets a 409, except in AG-UI.
+- On the chat page, HTML stays text, links are only http, https or mailto, and external images become links.
 """
 
 from __future__ import annotations

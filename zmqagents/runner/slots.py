@@ -2,6 +2,8 @@
 
 With the instance id ``shop``, the workers are ``shop-1``, ``shop-2`` and so on. Without mDNS or a forwarder, each
 worker gets its siblings as seeds.
+
+A reload uses the spare slot's ports, and frees them with one extra replacement.
 """
 
 from __future__ import annotations

@@ -75,6 +75,10 @@ class ZmqAgentRuntime(AgentRuntime):
     """Runs AutoGen agents in this process, and reaches those in the cluster's other processes.
 
     It can be created outside of an event loop, and agents can be registered before or after ``start``.
+
+    It belongs to the event loop that started it. From another thread, use ``asyncio.run_coroutine_threadsafe``; a
+    forked child needs a new runtime. If the loop closes without ``stop``, callers get ``PeerLost``. In a notebook, a
+    new runtime stops an earlier one with the same agent type, ``port`` or ``instance_id``.
     """
 
     def __init__(
@@ -163,6 +167,13 @@ class ZmqAgentRuntime(AgentRuntime):
         second, wait for the agent's next host. Since a running handler might depend on them, they are admitted at
         growing intervals: after 3, 8 and 18 seconds, and so on.
 
+        A job moves to another host between steps, unless its agent has changes that can't be rolled back. The job then
+        has until ``drain_timeout_s``.
+
+        Handing over tens of thousands of agents without a store needs a longer grace period from the platform. If
+        ``load_state`` raises on the new host, an agent that isn't persisted starts empty. The log has the error, and
+        counts the agents that lost their state or found no host.
+
         Raises:
             RuntimeError: The runtime is not started.
             Exception: The first exception of an event handler, with ``ignore_unhandled_exceptions=False``.
@@ -174,6 +185,8 @@ class ZmqAgentRuntime(AgentRuntime):
 
         Once this process is idle, it waits up to ``idle_timeout_s`` for that remote work, and then stops with a
         warning.
+
+        It doesn't wait for jobs, background tasks, or the events of C# handlers.
         """
         await self._lifecycle.stop_when(self._is_idle)
 
@@ -242,6 +255,13 @@ class ZmqAgentRuntime(AgentRuntime):
     ) -> Any:
         """Call an agent in any process of the cluster.
 
+        A call waits for ``start``, and up to ``discovery_timeout_s`` for a host. Its deadline doesn't cancel the
+        agent's factory or ``load_state``, which need their own timeout.
+
+        In a step, the default ``message_id`` survives a crash, a timeout and ``PeerLost``. It changes only if the step
+        fails after the callee has responded or raised. A step's first call with each message class costs a background
+        write, and only for those calls is a changed message detected after a crash.
+
         Args:
             message: A dataclass, pydantic model or Protobuf message. An ``UnknownPayload`` is sent as it is, and its
                 response may be one too.
@@ -281,6 +301,8 @@ class ZmqAgentRuntime(AgentRuntime):
     ) -> Stream:
         """Call an agent, and read the parts that its handler sends. The arguments are those of ``send_message``.
 
+        A deadline covers the whole stream.
+
         Returns:
             A ``Stream``. Entering it with ``async with`` sends the call.
         """
@@ -303,6 +325,12 @@ class ZmqAgentRuntime(AgentRuntime):
         """Store a call as a job, which outlives this process and its worker.
 
         A job is always retried if its process is lost.
+
+        A host runs up to 8,192 jobs of one type at once, and 256 of one agent; fewer if payloads exceed 8 KiB.
+
+        Inside a job, children without a ``job_id`` are matched by recipient and count. If a replay submits another
+        message, it gets the first child and a warning, or a new child if no step or wait followed the first. The same
+        holds for ``Job.signal``. A job can make 50,000 submits and signals without ids.
 
         Args:
             message: What ``send_message`` accepts.
@@ -348,6 +376,10 @@ class ZmqAgentRuntime(AgentRuntime):
     ) -> AsyncIterator[Job]:
         """Iterate over the agent's stored jobs, newest first.
 
+        On the built-in stores, a page costs the same however many jobs there are, unless you filter by a rare finished
+        state. With ``prefix=True``, that holds only for the unfinished jobs of one user, or of a type with fewer than
+        about 2,000. A job that a command has retried or imported can take seconds to appear.
+
         Args:
             agent: The agent whose jobs are listed.
             state: Only jobs in this state, or in one of these.
@@ -385,6 +417,9 @@ class ZmqAgentRuntime(AgentRuntime):
         Causal order covers the last eight events in a chain, a handler's own events on up to three topics, and 256
         subscribers of each event.
 
+        A message that arrives early waits up to 30 seconds, or until the publisher is lost. The effects of a script's
+        second event can overtake its first, and a caller's next message can overtake the callee's event.
+
         Args:
             message: What ``send_message`` accepts.
             topic_id: The topic, which subscriptions map to agents.
@@ -412,6 +447,15 @@ class ZmqAgentRuntime(AgentRuntime):
         expected_class: type[T] | None = None,
     ) -> AgentType:
         """Host an agent type in this process. Other processes may host it too, and share its agents.
+
+        During a deploy, an agent migrates to a worker that handles its message's class. It can't if it has no
+        ``save_state``, is pinned, or is already on a newer worker. Calls and events then go unhandled, with a warning,
+        and durable work is blocked. While old workers run, a late message of a removed class moves its agent back
+        there. To compare workers' releases, see ``state_version`` and ``messages`` in ``peers()``.
+
+        A worker counts as handling every class if its agent overrides ``on_unhandled_message``, ``on_message`` or
+        ``on_message_impl``. So do C# and gRPC workers, and factories without ``expected_class``, but no agent migrates
+        to those.
 
         Args:
             type: The name of the agent type.
@@ -502,7 +546,19 @@ class ZmqAgentRuntime(AgentRuntime):
         self._lifecycle.record_changed()
 
     def add_message_serializer(self, serializer: MessageSerializer[Any] | Sequence[MessageSerializer[Any]]) -> None:
-        """Use this serializer for its message class; most classes need none."""
+        """Use this serializer for its message class; most classes need none.
+
+        With the built-in serializers:
+
+        - ``__post_init__`` runs again at the receiver, but the fields are then reset to the values that were sent.
+        - A ``model_serializer``, or a field serializer with a validator, is trusted to round-trip.
+        - A mistyped dataclass field, such as a string in a ``datetime``, is converted, with a warning. Bytes in a
+          ``str`` field are refused, and numpy scalars become Python's.
+        - Models inside a set forget which fields were unset. In binary formats, so do a ``RootModel`` and models with
+          ``extra="allow"`` or ``extra="forbid"``.
+        - Binary formats refuse lone surrogates.
+        - C# and gRPC workers read plain JSON, without Python's types.
+        """
         self._registry.payloads.add(serializer)
 
     # -- agents ------------------------------------------------------------------------------------------------
@@ -562,11 +618,18 @@ class ZmqAgentRuntime(AgentRuntime):
         return cast("Mapping[str, Any]", await self._operate(agent, Operation.SAVE_STATE))
 
     async def agent_load_state(self, agent: AgentId, state: Mapping[str, Any]) -> None:
-        """Restore the agent's state, in whatever process it lives."""
+        """Restore the agent's state, in whatever process it lives.
+
+        The state must have the present version, since ``migrate`` is not applied.
+        """
         await self._operate(agent, Operation.LOAD_STATE, validation.as_state(state, "agent_save_state()"))
 
     async def forget(self, agent: AgentId) -> None:
-        """Deactivate the agent, and delete its state, reminders, jobs and dead letters."""
+        """Deactivate the agent, and delete its state, reminders, jobs and dead letters.
+
+        Its id remains in the jobs that it sent to other agents. An agent whose row you delete with SQL also counts as
+        forgotten.
+        """
         is_hosted = True
         if self._lifecycle.started or self._registry.store is not None:
             is_hosted = await (await self._internals.durable()).forget(agent_key(agent))
@@ -587,6 +650,17 @@ class ZmqAgentRuntime(AgentRuntime):
         """Send a message to the agent later, or periodically. The reminder is persisted, so it survives restarts.
 
         It is delivered as a call whose response is discarded. A call that fails is retried, 8 times at most.
+
+        When daylight saving time skips the hour from 02:00, a fixed time such as ``30 2 * * *`` runs at 03:00. When
+        that hour is repeated, it runs only at the first 02:30. A schedule whose hour or minute starts with ``*``
+        follows elapsed time instead: ``30 * * * *`` runs at 01:30 and 03:30 in the first case, and in both hours in the
+        second.
+
+        A reminder retains its latest 10 dead letters, with ids such as ``nightly@occurrence-1798250400000``.
+        ``zmqagents dead-letters retry`` delivers one with a new ``ctx.message_id``.
+
+        After an error, a one-time reminder may have been stored, so setting it again can make it fire twice, even with
+        a ``name``. Reminders share the limits of jobs. Set ``idle_s`` if they activate more agents than fit in memory.
 
         Args:
             agent: The recipient. The hosts of its type need a store.

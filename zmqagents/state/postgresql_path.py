@@ -4,6 +4,8 @@ A pooler in transaction mode passes on what another client has set for its sessi
 ``search_path``. Qualified names alone don't help, since the released functions name their tables without a schema. So
 behind a pooler, each transaction sets the path that the store has found when it first connected. A direct connection
 is spared that, since it would add a fifth to the server's time for a small commit.
+
+A starting process can thus adopt another client's ``SET search_path``, with a warning.
 """
 
 from __future__ import annotations

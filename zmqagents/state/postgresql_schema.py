@@ -3,6 +3,9 @@
 Strings are stored as UTF-8 bytes: PostgreSQL's text types can't hold every key, and sort by language. Writes are
 functions, whose plans the server caches without prepared statements, which a pooler may not support. They barely wait
 for a lock: GroupCommit retries the locked row alone. A released function never changes; its successor gets a new name.
+
+After an upgrade, a role that may not create functions commits more slowly until the schema's owner has started the new
+release once. The tables work with publications ``FOR ALL TABLES``.
 """
 
 # ruff: noqa: S608 - only constants are interpolated

@@ -14,6 +14,11 @@ peers too, before it reads anything. It waits up to 4 seconds for their response
 For the repair, each process keeps a copy of its agents' states and its last 8 MB of commits, typically some thousands.
 After a repair, finished jobs are still finished.
 
+A repair logs a warning. Writes are lost for good if their process has ended or can't be reached in time, if they
+precede its last 8 MB of commits, or if the data has changed since. So are the writes that build on them, and an error
+is logged. A job may then be missing or run again, but its agent's state never includes its effect twice. A server that
+has lost more than five minutes of writes counts as restored, and is not repaired.
+
 *Rejected:* each process retrying its own writes until their conditions hold, which can't order unconditional ones.
 """
 

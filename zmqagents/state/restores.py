@@ -7,6 +7,8 @@ not: the operator wants the older data, and a part of the newer on top of it wou
 - it has another *origin*: new tables on PostgreSQL, or on Redis the mark that an operator sets in a backup;
 - it lacks more than MAX_LAG_S of writes; or
 - another process has concluded so, and has left a notice in the store.
+
+After a restore, a job that was running is retried, so its agent's next job can overtake it.
 """
 
 from __future__ import annotations

@@ -87,6 +87,8 @@ class AgentCluster:
         It returns when all durable work has finished or waits, so a duration of 0 only waits for that. Outcomes don't
         expire in skipped time. ``asyncio.sleep``, ``datetime.now`` and subprocesses are not affected.
 
+        Since no finished job expires, this can't test retention.
+
         Args:
             duration: Seconds, or a timedelta.
             timeout_s: How long a handler may run before this gives up.

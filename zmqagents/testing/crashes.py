@@ -41,6 +41,9 @@ async def crash_test(
     A test that passes prints a summary. It issues a ``CrashTestWarning`` if it saw no ``effect``, left out crashes, or
     could not compare a value, and a ``ReplayWarning`` for each warning of a job.
 
+    Killed code runs on until it suspends or calls ``effect``. With concurrent work, ``only`` may hit another point than
+    the reported run did.
+
     Args:
         setup: Registers the agents, as for ``zmqagents run``. It is called for each new worker.
         scenario: Takes a client's runtime and the ``AgentCluster``, and returns the result to compare. Each run has a

@@ -12,6 +12,13 @@ it is an empty response, so only those named still send CENSUS.
 A host that is connected but silent is probably busy, and its agents would lose their state if they were activated
 again, so the census waits for minutes. Persisted agents are the exception: the store has their state, and fences the
 older activation.
+
+When that wait ends, one of the busy host's agents may be duplicated:
+
+- For agents that are persisted after each message, the wait is 5 seconds. No committed change is lost, but a running
+  handler on either host can fail to commit: a call raises StateError, and a job is retried.
+- For others, including ``every_s`` agents, it is 2 minutes. One instance survives, and the other's unwritten state is
+  lost.
 """
 
 from __future__ import annotations

@@ -21,7 +21,9 @@ Limits:
   needs round trips, which a blocked event loop delays.
 - Messages for other agents can overtake a message of over 64 KiB. Smaller messages cross in order.
 - A process's list of subscriptions isn't paced. At 256 kbit/s, joining with more than about 400 causes reconnects.
-- With C# at one end, a message that takes over a second causes a reconnect.
+- With C# at one end, a message that takes over a second causes a reconnect. A much slower one may never arrive.
+- Between Python processes, a message of any size crosses a 256 kbit/s link at nearly full speed. On such a link within
+  a subnet, concurrent large calls can fail with PeerLost.
 
 Rejected: longer timeouts, which would delay every failover. Rejected: pacing only after a lost connection; the first
 large message would break all connections of its machine. Rejected: smaller fragments alone; they would let calls

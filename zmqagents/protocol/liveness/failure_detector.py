@@ -3,6 +3,9 @@
 Two guarantees. No frame waits for a path for longer than STUCK_AFTER_S, plus one check; its sender then decides whether
 to try again. And a node whose process was suspended suspects nobody for that: the silence may have been its own, so it
 restarts all timeouts, and only counts refusals that are newer (Lifeguard: Dadgar, Phillips, Currey 2018).
+
+A frozen process behind NAT or a forwarder can look busy until it resumes, because its kernel still acknowledges
+traffic.
 """
 
 from __future__ import annotations

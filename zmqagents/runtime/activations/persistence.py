@@ -65,6 +65,13 @@ def persistent(
     ``save_state``.
 
     Expiry can be late by a fifth of ``expire_s``. For existing states, the period starts when ``expire_s`` is set.
+    An expired agent's finished jobs keep their ``retention_s``.
+
+    Besides JSON, a state may hold tuples, sets, dictionaries with any keys, ``deque``, ``Counter``, ``OrderedDict``,
+    ``defaultdict``, bytes, dates and times, ``UUID``, ``Decimal``, ``Fraction``, ``complex``, paths, module-level
+    enums, ``AgentId``, ``TopicId`` and Pydantic's secrets. Any other value is an error. A numpy scalar becomes a Python
+    number, a named tuple whose class is gone becomes a tuple, and a removed enum member reaches ``migrate`` as its
+    value.
 
     Args:
         kept: False to never write the state to the store.

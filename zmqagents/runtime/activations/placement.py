@@ -139,6 +139,9 @@ def placement(policy: str | None = None, *, weight: int | None = None) -> Callab
 
     Omitted arguments are inherited from the base class.
 
+    With ``by_key``, Python hosts get all agents of a type that C# processes also host. Without a Python host, the
+    oldest C# process gets them, and the others stand by.
+
     Args:
         policy: One of the policies of ``Placement``. The default is ``"by_key"``.
         weight: This process's share of the agents, relative to other hosts. The default is the setting ``weight``.

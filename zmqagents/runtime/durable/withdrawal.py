@@ -5,7 +5,8 @@ Otherwise the process *withdraws* from the type: it announces a placement weight
 other homes for the type's agents.
 
 Persisted agents migrate at once. Other agents would lose their in-memory state, so they stay until durable work arrives
-for them.
+for them. Pinned agents always stay. Withdrawal begins after 5 seconds without the store, and running calls of the
+migrating agents raise StateError.
 
 The process takes work again once the store has worked for 5 seconds. That period doubles with each withdrawal, up to
 about 5 minutes.

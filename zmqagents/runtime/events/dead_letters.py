@@ -24,7 +24,18 @@ MAX_LOGGED = 10_000  # pairs of topic type and reason; each is logged once
 
 @dataclass(frozen=True, slots=True)
 class DeadLetter:
-    """An event that did not reach an agent."""
+    """An event that did not reach an agent.
+
+    A job or event that has crashed three processes becomes a dead letter. After two crashes, a host runs the suspects
+    one at a time, for up to two minutes each, so that the third crash identifies the culprit. Slow suspects run in
+    groups, which can cost more processes. Events need no store for this. Fifty lost processes end any job, however far
+    it has progressed, and those lost in its nested calls count too.
+
+    With a C# publisher or subscriber, the runtime can't isolate the event. After nine crashes, it gives up on all
+    unacknowledged events.
+
+    If over 16,384 dead letters of plain events await storage, further ones are only reported.
+    """
 
     recipient: str
     """``type/key`` of the agent; empty if no agent but the sender was subscribed to the topic."""

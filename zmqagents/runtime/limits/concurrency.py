@@ -47,6 +47,12 @@ def concurrency(
     against it. Without a store, the oldest host keeps the count: starts pause while that host is blocked, and a
     partition or a full restart resets the count.
 
+    With a store, ``per_minute`` holds through restarts and partitions, and nothing starts while the store is down.
+
+    For ``per_cluster``, each host takes an equal share, and leases the idle slots of others. It always keeps one.
+    Running handlers are never interrupted, so the total can exceed the limit while hosts join or drain, and during a
+    partition or a stall of over 3 seconds.
+
     Raises:
         ConfigError: A limit is invalid.
         TypeError: It has a positional argument, or does not decorate a class.

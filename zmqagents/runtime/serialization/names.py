@@ -5,6 +5,13 @@ AutoGen. A *class key* (``module:Qualified.Name``) appears in the type table of 
 the payload. Neither ever causes an import: a key is only compared with loaded subclasses of the declared class. The
 module distinguishes classes of the same name. If the module is not loaded here, such as the other process's
 ``__main__``, a unique class of that name is used. That also finds a class that a deploy has moved to another module.
+
+After a class has moved:
+
+- A library's class of the same name never stands in for the application's.
+- Among enums of the same name, the one that has the stored value is used. A tie is an error.
+- An enum or exception is not matched while its former module is loaded and defines another class of that name.
+- A resent message with a moved subclass or union member is not deduplicated, because its payload names the module.
 """
 
 from __future__ import annotations

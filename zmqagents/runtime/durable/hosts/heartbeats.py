@@ -13,6 +13,15 @@ Heartbeats only avoid wasted work. Correctness rests on the store's version chec
 
 Heartbeats also show which other clusters use the store, and what they host; see ``ownership.py``.
 
+The log, ``doctor`` and the dashboard report a split. These rules hold during one, and for the moment in which a frozen
+worker resumes and rejoins:
+
+- A job or stored event runs on one side. Meanwhile a call to its agent on the other side waits up to 30 seconds, and
+  then raises StateError without having run.
+- Otherwise the later activation of an agent wins. Without a store, one instance survives when the sides reunite.
+- A job may be repeated if it was running when the split began, or if its worker doesn't renew its heartbeat for about
+  10 seconds. It still has one effect on persisted state.
+
 *Rejected:* a lease for each job, which costs writes in proportion to the running jobs and delays every failover.
 """
 

@@ -140,6 +140,11 @@ class JobStatus:
     - a step that was cut off runs again after it repeated a message, or made a call during its cancellation;
     - a step's retry fails with the same child;
     - its retries run out without repeating a caught failure, unless it raises ``from None``.
+
+    A job stores up to eight warnings. The runtime can't see external effects outside steps, attributes outside
+    ``save_state``, a ``save_state`` that awaits, or changes in objects such as clients. It misses some changes while
+    other handlers of the agent run, and a retry after a step in ``finally`` has released a lock. Under uvloop, the only
+    timers that it sees are ``wait`` and ``wait_for``.
     """
 
 
@@ -230,6 +235,9 @@ class Job:
 
     Get a handle from ``runtime.submit``, ``runtime.job`` or ``runtime.jobs``. Discarding the handle doesn't affect the
     job. The methods raise JobNotFoundError if the job doesn't exist.
+
+    A finished job is deleted with its journal some seconds after ``retention_s``. Submitting its id then starts a new
+    job, to which old handles refer. An export of the store includes the journal.
     """
 
     def __init__(
@@ -310,6 +318,8 @@ class Job:
 
         The signal is stored, so it may be sent before the job calls ``wait_for_signal``.
 
+        A job can receive 1,000 signals, of 16 MiB in all.
+
         Args:
             name: The name that the job waits for. Signals with the same name are consumed in order of arrival.
             value: What ``wait_for_signal`` returns. It must be serializable as a message.
@@ -348,6 +358,10 @@ class Job:
 
     async def cancel(self, *, children: bool = False) -> bool:
         """Cancel the job. Its handler gets ``CancelledError``, and may run steps to clean up.
+
+        A cancelled attempt never succeeds, even if its handler catches the cancellation, and it runs no new step
+        outside its clean-up. If a deploy has put a new step before the point that the job had reached, the replay for
+        the clean-up ends there; ``last_error`` and the log name what it missed.
 
         Args:
             children: Also cancel the jobs that this job has submitted, recursively, even if this job has finished.
@@ -426,6 +440,13 @@ class Job:
 
     async def result(self, timeout_s: float | None = None) -> Any:
         """Wait for the job to finish and return its result. The wait survives restarts of hosts and of the store.
+
+        The setting ``call_timeout_s`` doesn't apply. If the host is unreachable for ``send_timeout_s``, the result is
+        read from the store or another host. Where that is impossible, this raises UndeliverableException with
+        ``executed=None``, and the job continues.
+
+        The result must be a message. So a handler should return the text or ``parsed`` of a model's response, not all
+        of it.
 
         Args:
             timeout_s: How long to wait. Pass 0 to poll. However short the timeout is, checking whether the job has
@@ -551,6 +572,10 @@ class Job:
         """Iterate over the parts that the handler sends, until the job is finished.
 
         Leaving the loop doesn't cancel the job.
+
+        The worker buffers the last 8 MiB of each running job's parts in memory, and 32 MiB for all finished jobs.
+        Readers never slow the handler; ``JobPart.missed`` counts what they have lost. Parts within 20 ms of each other
+        are sent together.
 
         Args:
             after: The number of the last part that the reader already has.
@@ -695,6 +720,9 @@ async def wait_for_job(job: Job, timeout_s: float | None = None) -> Any:
 
     The calling job is suspended during the wait, and its handler later replays from the top. If the caller is not a
     job, this function simply waits.
+
+    Of several concurrent waits, the one whose cause came first ends first. Among more than 16 children, the first to be
+    reported wins. Without ``await``, ``if wait_for_job(...)`` raises TypeError.
 
     Args:
         job: The job to wait for, usually a child of the calling job.

@@ -69,6 +69,18 @@ async def _step(name: str, function: Callable[..., Any], /, *args: Any, **kwargs
     try. With the option ``commit=True``, ``function`` must be synchronous, and its changes to the agent's persisted
     state are committed atomically with its result. Outside a job, nothing is stored.
 
+    A replayed exception keeps its class, cause and attributes; an attribute that can't be stored keeps only its plain
+    fields. Pydantic's ``ValidationError`` keeps its text, but its ``errors()`` loses details. An HTTP error keeps its
+    status, headers and first 64 KiB of body, without credentials, cookies or query values. Read a streamed body inside
+    the step.
+
+    Concurrent steps of one name are matched by their arguments (without any, by their closure), and then by order.
+    Their outcomes replay in the original order. A step that the handler cancelled stays pending in a replay, until the
+    handler cancels it again. If the handler raises, its running steps finish and are stored, but no new step starts.
+
+    A job can have 50,000 steps and waits, of 256 MiB in all, and each replay reads all of them. A step replays the last
+    8 MiB of its streamed parts.
+
     Args:
         name: Identifies the step in a replay. Steps with the same name are numbered in the order of their calls.
         function: A sync or async function. A sync one runs in the event loop.
@@ -83,16 +95,25 @@ async def _step(name: str, function: Callable[..., Any], /, *args: Any, **kwargs
 
     Raises:
         Exception: What the function raised, now or in an earlier attempt.
-        SerializationError: The result can't be stored. The step has still run, and no retry runs it again.
+        SerializationError: The result can't be stored. The step has still run, and only ``Job.resume`` or ``Job.retry``
+            runs it again.
         MessageTooLargeError: The result is over half of ``max_message_bytes``.
         JobError: The job has reached its limit of steps.
-        RuntimeError: ``commit=True`` was used where the agent's state can't be committed, such as outside a job.
+        RuntimeError: ``commit=True`` was used where the agent's state can't be committed, such as outside a job. See
+            ``help(step.options)``.
     """
     return await _run_step(NO_POLICY, name, function, *args, **kwargs)
 
 
 def _options(*, retry: Retry | None = None, timeout_s: float | None = None, commit: bool = False) -> StepCall:
-    """Return ``step`` with these options. Raises TypeError or ValueError for an invalid one."""
+    """Return ``step`` with these options. Raises TypeError or ValueError for an invalid one.
+
+    A step's count of tries survives crashes, and a backoff of two seconds or more suspends the job.
+
+    With ``commit=True``, other jobs see the changes at once, and no rollback undoes them. If the function raises,
+    ``load_state`` restores the agent. Such a step raises RuntimeError in an ``@interleave`` handler, in a hosted
+    agent's tool, and with ``per_agent=1`` if the attempt has other uncommitted changes.
+    """
     if timeout_s is not None and not validation.as_milliseconds("timeout_s", timeout_s):
         raise ValueError(f"timeout_s={timeout_s}: write more than 0 seconds, or leave it out")
     validation.check("commit", commit, bool, "True or False")
@@ -140,6 +161,13 @@ async def wait_for_signal(
     """Suspend the calling job until it receives a signal with this name, and return the signal's value.
 
     When the job continues, its handler may be replayed from the start.
+
+    A job can poll with ``timeout_s=0``. A signal that arrives after its last poll is refused, or makes the job run
+    again; only ``per_agent=1`` undoes the job's changes in that case. A job that polls until no signal is left never
+    ends if its senders outpace it.
+
+    If a job succeeds with unread signals, they are logged and counted, unless they arrived before it started and it
+    never waits. Without ``await``, ``if wait_for_signal(...)`` raises TypeError.
 
     Args:
         name: The name that is passed to ``Job.signal``.
@@ -197,6 +225,14 @@ async def durable_sleep(name: str, duration_s: float) -> None:
     10 ms * entries * starts and at most five minutes, unless its agent or slot is needed. It is still replayed whenever
     its age doubles. A process spends up to about 128 MiB on this. A job never stays if it has uncommitted changes or an
     asyncio timer, shares its agent with other messages, is under ``per_minute``, or is a conversation's turn.
+
+    Any suspension commits the job's events, and the changes of interleaved calls. If such a call and the job have
+    changed the same value, the job waits without being suspended. An asyncio timeout with at most ten seconds left
+    delays the suspension.
+
+    While a suspension or a stopping worker cancels the handler, ``step``, ``submit``, ``signal``, ``cancel``,
+    ``publish_message``, ``remind`` and ``cancel_reminder`` only raise CancelledError. Other code in a ``finally`` block
+    does run.
 
     Args:
         name: Identifies the sleep, as with ``step``.

@@ -7,6 +7,9 @@ difference is ignored if another handler could have caused it.
 
 While a step with ``commit=True`` runs, other writes of the journal and of the agent's state are blocked. The step's
 entry and the new state are then stored in one transaction.
+
+Without ``per_agent=1``, a change in an ordinary step can be lost in a crash. With it, a change outside steps is undone
+during a wait, and the replay then makes it on the newer state.
 """
 
 from __future__ import annotations

@@ -26,6 +26,8 @@ followed the failure, since the handler may never request those again.
 A deterministic event loop like Temporal's is not an option, because handlers share the application's loop and
 libraries. Nor can the pause last until all tasks are idle: detecting that needs the loop's private queue, and a busy
 loop is never idle.
+
+If the handler no longer asks for the next outcome, the replay pauses once, for up to ten seconds.
 """
 
 from __future__ import annotations

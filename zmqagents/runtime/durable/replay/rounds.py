@@ -12,6 +12,14 @@ deploy may move the code.
 Rounds affect matching only while a failed item is retried, and only for steps inside the loop. The task's other steps
 are matched by name and number. Telling whether a step is inside the loop requires the handler's source code. If the
 source is needed but missing, the job becomes a dead letter.
+
+Unless each step's name includes its item, these limits apply:
+
+- If the step failed in another task, or if steps before and after it share a name, the runtime can only warn.
+- If the function has moved within its source file, the job becomes a dead letter, as it does without the source.
+- If the items shift before a retry, so that the failed step's name and arguments get another item's result, the job
+  becomes a dead letter. Put the item into the name, and ``resume()``; the renamed steps run for all current items.
+- Other shifts, as after a crash, only cause a warning. Those among instances of a plain class go unnoticed.
 """
 
 from __future__ import annotations
