@@ -1,4 +1,9 @@
-"""Polls the statistics of a cluster's processes, and derives rates and percentiles from the samples."""
+"""Polls the statistics of a cluster's processes, and derives rates and percentiles from the samples.
+
+Percentiles and failure ratios cover up to the last 30 seconds that were watched. They exclude cancellations, and a
+type's latency excludes time in its queue. Finished handlers are sampled at high rates, and a process reports up to 500
+running ones.
+"""
 
 from __future__ import annotations
 

@@ -28,10 +28,10 @@ def _group(text: str) -> typer.Typer:
     return typer.Typer(no_args_is_help=True, rich_markup_mode=None, help=text)
 
 
-jobs = _group("List, show, check, signal, cancel, retry and resume the jobs in a store.")
-dead_letters = _group("List, show, retry, resume and delete the messages that could not be handled.")
-events = _group("List and show the stored events that have not been handled yet.")
-reminders = _group("Show and cancel the reminders in a store, which `state list --reminders` lists.")
+jobs = _group("Inspect, check, signal, cancel, retry and resume jobs.")
+dead_letters = _group("Inspect, retry and delete messages that were given up.")
+events = _group("Inspect stored events that have not been handled yet.")
+reminders = _group("Show and cancel reminders. `state list --reminders` lists them.")
 
 _SUBJECTS = {jobs: "jobs", reminders: "reminders", dead_letters: "dead-letters", events: "events"}
 _UNITS_S = {"s": 1, "m": 60, "h": 3_600, "d": 86_400}
@@ -246,7 +246,7 @@ def list_events(
     as_json: AsJson = False,
     verbose: Verbose = False,
 ) -> None:
-    """List the durable and outbox events that wait for a subscriber, one line per recipient."""
+    """List waiting durable and outbox events, one line per recipient."""
     selection = filters.select(prefix)
     run(_actions(events, url, cluster, as_json=as_json).list(selection, limit), as_json=as_json, verbose=verbose)
 
@@ -339,7 +339,7 @@ def _add_bulk_command(app: typer.Typer, name: str, text: str, narrowed: type[Fil
         run(work, as_json=as_json, verbose=verbose)
 
 
-_add_show_command(jobs, "Print a job: why it failed, its warnings, message, result and timeline.")
+_add_show_command(jobs, "Print a job's error, warnings, message, result and timeline.")
 _add_bulk_command(jobs, "cancel", "Cancel unfinished jobs. Those with steps clean up once a host runs.", CancelOptions)
 _add_bulk_command(
     jobs,
@@ -348,9 +348,7 @@ _add_bulk_command(
     " `show` lists them; `resume` continues a failed job without that.",
     JobFilters,
 )
-_add_bulk_command(
-    jobs, "resume", "Continue failed jobs where they failed, with their steps and signals.", ResumeOptions
-)
+_add_bulk_command(jobs, "resume", "Continue failed jobs, keeping their steps and signals.", ResumeOptions)
 _add_show_command(dead_letters, "Print a dead letter with its payload.")
 _add_bulk_command(dead_letters, "retry", "Queue dead letters again.", DeadLetterFilters)
 _add_bulk_command(dead_letters, "resume", "As `retry`, but jobs keep their waits and signals.", DeadLetterFilters)

@@ -220,10 +220,10 @@ def dev(
     ] = None,
     verbose: Verbose = False,
 ) -> None:
-    """Develop agents: a worker that reloads on every edit, with a chat page, the HTTP API and the dashboard.
+    """Develop agents with a chat page and automatic reloads.
 
-    It runs in a cluster of its own, with a store in ./.zmqagents, whatever the ZMQAGENTS_* variables say. Needs the
-    extra dev-server.
+    It also serves the HTTP API and the dashboard. It runs in a cluster of its own, with a store in ./.zmqagents,
+    whatever the ZMQAGENTS_* variables say. Needs the extra dev-server.
     """
     from zmqagents.cli.dev import develop
 
@@ -290,7 +290,7 @@ def keygen(
     cluster: Cluster = None,
     key_file: KeyFile = None,
 ) -> None:
-    """Print a new cluster key: 256 random bits as one line of text.
+    """Print a new cluster key of 256 random bits.
 
     Give every process of a cluster the same key, through ZMQAGENTS_CLUSTER_KEY, ZMQAGENTS_CLUSTER_KEY_FILE or
     cluster_key=. It encrypts traffic and authenticates peers. Anyone who has it can call every agent, so treat it as a
@@ -490,7 +490,7 @@ def doctor(
     as_json: AsJson = False,
     verbose: Verbose = False,
 ) -> None:
-    """Diagnose settings, connectivity and frameworks, and suggest fixes.
+    """Diagnose settings, connectivity and frameworks.
 
     Checks this host's settings, key, interfaces, multicast, ports, open-file limit and clock. Then joins the cluster to
     find rejected peers, pairs that can't connect, mismatched protocol versions, size limits, clocks, policies or state

@@ -69,7 +69,7 @@ Prefix = Annotated[
 
 @app.callback()
 def state() -> None:
-    """Inspect, export, import and delete persisted state, and claim its store.
+    """Inspect, export, import and delete persisted state.
 
     Agents may be running. One whose state is changed here continues with the new state, and its current call may fail
     with StateError.
@@ -124,7 +124,7 @@ def forget(
     as_json: AsJson = False,
     verbose: Verbose = False,
 ) -> None:
-    """Delete the states of agents, and their reminders, jobs and receipts of events.
+    """Delete agents' states, reminders, jobs and event receipts.
 
     Each agent is recreated by its next message. Deletes nothing if one of them is unknown.
     """

@@ -126,6 +126,8 @@ def _name_of(host: str) -> str:
 class Dashboard:
     """The page of the cluster that ``runtime`` has joined. Its ``app`` can be mounted under any path.
 
+    It says that a handler *may be stuck* after both 60 s and 1.5 times the p99 of its kind.
+
     Args:
         runtime: A started runtime.
         open_store: The store for actions, and for reading when no host can.

@@ -118,3 +118,17 @@ def test_readme_gets_an_answer_from_the_dev_server(tmp_path: Path, environment: 
 
     assert "event: done" in printed
     assert '"state":"succeeded"' in printed
+
+
+@pytest.mark.timeout(SESSION_S + DEADLINE_S)
+def test_crash_test_of_the_readme_fails_until_it_has_the_key(tmp_path: Path, environment: dict[str, str]) -> None:
+    text = (ROOT / "README.md").read_text().partition("\n## ")[0]
+    write_files(text, tmp_path)
+    code = (tmp_path / "crash.py").read_text()
+    (tmp_path / "fixed.py").write_text(re.sub(r"\)  # .*: (key=.*)", r", \1)", code))
+
+    printed = run_shell("python crash.py 2>&1 || echo failed\npython fixed.py\n", tmp_path, preinstalled(environment))
+
+    assert blocks(text, "text")[0].strip() in printed
+    assert "\nfailed\n" in printed
+    assert len([line for line in code.splitlines() if line]) == 10

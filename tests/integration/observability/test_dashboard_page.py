@@ -21,7 +21,8 @@ from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.journal_records import FAILURE, JobHistory, Signal
 from zmqagents.runtime.inspection.reports import Cursor, Inspection, JobDetails, Listing, StoreSummary
-from zmqagents.runtime.inspection.stored import summary_of, timeline_of
+from zmqagents.runtime.inspection.stored import summary_of
+from zmqagents.runtime.inspection.timeline import timeline_of
 from zmqagents.runtime.telemetry.stats import Backlog, Lag, Queue, Run, Runs, Stats, StatsRow, Waiting
 
 pytestmark = [pytest.mark.integration]

@@ -15,7 +15,7 @@ from zmqagents.cli import job_actions
 from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.journal_records import JobHistory
-from zmqagents.runtime.inspection.stored import timeline_of
+from zmqagents.runtime.inspection.timeline import timeline_of
 from zmqagents.runtime.telemetry.metrics import AGENT, metrics_of
 
 cluster, host, url = journals.cluster, journals.host, journals.url

@@ -3,6 +3,9 @@
 A store has no index by state or by agent type, since every job would pay for that. So a listing reads the queues that
 can hold a match, most promising part first, and stops when its page is full or its budget is spent. Either way it
 returns a cursor: only a listing without one has seen everything. Every function raises StoreError if the store fails.
+
+Unfinished runs come first, by agent type, and then finished ones, latest first. Among more than 1,000 finished runs,
+those with a rare ``retention_s`` can be out of order. The runs of a few agents are ordered by submission.
 """
 
 from __future__ import annotations

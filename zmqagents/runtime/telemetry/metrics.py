@@ -3,6 +3,10 @@
 Names, units and attributes are those of OpenTelemetry's semantic conventions where these have one:
 https://opentelemetry.io/docs/specs/semconv/rpc/ and https://opentelemetry.io/docs/specs/semconv/messaging/. The rest
 start with ``zmqagents.``.
+
+A cancelled handler has the ``error.type`` ``CancelledError``, which the example alerts ignore, or ``CallTimeoutError``
+at its deadline. Histograms have bounds at 1, 2 and 5 times each power of ten, from 0.1 ms to 500 s, so a quantile can
+exceed the slowest call.
 """
 
 from __future__ import annotations
