@@ -20,7 +20,7 @@ from langgraph.graph import START, MessagesState, StateGraph
 from pydantic_ai import Agent
 from pydantic_ai.models.function import DeltaThinkingPart, DeltaToolCall, FunctionModel
 
-from zmqagents import wait_for_signal
+from zmqagents import step, wait_for_signal
 from zmqagents.conversations import Adapter, TextDelta, TurnResponse, TurnResult, host
 
 
@@ -130,6 +130,25 @@ def graph_with_progress():
     return StateGraph(Stock).add_sequence([begin, report, end]).add_edge(START, "begin").compile()
 
 
+def graph_of_researchers():
+    """One node runs two subgraphs at once."""
+
+    async def search(state):
+        await step("GET /shelves/1", str, "found")
+        await unpaused()
+        return {"counted": 3}
+
+    researcher = StateGraph(Stock).add_node(search).add_edge(START, "search").compile()
+
+    async def delegate(state):
+        await asyncio.gather(researcher.ainvoke(state), researcher.ainvoke(state))
+
+    def report(state):
+        return {"messages": [AIMessage("<b>Six</b> books.")]}
+
+    return StateGraph(Stock).add_sequence([delegate, report]).add_edge(START, "delegate").compile()
+
+
 class Book(TypedDict):
     title: str
     copies: int
@@ -197,6 +216,7 @@ async def setup(runtime):
     await host(runtime, pydantic_scribe(), name="scribe", reasoning=True)
     await host(runtime, graph_with_progress(), name="stock", shared_state=["counted"])
     await host(runtime, agentchat_team, name="poets")
+    await host(runtime, graph_of_researchers(), name="research")
     await host(runtime, graph_team(), name="debate")
     await host(runtime, graph_without_messages(), name="blurbs")
     if sys.version_info >= (3, 11):

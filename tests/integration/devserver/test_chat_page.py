@@ -147,7 +147,7 @@ async def test_request_of_another_conversation_is_shown_apart_and_a_kept_turn_is
     await expect(page.locator("article footer").last).to_contain_text("Stopped")
     dashboard = await page.get_by_role("link", name="Dashboard", exact=True).evaluate("link => link.href")
     await page.goto(f"{dashboard}#list=runs&state=cancelled")
-    await expect(page.locator(".rows tbody tr")).to_contain_text(["ConversationTurn"])
+    await expect(page.locator(".rows tbody tr")).to_contain_text(["Hello"])
     await expect(page.get_by_role("button", name="Retry")).to_have_count(0)
 
 

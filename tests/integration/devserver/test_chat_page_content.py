@@ -291,6 +291,43 @@ async def test_steps_show_whole_json(reader):
     assert returned["return_value"] == {"title": "Atlas", "note": "long " * 200, "shelf": 7}
 
 
+async def test_steps_are_a_tree_that_folds_what_has_finished(reader):
+    page, paused = reader.page, reader.project.folder / "paused"
+    labels = page.locator(".tree :is(.step, .group) > summary b")
+    unfolded = ["delegate", "subgraph #1", "search", "GET /shelves/1", "subgraph #2", "search", "GET /shelves/1"]
+    paused.touch()
+    await reader.open("research")
+    await reader.say("Count")
+    await reader.button("Steps").click()
+    await expect(labels).to_have_text(unfolded)
+    paused.unlink()
+    await expect(labels).to_have_text(["delegate", "report"])
+    await expect(page.locator(".tree .step .gist")).to_have_text(["4 steps", "<b>Six</b> books."])
+    first, second = [await bar.bounding_box() for bar in await page.locator(".tree .step .lane i").all()]
+    assert first["x"] < second["x"]
+
+    await reader.button("Expand all").click()
+    await expect(labels).to_have_text([*unfolded, "report"])
+    await page.locator(".tree .outcome summary").first.press("Enter")
+    assert json.loads(await page.locator(".tree pre").inner_text()) == {"counted": 3}
+    await page.set_viewport_size({"width": 360, "height": 700})
+    assert await page.locator(".tree").evaluate("tree => tree.scrollWidth <= tree.clientWidth")
+
+
+async def test_dashboard_finds_a_turn_by_its_words_and_shows_its_steps(reader):
+    page, words = reader.page, f"Reserve <i>{uuid.uuid4().hex}</i>"
+    await reader.open("desk")
+    await reader.say(words)
+    await expect(reader.button("Regenerate")).to_be_visible()
+    await page.goto(await page.get_by_role("link", name="Dashboard").evaluate("link => link.href") + "#list=runs")
+    await page.get_by_label("Contains").fill(words.upper())
+    await reader.button("Filter").click()
+    await expect(page.locator(".runs tbody tr")).to_have_text([re.compile(r"succeeded\s*[\d.]+ m?s\s*100 in, \d+ out")])
+    await page.get_by_role("link", name=words).click()
+    await expect(page.locator(".tree .step b")).to_have_text(["model", "tool reserve", "model #2"])
+    await expect(page.locator(".tree .gist").last).to_have_text("It is reserved.")
+
+
 async def test_edit_replaces_the_last_message_and_leaves_the_draft(reader):
     await reader.open("desk")
     await reader.say("Reserve the altas")

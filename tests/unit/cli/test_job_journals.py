@@ -22,8 +22,9 @@ from zmqagents.runtime.durable.jobs.server import JobServer
 from zmqagents.runtime.durable.store.journal_records import JobHistory
 from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import MessageStore
-from zmqagents.runtime.inspection import stored, timeline
+from zmqagents.runtime.inspection import stored
 from zmqagents.runtime.inspection.reports import InspectRequest
+from zmqagents.runtime.inspection.timeline import timeline_of
 from zmqagents.state import open_store
 
 OTHER = AgentId("actor", "2")
@@ -365,7 +366,7 @@ def test_attempt_that_ends_for_a_late_signal_is_no_failure():
         t.SignalMissed(),
         now_ms=3,
     )
-    assert [row.status for row, _ in timeline.timeline_of(job, JobHistory([], []), 4)] == ["", "late signal"]
+    assert [row.status for row, _ in timeline_of(job, JobHistory([], []), 4)] == ["", "late signal"]
 
 
 async def test_show_leads_with_the_cause_and_leaves_the_traceback_to_verbose(host):

@@ -8,6 +8,7 @@ const UNFINISHED = /^(running|failed|retrying|waiting|paused|cut off)/;
 
 // Parts of the names of a turn's steps, as in "research 6/search 2.1 of call 1/think bccf092d @3".
 const REVISION = / @\d+(?=(#\d+)?$)/;
+const RERUN = /(?<= \d+(?:\.\d+)?) #\d+$/;
 const AFTER_NODE = /(?<= \d+(?:\.\d+)?)\//;
 const NODE = /^(.+?)(?: call)? \d+(?:\.\d+)?(?: of call (\d+))?$/;
 const DIGEST = / [0-9a-f]{8}( #\d+)?$/;
@@ -25,13 +26,15 @@ const isNode = (node) => isGenerated(node) && NODE.test(node.name);
 // A graph's nodes are top-level steps, whose names begin with those of the enclosing nodes.
 function pathOf({ path, name }, inTurn) {
   const [first, ...inner] = path?.length ? path : [name];
-  return inTurn ? [...first.split(AFTER_NODE), ...inner].map((one) => one.replace(REVISION, "")) : [first, ...inner];
+  return inTurn ? [...first.split(AFTER_NODE), ...inner].map((one) => one.replace(REVISION, "").replace(RERUN, "")) : [first, ...inner];
 }
 
 function nest(entries, inTurn) {
   const root = groupOf("");
-  for (const entry of entries) {
-    const path = pathOf(entry, inTurn && entry.kind !== "child");
+  const placed = entries.map((entry) => [entry, pathOf(entry, inTurn && !entry.child)]);
+  // A step and its first child can start within one millisecond.
+  placed.sort(([one, path], [other, otherPath]) => startOf(one) - startOf(other) || path.length - otherPath.length);
+  for (const [entry, path] of placed) {
     let node = root;
     for (const [depth, name] of path.entries()) {
       // An enclosing step that a crash has cut off has no entry, or one that starts after its first children.
@@ -102,7 +105,8 @@ export class StepTree {
   render(job) {
     const entries = job.timeline.filter((entry) => entry.kind !== "submitted"); // the axis starts there
     if (!entries.length) return html`<div class="tree"><p>Nothing is recorded.</p></div>`;
-    const root = complete(nest(entries, isTurn(job)), "", isTurn(job));
+    const inTurn = isTurn(job) || entries.some(({ name }) => REVISION.test(name)); // a string can be a turn too
+    const root = complete(nest(entries, inTurn), "", inTurn);
     const from = Math.min(...job.timeline.map(startOf));
     const axis = { from, spanMs: Math.max(...job.timeline.map(endOf)) - from || 1 };
     const isNested = root.children.some((node) => node.children.length);

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import base64
 import io
+from collections import Counter
 from collections.abc import Iterable
 from typing import Any
 
@@ -34,16 +35,22 @@ class GraphWrites:
         """The channels and stored values of each step, by its name."""
         self._values: dict[str, Any] = {}
         """The stored values that others can refer to, by key."""
+        self._runs: Counter[tuple[str, int]] = Counter()
         for note in map(json_text.decode, notes):
             match note:
-                case {"entry": {"record": {"id": checkpoint, "values": values}}}:
+                case {"entry": {"place": _, "record": {"id": checkpoint, "values": values}}}:
                     self._values |= {f"{checkpoint} {channel}": value for channel, value in values.items()}
-                case {"entry": {"record": {"writes": writes}} as entry, "revision": revision}:
+                case {"entry": {"place": _, "record": {"writes": writes}} as entry, "revision": revision}:
                     self._values |= {f"{one['task']} {one['index']}": one["value"] for one in writes}
-                    step = f"{entry.get('task')} @{revision}"
-                    self._writes[step] = [(one["channel"], one["value"]) for one in writes]
+                    self._add(entry.get("task", ""), revision, [(one["channel"], one["value"]) for one in writes])
                 case {"entry": {"task": task, "memo": [_, "calls", {"output": output}]}, "revision": revision}:
-                    self._writes[f"{task} @{revision}"] = [("__return__", output)]
+                    self._add(task, revision, [("__return__", output)])
+
+    def _add(self, task: str, revision: int, writes: list[tuple[str, Any]]) -> None:
+        # A finished node runs again, as a numbered step, if the next one couldn't parse its model's answer.
+        self._runs[task, revision] += 1
+        run = self._runs[task, revision]
+        self._writes[f"{task} @{revision}" if run == 1 else f"{task} #{run} @{revision}"] = writes
 
     def of(self, step: str) -> Payload | None:
         """Return a JSON object with the value of each state key that a step has written; None if it is no node."""

@@ -8,7 +8,7 @@ import msgspec
 
 from zmqagents._text import abridged, printable
 from zmqagents.runtime.durable.core.message import DurableMessage, Payload, decode_body
-from zmqagents.runtime.durable.store.journal_records import read_history
+from zmqagents.runtime.durable.store.journal_records import notes_in, read_journal
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.inspection import turns
 from zmqagents.runtime.inspection.reports import MessageSummary
@@ -16,27 +16,31 @@ from zmqagents.runtime.serialization.tagged.compiler import simplified
 from zmqagents.state.records import RecordStore
 
 PREVIEW_CHARS = 300
+MAX_ENTRIES = 2_000  # of a journal that is read only to count its tokens
+BYTES_PER_ENTRY = 4_096  # what reading a record costs beside its content
 
 
 async def add_contents(store: RecordStore, job: DurableMessage, summary: MessageSummary, *, with_preview: bool) -> int:
-    """Set the summary's ``usage`` and ``preview``, and return the number of bytes read. Raises StoreError."""
+    """Set the summary's ``usage`` and ``preview``, and return about how many bytes that has read. Raises StoreError."""
     is_turn = job.type_name in turns.MESSAGE_TYPES
-    if not (is_turn or with_preview):
-        return 0
-    # It may have expired since its header was read.
-    encoded = job.body or (await MessageStore(store).get(job.key) or job).body or b""
-    read_bytes = len(encoded)
-    with suppress(msgspec.DecodeError, ValueError, RecursionError):  # one damaged job must not hide the others
-        body = decode_body(encoded)
-        if with_preview:
-            text = turns.text_of(body.message[2]) if is_turn else _start_of(body.message)
-            summary.preview = printable(abridged(" ".join(text[: 2 * PREVIEW_CHARS].split()), PREVIEW_CHARS))
-        if is_turn and body.result is not None:
-            summary.usage = turns.usage_of(body.result[2])
-        elif is_turn and job.entries:
-            history = await read_history(store, job)
-            read_bytes += sum(map(len, history.notes)) + sum(len(value[2]) for _, value in history.entries if value)
-            summary.usage = turns.usage_in(history.notes)
+    read_bytes = 0
+    with suppress(msgspec.DecodeError, ValueError, RecursionError):  # a damaged or expired job must not hide the others
+        if is_turn or with_preview:
+            encoded = job.body or (await MessageStore(store).get(job.key) or job).body or b""
+            read_bytes += len(encoded)
+            body = decode_body(encoded)
+            if with_preview:
+                text = turns.text_of(body.message[2]) if is_turn else _start_of(body.message)
+                summary.preview = printable(abridged(" ".join(text[: 8 * PREVIEW_CHARS].split()), PREVIEW_CHARS))
+            if is_turn and body.result is not None:
+                summary.usage = turns.usage_of(body.result[2])
+                return read_bytes
+        may_be_turn = is_turn or job.type_name == "str"  # a hosted agent takes a string too, and responds with one
+        if may_be_turn and 0 < job.entries <= MAX_ENTRIES:
+            entries, _ = await read_journal(store, job)
+            read_bytes += sum(BYTES_PER_ENTRY + len(content) for _, content in entries)
+            if notes := notes_in(entries):
+                summary.usage = turns.usage_in(notes)
     return read_bytes
 
 

@@ -306,6 +306,11 @@ async def read_jobs(store: RecordStore, keys: list[str]) -> list[DurableMessage 
     return jobs
 
 
+def notes_in(entries: list[tuple[Entry, bytes]]) -> list[bytes]:
+    """Return the JSON data that a framework's adapter has stored. The runtime's own notes have names."""
+    return [body for entry, body in entries if entry.kind == "note" and not entry.path[0][0]]
+
+
 async def read_history(store: RecordStore, job: DurableMessage) -> JobHistory:
     """Read a job's steps, waits, children and signals, for display."""
     entries, (_, signals) = await read_journal(store, job)
@@ -315,7 +320,7 @@ async def read_history(store: RecordStore, job: DurableMessage) -> JobHistory:
             return signals[entry.signal].value
         return decode_output(body).result if body else None
 
-    notes = [body for entry, body in entries if entry.kind == "note" and not entry.path[0][0]]
+    notes = notes_in(entries)
     entries = [one for one in entries if one[0].kind != "note"]
     entries.sort(key=lambda one: one[0].started_ms)
     return JobHistory([(entry, value_of(entry, body)) for entry, body in entries], signals, notes)
