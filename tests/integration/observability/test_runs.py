@@ -179,7 +179,7 @@ async def test_node_that_ran_twice_shows_each_runs_writes(runtime, inspector):
 
     await host(runtime, graph_of(draft=draft, parse=lambda state: {"brief": json.loads(state["brief"])}), name="graph")
     rows = await steps_of(inspector, await say(runtime, "graph", "Go", retry=Retry(attempts=2, backoff_s=0.01)))
-    assert [json.loads(row.payload)["brief"] for row in rows if row.status == "done"] == ["oops", "7", 7]
+    assert [json.loads(row.payload)["brief"] for row in rows if row.name.startswith("draft")] == ["oops", "7"]
 
 
 async def test_string_sent_to_a_hosted_agent_has_its_tokens(runtime, inspector):

@@ -1,7 +1,7 @@
 // Buttons that change the store. Each opens a dialog, which names its target and holds still while the lists refresh.
 
 import { html, render } from "./vendor/lit-html.js";
-import { count } from "./format.js";
+import { count, isTurn } from "./format.js";
 
 const CHANGES = {
   resume: { title: "Resume", states: ["failed"], text: "Runs the failed step again. Finished steps, signals and waits stay." },
@@ -10,7 +10,6 @@ const CHANGES = {
   delete: { title: "Delete", states: ["failed"], text: "Removes the dead letter for good." },
 };
 const CANCEL_REMINDER = "Deletes the reminder. A worker whose setup still declares it sets it again at its next start.";
-const TURN_TYPES = ["ConversationTurn", "ExtendedConversationTurn"];
 const NOTICE_MS = 10_000;
 
 const field = (label, control) => html`<label>${label} ${control}</label>`;
@@ -37,7 +36,7 @@ export class Actions {
   messageButtons(message, store) {
     if (!this.isAllowed || message.cleaning_up) return "";
     // The user has stopped this turn, and the conversation may have kept it. It continues with a new one.
-    if (message.state === "cancelled" && TURN_TYPES.includes(message.message_type)) return "";
+    if (message.state === "cancelled" && isTurn(message)) return "";
     const isJob = message.kind === "job";
     const isOffered = { resume: isJob, retry: isJob || message.dead, cancel: message.kind !== "event", delete: message.dead };
     const changes = Object.keys(CHANGES).filter((name) => isOffered[name] && CHANGES[name].states.includes(message.state));
