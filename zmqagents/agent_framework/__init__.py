@@ -10,6 +10,23 @@ In any other, wherever the framework takes an agent::
 
 A *session* belongs to the caller, as with a local agent. A named *conversation* is persisted by the hosts instead, so
 any process can continue it, and its turns can run as jobs.
+
+**Streaming.** If middleware registers a result gate, or a result transform without an update transform, no text streams
+until the response has passed it. With agent middleware, a ``send`` records no text before an ``ask`` or a workflow's
+tool call.
+
+**State.** Checkpoints are stored without pickle, and an executor's state that can't be stored stays in memory, with a
+warning. Nothing rolls back ``BackgroundAgentsProvider``, ``FunctionalWorkflowAgent``, or a history provider with its
+own storage. This module's ``host`` warns of them, and ``zmqagents.conversations.host`` refuses them.
+
+**Retries.** A retry skips finished calls and restores their changes, with these exceptions:
+
+- A change that can't be stored, such as a connection in the session, is lost with a warning. So is an oversized result;
+  the model is told that the tool has finished.
+- A tool that adds tools or ends with a request runs again, with a warning. So does an executor that runs a workflow, or
+  sends a message that can't be stored.
+- The host can't record an agent without a ``BaseChatClient`` (such as a ``RemoteAgent``), an executor that waits
+  durably, or a stream that its reader drops. It logs them, and they run again.
 """
 
 import importlib

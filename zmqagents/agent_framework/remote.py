@@ -65,6 +65,8 @@ class RemoteAgent(StreamedAgent):
     ``run`` takes the framework's ``options``, except ``tools``. It raises what a call raises, and the framework's own
     exceptions as a local agent would.
 
+    An agent that is hosted with ``approvers`` needs ``conversation``.
+
     Args:
         runtime: The runtime that makes the calls.
         name: The name under which the agent is hosted.

@@ -40,6 +40,11 @@ class RemoteAgent(BaseChatAgent):
     A hosted team responds with its last message. Declare an agent's custom message types to the team that it joins, as
     ``custom_message_types``.
 
+    If a hosted tool calls ``ask``, the proxy gets the question as its response. Only ``Conversation`` can answer it.
+
+    A proxy in a hosted agent's tool gets one conversation per calling conversation, unless it names one. Its finished
+    turns are neither persisted nor rolled back with the caller's.
+
     Args:
         runtime: The runtime that makes the calls.
         name: The name under which the agent is hosted.
@@ -65,6 +70,9 @@ class RemoteAgent(BaseChatAgent):
 
     def with_turn_id(self, turn_id: str) -> Self:
         """Return a proxy for one turn of this conversation.
+
+        The host remembers a conversation's last 16 responses. A failed call runs again, and reusing an id for another
+        message raises ``ValueError``.
 
         Args:
             turn_id: Identifies the turn. Sending it again returns the first response, without parts.

@@ -7,6 +7,29 @@ In the process that runs the agent::
 In any other, which needs no framework::
 
     response = await Conversation(runtime, "support", "ann").send("Hello")
+
+**Agents from a factory.** A conversation keeps its agent through approvals, failed turns and ``replaces``. Other state
+of that agent, such as a list in a closure, is neither rolled back nor persisted. A replayed step doesn't change that
+state twice, but code that runs again does: a tool that was cut off, the lines before an ``ask``, and hooks outside
+steps. If the host sees a hook repeat a change, the turn gets a warning.
+
+The host calls the factory again, and logs one warning, in these cases:
+
+- After a restart or ``idle_s``. This is logged only if the host has found such state.
+- If an aborted turn ignores its cancellation, or the framework can't roll back.
+- After it has unloaded the conversation to save memory.
+
+**Unloading.** With a store, the host keeps the 256 most recently used idle conversations in memory, or all with
+``idle_s=math.inf``. It also keeps paused agents, and those with mutable state such as a ``ListMemory`` or an MCP
+session, which the log names. A path or a string doesn't count as such state.
+
+Unloading closes what the factory created, such as MCP clients and code executors. Shared objects stay open: those that
+the factory returned for two conversations, AgentChat's pooled executors and workbenches, and everything in an agent
+that is hosted without a factory.
+
+**Size.** A conversation's state may have ``max_message_bytes``, and a turn's CPU time grows with it. Pydantic AI and
+LangGraph serialize only new and changed messages. However, LangGraph rewrites all messages after an edited or removed
+one, and a custom serializer gets the whole list.
 """
 
 from zmqagents.conversations.adapter import Adapter, Resource, TurnResult

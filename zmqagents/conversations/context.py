@@ -569,6 +569,14 @@ async def ask(
 
     Raises:
         RuntimeError: No turn of a conversation is running.
+
+    Note:
+        An approval returns a bool, even if the answer has a reason. Without ``await``, ``if ask(...)`` raises
+        ``TypeError`` instead of counting as a yes.
+
+        If the tool skips the question when it runs again, it acts despite a refusal, and the turn gets a warning.
+
+        ``wait_for_signal`` and ``durable_sleep`` don't work in a tool, because a tool is a step.
     """
     if not isinstance(text, str):
         raise TypeError(f"ask({text!r:.80}): write the question as a string, and pass data as arguments=")

@@ -132,7 +132,13 @@ class TurnResponse:
 
 @dataclass(frozen=True)
 class TurnMessage:
-    """A message of a finished turn: a text, a model's reasoning, or a tool call with its result."""
+    """A message of a finished turn: a text, a model's reasoning, or a tool call with its result.
+
+    A turn's messages are the texts and tool calls that it streams, or would stream, and the messages that a graph's
+    nodes write. Hidden, rejected, restarted and replaced text is left out, as are summaries and custom events.
+
+    A call that waits for approval is in the entry's ``requests``, and gets its result in the turn that runs it.
+    """
 
     kind: Literal["text", "reasoning", "tool"]
     text: str = ""
@@ -181,7 +187,14 @@ class HistoryEntry:
 
 @dataclass(frozen=True)
 class TurnEnded:
-    """The durable event for ``host(..., publish_to=)``. Its topic's source is the conversation's id."""
+    """The durable event for ``host(..., publish_to=)``. Its topic's source is the conversation's id.
+
+    It is published after the turn's commit, or after a submitted turn has finally failed or was cancelled, even across
+    crashes. A failed ``send``, a dismissal and a deletion publish nothing.
+
+    Events can arrive out of order, and their requests may have been answered since. For an agent hosted as ``support``,
+    the publisher is the agent type ``support.outcome-reporter``.
+    """
 
     name: str
     """That of the hosted agent."""
@@ -211,7 +224,10 @@ class TextDelta:
 
 @dataclass(frozen=True)
 class ReasoningDelta:
-    """The next characters of a model's reasoning, if its host has ``reasoning=True``."""
+    """The next characters of a model's reasoning, if its host has ``reasoning=True``.
+
+    Signatures and encrypted reasoning stay on the worker. Reasoning is held back whenever text waits for a guardrail.
+    """
 
     text: str
     source: str = field(default="", compare=False)

@@ -7,6 +7,25 @@
 The app holds no state, so any replica serves any request.
 
 It needs no message classes either: hosts describe their types, so a deploy of the workers needs none of the server.
+
+Limits of A2A:
+
+- Push notifications, gRPC and extended cards are not supported. A request without the version header counts as 0.3, and
+  is refused.
+- A resent message without ``contextId`` and ``taskId`` starts a new task once the client, not an approver, has answered
+  or cancelled the first. Later resends refer to the new task.
+- ``ListTasks`` without a ``contextId`` covers the user's 100 latest contexts, within ``retention_s``.
+- Binary files must have one of the card's ``media_types``, which come from the adapter or ``host``.
+
+Limits of AG-UI:
+
+- A page's edits to the shared state are discarded if they come with a retry, a dismissal, an answer to ``ask``, or an
+  answer while a request waits for approvers. An interrupted subgraph or a parallel node may overwrite them. Validation
+  drops undeclared fields.
+- There are no predictive state updates: tool arguments arrive whole, and tools can return only state events.
+- Clients send the whole thread each time. So a snapshot embeds files up to an eighth of ``max_body_bytes``, and links
+  to the others. The newest tool calls and reasoning may take another eighth.
+- A stopping server ends a run after 15 seconds, with the code ``unavailable``.
 """
 
 from zmqagents._extras import importing_extra

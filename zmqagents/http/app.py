@@ -77,6 +77,21 @@ def create_app(
 
     Raises:
         ConfigError: An argument is invalid.
+
+    Note:
+        Bodies may nest up to 64 levels, and unknown fields are an error. Idle streams send a keep-alive every 3
+        seconds. ``zmqagents serve`` closes a connection that takes 15 seconds for its headers or a minute for its body,
+        or that reads nothing for a minute.
+
+        A lone user may use the whole server. A full server admits 25% more than ``max_requests``, reserved for users
+        with fewer than 8 open requests. For 30 seconds after another user's request, a user's requests start four at a
+        time. A body with over about 200,000 integers, or 10,000 arrays or objects, then gets a 429, because decoding it
+        would block the server. With a quota, such a body always gets a 413.
+
+        Turns and bytes are counted before a job is accepted, so a user can exceed the byte quota by one response. Each
+        additional server can admit another sixteenth of that quota. On the built-in stores, quotas and lists of
+        conversations use an index. The server scans a user's data only to refuse bytes, and to measure agents other
+        than conversations.
     """
     settings = AppSettings(
         agents=agents,

@@ -1,4 +1,10 @@
-"""The routes under ``/approvals``: the inbox of a user's groups."""
+"""The routes under ``/approvals``: the inbox of a user's groups.
+
+Repeating a decision is harmless, and a different one gets a 409. Non-members get a 404, and members a 403 for their own
+requests. A ``failed_decision`` is ``binding`` if tools may have finished under it.
+
+A signal from a job's own sender is ignored if it comes before the job waits for approvers.
+"""
 
 from __future__ import annotations
 

@@ -58,6 +58,13 @@ class TokenFile:
 
     Raises:
         ConfigError: The file is unreadable or has no token, or a token is repeated or shorter than 16 characters.
+
+    Note:
+        The file counts as half-written if it is empty, or if a changed last line has lost its line break. Otherwise it
+        counts as complete once it is unchanged for 2 seconds, so a slow script should write a new file and rename it. A
+        file that is mounted into a container doesn't follow a rename: mount its directory.
+
+        A line that looks like ``TOKEN USER`` logs a warning, but counts as written.
     """
 
     def __init__(self, path: str | os.PathLike[str]) -> None:

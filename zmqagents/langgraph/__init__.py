@@ -1,4 +1,31 @@
-"""Hosts compiled LangGraph graphs. ``zmqagents.conversations.host`` selects this adapter automatically for a graph."""
+"""Hosts compiled LangGraph graphs. ``zmqagents.conversations.host`` selects this adapter automatically for a graph.
+
+**Checkpoints.** Of the graph's own checkpointer, only ``serde`` is used. ``TranscriptChannel`` is not supported. An
+in-place edit of the state is persisted, as with ``durability="exit"``, but a retry loses it.
+
+**Streaming.** A part's ``source`` is its node: ``model``, ``ask_clerk/model`` in a subagent, ``each[1]`` for a second
+``Send``, or ``model #2`` for a node's second model. The event of ``dispatch_custom_event`` has ``name`` and ``data`` in
+its ``data``. If a streaming model reports no tokens, the host warns; ``host(..., stream=False)`` avoids that.
+
+**History.** Hidden text is omitted, unless it is the response. A message that a node writes replaces the text that the
+node's models have streamed since its last tool call. Any other model's text stays. Text from a failed attempt under a
+``RetryPolicy`` stays in the stream, but not in the history.
+
+**Retries.** A retry restores the recursion count, serializable ``UntrackedValue`` channels and changes to the data in
+``runtime.context``, and skips no breakpoint. It repeats the following finished calls. The host logs them, and a
+repeated tool gives a warning.
+
+- The earlier calls of a node that makes several model or tool calls, such as ``create_agent`` with a fallback or a tool
+  selector. Use ``Send`` or ``@task`` for each.
+- The nodes of a graph with ``checkpointer=False``, ``durability="exit"`` or its own ``thread_id``.
+- The nodes after a write that can't be serialized, or exceeds half of ``max_message_bytes``. Keep such values in the
+  ``context`` or the ``store``.
+- The last node that called a model and no tool, if the next node rejects the model's answer. A rejection is a parsing
+  or validation error, or a ``ValueError`` or ``KeyError`` whose message contains the answer.
+
+**Removed nodes.** Answering a request of a renamed or removed node raises ``InvalidAnswerError``, and a retry that
+would resume there fails. In a subgraph that wasn't added as a node, the run ends silently, as it does unhosted.
+"""
 
 from zmqagents._extras import importing_extra
 

@@ -39,6 +39,26 @@ class LangGraphAdapter(Adapter[Graph]):
     """The adapter that hosts a LangGraph graph as a conversation.
 
     To customize the graph's input or the response, override ``input_of`` or ``response_of`` in a subclass.
+
+    **Changed questions.** If the value of an ``interrupt`` changes twice in a row, the turn fails with
+    ``QuestionChangedError``, unless it has applied another answer. That failure is never retried, and the next answer
+    asks anew. A timestamp that has advanced with the clock only gives a warning, as does a node that no longer asks
+    after a ``False``.
+
+    A subgraph whose input has changed restarts, with a warning. After a second change, it resumes with the input whose
+    question was answered.
+
+    With ``bind_answers=False``, answers and subgraphs match by position. A node's own coroutines or threads, as in
+    ``asyncio.gather``, always match by value, and fail after five unused answers in a row.
+
+    **Tool reviews.** ``HumanInTheLoopMiddleware`` asks once more if its descriptions, ``allowed_decisions`` or reviewed
+    calls change while a request is open. A rejected or edited call that it no longer reviews is skipped, with a
+    warning. If a tool doesn't allow both ``approve`` and ``reject``, or ``reviews_as_approvals`` is False, the review
+    is one question that takes ``{"decisions": [...]}``.
+
+    **Interrupts in tools.** A ``ToolNode`` asks one question per turn, and repeats no finished call. A tool that a node
+    calls directly runs again, with a warning. Before it asks or fails, a node waits up to 60 seconds for its concurrent
+    calls and subgraphs.
     """
 
     can_keep = True

@@ -53,7 +53,32 @@ _OWN_ARGUMENTS = {"message_history", "infer_name"}
 
 
 class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
-    """The adapter for Pydantic AI. The host's ``options`` are further arguments of ``Agent.run``."""
+    """The adapter for Pydantic AI. The host's ``options`` are further arguments of ``Agent.run``.
+
+    **Streaming.** Text arrives whole if a validator, ``TextOutput`` function, hook or fallback could reject or rewrite
+    it. The text of a broken stream is not retracted.
+
+    **Delegates.** An agent that a tool runs streams nothing. Unless its ``output_type`` lists ``DeferredToolRequests``,
+    its approvals become requests, and the calling tool runs again after the answer.
+
+    **Tool hooks.** ``replay_tool_hooks=True`` needs release 0.6.0 on every host. A turn keeps the setting that its
+    first tool call had. If the hooks of parallel tools change the same field, a replay may change it twice.
+
+    **A replay loses the following,** and gives a warning:
+
+    - A skipped call's changes to a ``CapabilityState``.
+    - Changes in ``deps`` that aren't data, that precede an exception, or whose field has a cycle or over 100,000 items.
+    - A result that is too large or isn't JSON, together with its tool's changes.
+
+    **A replay runs the following again:**
+
+    - A tool that uses ``ctx.in_flight`` or ``ctx.cancel``, or changes ``ctx.messages``, with a warning. The steps
+      inside it don't repeat their changes.
+    - An output function that returns anything but data, with a warning.
+    - An output function or handler of deferred calls that has its own steps, waits or agents. Those are replayed.
+    - ``pydantic_ai.direct``, embeddings and provider compaction, unless they are inside a finished tool. The turn's
+      ``usage`` omits them.
+    """
 
     can_keep = True
     can_edit_arguments = True

@@ -1,4 +1,8 @@
-"""``zmqagents mcp``: the cluster's agents as Model Context Protocol tools, over standard input and output."""
+"""``zmqagents mcp``: the cluster's agents as Model Context Protocol tools, over standard input and output.
+
+Event handlers and Protobuf messages are not exposed. A tool's name has at most 64 characters, and gets a digest as a
+suffix if it is taken. Protocol revision 2026-07-28 needs SDK 2, with which ``autogen_ext.tools.mcp`` can't be imported.
+"""
 
 from __future__ import annotations
 

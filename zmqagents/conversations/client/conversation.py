@@ -59,6 +59,9 @@ Message: TypeAlias = ConversationTurn | ExtendedConversationTurn
 class Conversation:
     """A conversation with a hosted agent. It holds no state: any process that uses the same names continues it.
 
+    Turns run in order, with one exception: a call with a plain string, or from a ``RemoteAgent``, overtakes a turn that
+    waits for a retry. A turn from before a ``migrate`` can't be replaced.
+
     Args:
         runtime: The runtime that makes the calls.
         name: The name under which the agent is hosted.
@@ -280,6 +283,17 @@ class Conversation:
 
         An approval takes True, False, or a dictionary with ``"approved"`` and a ``"reason"`` or edited ``"arguments"``.
         If a request has ``approvers``, it needs a ``user`` among them, and the answers may come singly.
+
+        Note:
+            Only the tool approvals of Pydantic AI and LangGraph take edited arguments.
+
+            After a failed turn, an answer can be changed unless a tool has finished under it. A tool that calls
+            ``interrupt`` counts even if it has only read a refusal; one that calls ``ask`` doesn't.
+
+            Automatic retries keep an approver's decision. ``dismiss()``, ``replaces=`` and ``retry()`` void it.
+
+            Prefer this method to ``send(answers=...)`` and to a ``RemoteAgent``'s own approval response. After those, a
+            crash of the host can repeat a tool that had finished.
         """
         validation.check("answers", answers, Mapping, "a dictionary, such as {request.id: True}")
         return await self.submit(
@@ -322,6 +336,9 @@ class Conversation:
 
     async def history(self, last: int | None = None) -> list[HistoryEntry]:
         """Return the input and the response of each finished turn, oldest first.
+
+        The history may take a quarter of ``max_message_bytes``, up to 32 MiB. Beyond that, the oldest turns lose their
+        files, data and large tool calls, and then their texts. They keep their ids, and are marked ``truncated``.
 
         Args:
             last: How many of the latest turns; by default all.

@@ -123,6 +123,9 @@ class TurnHandle(Generic[ResponseT]):
     async def retry(self) -> bool:
         """Queue a failed or cancelled turn again.
 
+        If another turn has run since, a retried or resumed turn repeats its model calls. If it had finished a tool, it
+        fails with ``JobError`` instead: send a new turn, or keep the failed one with ``cancel(keep=True)``.
+
         Returns:
             False if the turn is in any other state.
         """
@@ -130,6 +133,9 @@ class TurnHandle(Generic[ResponseT]):
 
     async def cancel(self, *, keep: bool = False) -> bool:
         """Cancel the turn and roll it back. If it has ended with requests that are still open, they are dismissed.
+
+        A synchronous tool finishes in its thread, and its result is dropped. An agent that suppresses its cancellation
+        is abandoned after 2 seconds.
 
         Args:
             keep: Don't roll it back: the model remembers the message, and the calls that had finished. This also works

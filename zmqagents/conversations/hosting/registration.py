@@ -190,6 +190,12 @@ async def host(
         TypeError: No adapter takes the agent, or a part of it can't be isolated, persisted and rolled back.
         ValueError: The agent has no name, or the name is taken.
         ConfigError: An option is invalid, or an entry of ``approvers`` can't be enforced.
+
+    Note:
+        ``approvers`` is refused for a tool that is missing, never asks, or could be approved within the run. The check
+        finds the tools of subagents, but not those of MCP servers.
+
+        The docstring of ``zmqagents.conversations`` says when a factory is called again, and what is closed.
     """
     limits = Concurrency(
         per_process=per_process, per_cluster=per_cluster, max_queued=max_queued, per_minute=per_minute, fair_by=fair_by
