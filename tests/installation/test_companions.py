@@ -56,7 +56,7 @@ def constraints(tmp_path):
 
 def add_with_uv(project, requirement, constraints):
     with (project / "pyproject.toml").open("a") as file:
-        file.write(documented("langgraph.md", r"override-dependencies = \[.*?]"))
+        file.write(documented("troubleshooting.md", r"override-dependencies = \[.*?]"))
     uv_in(project, "add", requirement)
 
 

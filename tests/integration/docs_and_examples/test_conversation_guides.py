@@ -1,0 +1,141 @@
+"""The recipes for importing chat histories and for approvals work as printed."""
+
+import ast
+import inspect
+import re
+from pathlib import Path
+
+import pytest
+from autogen_agentchat.agents import AssistantAgent
+from autogen_ext.models.replay import ReplayChatCompletionClient
+from langgraph.checkpoint.memory import InMemorySaver
+from langgraph.graph import START, MessagesState, StateGraph
+
+from zmqagents.conversations import Conversation, host
+
+agent_framework = pytest.importorskip("agent_framework", reason="needs Python 3.11")
+pydantic_ai = pytest.importorskip("pydantic_ai", reason="needs Python 3.11")
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+pytest_plugins = ["zmqagents.testing"]
+
+DOCS = Path(__file__).parents[3] / "docs"
+PROMPT = ["Old", "OK", "New", "OK", "Newer"]
+
+
+async def evaluate(code, mode, names):
+    result = eval(compile(code, "guide", mode, flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT), names)
+    return await result if inspect.iscoroutine(result) else result
+
+
+async def run_block(page, containing, **names):
+    [code] = [one for one in re.findall(r"```py\n(.*?)```", (DOCS / page).read_text(), re.DOTALL) if containing in one]
+    await evaluate(code, "exec", names)
+    return names
+
+
+async def started(cluster, agent=None):
+    runtime = cluster.runtime(state=cluster.store)
+    if agent is not None:
+        await host(runtime, agent, name="support")
+    await runtime.start()
+    return runtime
+
+
+async def old_pydantic_ai_chat(prompts):
+    from pydantic_ai.models.function import FunctionModel
+
+    def respond(messages, info):
+        prompts.append([part.content for message in messages for part in message.parts])
+        return pydantic_ai.ModelResponse([pydantic_ai.TextPart("OK")])
+
+    agent = pydantic_ai.Agent(FunctionModel(respond))
+    return agent, {"result": await agent.run("Old")}
+
+
+async def old_agentchat_chat(prompts):
+    class Model(ReplayChatCompletionClient):
+        async def create(self, messages, **options):
+            prompts.append([message.content for message in messages])
+            return await super().create(messages)
+
+    def build():
+        return AssistantAgent("support", Model(["OK"] * 2), system_message=None)
+
+    agent = build()
+    await agent.run(task="Old")
+    return build, {"agent": agent}
+
+
+async def old_agent_framework_chat(prompts):
+    class Model(agent_framework.BaseChatClient):
+        async def _inner_get_response(self, *, messages, **request):
+            prompts.append([message.text for message in messages])
+            return agent_framework.ChatResponse(messages=[agent_framework.Message("assistant", ["OK"])])
+
+    agent = agent_framework.Agent(Model(), name="support")
+    session = agent.create_session()
+    await agent.run("Old", session=session)
+    return agent, {"session": session}
+
+
+OLD_CHATS = {
+    "Pydantic AI": old_pydantic_ai_chat,
+    "AgentChat": old_agentchat_chat,
+    "Agent Framework": old_agent_framework_chat,
+}
+
+
+@pytest.mark.parametrize("framework", OLD_CHATS)
+async def test_imported_chat_survives_a_restart_and_reaches_the_model_but_not_the_history(agent_cluster, framework):
+    prompts = []
+    agent, old = await OLD_CHATS[framework](prompts)
+    names = await run_block("conversations.md", "import_chat", **old)
+    [cell] = re.findall(rf"\| {framework} \| `(.*)` \|", (DOCS / "conversations.md").read_text())
+    state = await evaluate(cell, "eval", names)
+    client, worker = await started(agent_cluster), await started(agent_cluster, agent)
+    await names["import_chat"](client, "ann", state)
+    await worker.stop()
+
+    successor = await started(agent_cluster, agent)
+    chat = Conversation(successor, "support", "ann")
+    await chat.send("New")
+    await names["import_chat"](successor, "ann", state)  # a repeated import overwrites nothing
+    await chat.send("Newer")
+    assert (prompts[-1], [entry.text for entry in await chat.history()]) == (PROMPT, ["New", "OK", "Newer", "OK"])
+
+
+async def test_graph_gets_the_messages_of_its_old_thread_once(agent_cluster):
+    prompts = []
+
+    def respond(state):
+        prompts.append([message.text for message in state["messages"]])
+        return {"messages": [("ai", "OK")]}
+
+    builder = StateGraph(MessagesState).add_node(respond).add_edge(START, "respond")
+    old_graph = builder.compile(InMemorySaver())
+    await old_graph.ainvoke({"messages": ["Old"]}, {"configurable": {"thread_id": "ann"}})
+    names = await run_block("conversations.md", "Importing", old_graph=old_graph, graph=builder.compile())
+    runtime = await started(agent_cluster)
+    await names["setup"](runtime)
+    for user, text in [("ann", "New"), ("ann", "Newer"), ("bob", "Hi")]:
+        await (await Conversation(runtime, "support", user).submit(text)).result()
+    assert prompts[-2:] == [PROMPT, ["Hi"]]
+    assert "Old" not in repr(await Conversation(runtime, "support", "ann").history())
+
+
+async def test_refusal_holds_when_the_limit_rises(agent_cluster):
+    names = await run_block("approvals.md", "ApprovalRequired", agent=pydantic_ai.Agent("test"), limit=-1)
+    runtime = await started(agent_cluster, names["agent"])
+    chat = Conversation(runtime, "support", "ann")
+    [request] = (await chat.send("Refund")).requests
+    names["limit"] = 100
+    assert "Refunded" not in (await chat.send(answers={request.id: False})).text
+    assert "Refunded" in (await Conversation(runtime, "support", "bob").send("Refund")).text
+
+
+async def test_manager_approves_a_large_amount(agent_cluster):
+    agent = pydantic_ai.Agent("test")
+    await run_block("approvals.md", "ApprovalRequired", agent=agent, limit=-1)
+    names = await run_block("approvals.md", 'User("bob"', agent=agent, runtime=await started(agent_cluster))
+    assert "Refunded" in (await names["submitted"].result()).text
