@@ -117,6 +117,10 @@ class RuntimeInternals:
         await (self._lifecycle.wait_until_joined() if self._lifecycle.started else self._lifecycle.start())
         return self._lifecycle.hosted_types
 
+    def node_id(self) -> str:
+        """The id under which peers list the running runtime."""
+        return self._lifecycle.require_running().durable.view.own.hex()
+
     def is_idle(self) -> bool:
         """Return whether no call or event is being handled here, and all that the runtime has sent is handled."""
         return self._lifecycle.running is None or self._lifecycle.running.is_idle()

@@ -69,6 +69,9 @@ class CrashRun(AgentCluster):
         self._conflict = ""
         self._lock = threading.RLock()  # effects come from any thread
         self._workers: list[Worker] = []
+        self._worker_store: ObservedStore
+        self._replaced: set[str] = set()
+        """The node ids of the workers that a fault has hit."""
         self._target: Worker | None = None
         """The worker that a fault would hit; None while it is being replaced."""
         self._struck = asyncio.Event()
@@ -165,7 +168,19 @@ class CrashRun(AgentCluster):
 
     async def advance(self, duration: float | timedelta, *, timeout_s: float = 30.0) -> None:
         """As in ``AgentCluster``. No time is skipped while the worker is down, so a fault makes nothing late."""
-        remaining_s = duration.total_seconds() if isinstance(duration, timedelta) else duration
+        await self._skip(duration.total_seconds() if isinstance(duration, timedelta) else duration, timeout_s)
+        # The scenario's next call would otherwise fail because of a fault in the work that it has waited for.
+        while not self._is_worker_reachable():
+            await self._skip(0, timeout_s)
+
+    def _is_worker_reachable(self) -> bool:
+        # A write is visible to others before the fault that follows it strikes.
+        is_writing = self._worker_store.running_writes > 0
+        # The client needs a moment to notice that a worker has died.
+        is_routed_to_dead = any(peer.node_id in self._replaced for peer in self._runtimes[0].peers())
+        return not (is_writing or is_routed_to_dead)
+
+    async def _skip(self, remaining_s: float, timeout_s: float) -> None:
         until_us = self._skipped.total_us + remaining_s * 1e6
         while True:
             worker = await self._live_worker()
@@ -178,7 +193,7 @@ class CrashRun(AgentCluster):
         """Wait until all work has ended or waits. ``advance`` alone doesn't see calls and plain events."""
         quiet_looks = 0
         while quiet_looks < 2:  # a handler that ends just before the first look may have submitted a job
-            await self.advance(0, timeout_s=self._subject.timeout_s)
+            await self._skip(0, self._subject.timeout_s)
             is_quiet = self._workers[-1].internals.is_idle() and internals_of(client).is_idle()
             quiet_looks = quiet_looks + 1 if is_quiet else 0
 
@@ -201,18 +216,20 @@ class CrashRun(AgentCluster):
     async def _supervise(self) -> None:
         __tracebackhide__ = True
         while True:
-            store = ObservedStore(self._path, partial(self._on_write, len(self._workers)))
-            worker = Worker(self._new_runtime(store), self._subject.setup)
+            self._worker_store = ObservedStore(self._path, partial(self._on_write, len(self._workers)))
+            worker = Worker(self._new_runtime(self._worker_store), self._subject.setup)
             self._workers.append(worker)
             endings: list[asyncio.Future[Any]] = [worker.started, worker.main]
             await asyncio.wait(endings, return_when=asyncio.FIRST_COMPLETED)
             if worker.main.done():
                 worker.main.result()  # raises the error of ``setup``
+            node_id = worker.internals.node_id()
             self._struck.clear()
             self._target = worker
             await self._struck.wait()
             if not worker.is_dead:
                 await worker.stop()
+            self._replaced.add(node_id)
             self._timeline.add("started", "a new worker")
 
     # -- points --------------------------------------------------------------------------------------------------------

@@ -32,11 +32,16 @@ class ObservedStore(SqliteStore):
     def __init__(self, path: Path, observe: Callable[[str, str], Awaitable[None]]) -> None:
         super().__init__(path, durable=False)
         self._observe = observe
+        self.running_writes = 0
 
     async def transact(self, transactions: Sequence[Transaction]) -> list[bool]:
         """As in ``RecordStore``."""
         await self._observe("before", _describe(transactions))
-        applied = await super().transact(transactions)
+        self.running_writes += 1
+        try:
+            applied = await super().transact(transactions)
+        finally:
+            self.running_writes -= 1
         await self._observe("after", _describe(compress(transactions, applied)))
         return applied
 
