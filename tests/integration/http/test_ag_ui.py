@@ -14,7 +14,7 @@ from pydantic_ai.models.function import DeltaToolCall, FunctionModel
 from sse_starlette.sse import AppStatus
 
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
-from tests.integration.http.ag_ui_clients import ag_ui_client, cards, shown, texts
+from tests.integration.http.ag_ui_clients import COPILOTKITS_VERSION, VERSION, ag_ui_client, cards, shown, texts
 from tests.integration.http.servers import BOB, all_events, problem, take_turn
 from zmqagents import User
 from zmqagents.conversations import ReasoningDelta, TextDelta, ToolResult, ask, host
@@ -29,8 +29,8 @@ async def client(serve):
 
 
 @pytest.fixture
-async def page():
-    async with ag_ui_client() as started:
+async def page(request):
+    async with ag_ui_client(getattr(request, "param", VERSION)) as started:
         yield started
 
 
@@ -321,6 +321,7 @@ TOOLS = [{"name": name, "description": "Runs in the page"} for name in ("refund"
 
 
 @pytest.mark.parametrize("is_reloaded", [False, True])
+@pytest.mark.parametrize("page", [VERSION, COPILOTKITS_VERSION], indirect=True)
 async def test_frameworks_approval_is_one_card_with_its_result(worker, assistant, run, is_reloaded):
     await host(worker, assistant)
     run = partial(run, "assistant", tools=TOOLS)

@@ -180,6 +180,7 @@ class RunStream:
 
     def _call_events(self, card: Card) -> bytes:
         """For a call that the client has already, they update its arguments."""
+        is_known = card.message_id in self._client_roles
         self._announced.add(card.call_id)
         self._client_roles[card.message_id] = "assistant"
         return (
@@ -188,6 +189,8 @@ class RunStream:
             )
             + encode_event("TOOL_CALL_ARGS", toolCallId=card.call_id, delta=card.arguments)
             + encode_event("TOOL_CALL_END", toolCallId=card.call_id)
+            # @ag-ui/client 1.0.2, which CopilotKit uses, appends the arguments to those that it has.
+            + (self._show(self._thread) if is_known else b"")
         )
 
     def _result_event(self, result: Message) -> bytes:
