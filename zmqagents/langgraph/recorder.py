@@ -359,7 +359,7 @@ class Recorder:
             has_begun.set()
             if not await is_logged:
                 self._turn.decline()
-                show_discarded_step(*_ending_of(task))
+                show_discarded_step(*_ending_of(task, self._turn.requests))
 
         async def hold() -> None:
             prefix = "" if task.outer is None else f"{task.outer.name}/"
@@ -629,13 +629,15 @@ def _running_loop() -> asyncio.AbstractEventLoop | None:
         return None
 
 
-def _ending_of(task: Task) -> tuple[str, str]:
+def _ending_of(task: Task, request_ids: Iterable[str]) -> tuple[str, str]:
     """Return the status and the detail that the job's timeline shows for a task whose result is not saved."""
     if isinstance(task.error, GraphBubbleUp):
         return "handed off" if isinstance(task.error, ParentCommand) else "paused", ""
     if isinstance(task.error, Exception):
         text = redacted(traceback.format_exception_only(task.error)[0].strip())
         return "failed", printable(abridged(text, MAX_ERROR_CHARS), lines=True)
+    if any(one.startswith(f"{task.name}/") for one in request_ids):  # ``ask`` pauses a turn by cancelling it
+        return "paused", ""
     has_returned = task.error is None and task.run_id is None
     return "not recorded" if has_returned else "cut off", ""
 

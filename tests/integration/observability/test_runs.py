@@ -16,7 +16,7 @@ from pydantic import SecretStr
 from tests.integration.analysts import Analyst, Ask
 from tests.integration.observability.test_inspection import inspector_of
 from zmqagents import Retry
-from zmqagents.conversations import Adapter, Conversation, File, TurnResponse, TurnResult, Usage, host
+from zmqagents.conversations import Adapter, Conversation, File, TurnResponse, TurnResult, Usage, ask, host
 from zmqagents.runtime.inspection import listing
 from zmqagents.runtime.inspection.graph_writes import EARLIER_ITEMS, UNREADABLE
 from zmqagents.runtime.inspection.reports import ListRequest, TokenUsage
@@ -188,6 +188,17 @@ async def test_string_sent_to_a_hosted_agent_has_its_tokens(runtime, inspector):
     await host(runtime, graph_of(greet=lambda _: {"messages": [model.invoke("Greet")]}), name="graph")
     await (await runtime.submit("Hi", AgentId("graph", "ann"))).result()
     assert [(run.preview, run.usage) for run in await runs(inspector)] == [('"Hi"', TokenUsage(9, 2))]
+
+
+async def test_node_that_asks_is_paused_and_its_run_says_so(runtime, inspector):
+    async def pay(state):
+        await ask("Pay?", kind="approval")
+
+    await host(runtime, graph_of(pay=pay), name="graph")
+    turn_id = await say(runtime, "graph", "Go", files=[File("image/png", bytes(100_000), name="receipt.png")])
+    assert [row.status for row in await steps_of(inspector, turn_id)] == ["paused"]
+    assert [run.requests for run in await runs(inspector)] == [1]
+    assert "receipt.png" in (await inspector.view("graph/ann", turn_id)).job.message
 
 
 async def test_nodes_that_hand_off_or_pause_are_shown_without_their_values(runtime, inspector):

@@ -104,6 +104,7 @@ export class List {
     const { cursors } = this;
     const isFiltered = Object.values(this.filters).some(Boolean);
     return html`${this.matches(listing, store, `No ${cursors.length ? "further " : ""}${isFiltered ? "matching " : ""}${LISTS[this.subject].toLowerCase()}.`)}
+      ${this.subject === "runs" && this.filters.text && !listing.count ? html`<p class="calm">The filter searches ids, agents, classes and errors, and with <code>--show-payloads</code> the start of each input. It doesn't search responses.</p>` : ""}
       <footer><small>${cursors.length ? `Page ${cursors.length + 1}: ` : ""}${count(listing.count)} shown${listing.next ? ", and more to search" : ""}, from ${store}</small>
         ${cursors.length ? html`<button @click=${() => this.turn(cursors.slice(0, -1))}>Previous</button>` : ""}
         ${listing.next ? html`<button @click=${() => this.turn([...cursors, listing.next])}>${listing.count ? "Next" : "Search further"}</button>` : ""}</footer>`;

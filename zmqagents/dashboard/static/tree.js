@@ -14,7 +14,7 @@ const NODE = /^(.+?)(?: call)? \d+(?:\.\d+)?(?: of call (\d+))?$/;
 const DIGEST = / [0-9a-f]{8}( #\d+)?$/;
 const CALL_ID = /^(tool [^\s:]+)(?:( [^:]+)?:| )\S+/;
 // Where the four frameworks have a message's text, a tool's result, or the name of a tool that a model calls.
-const GIST = /"(?:content|text|return_value|result|tool_name|name)": ("(?:[^"\\]|\\.){1,200})/;
+const GIST = /"(content|text|return_value|result|tool_name|name)": "((?:[^"\\]|\\.){1,200})/g;
 
 const startOf = (entry) => Date.parse(entry.started);
 const endOf = (entry) => startOf(entry) + 1_000 * (entry.duration_s ?? 0);
@@ -70,6 +70,8 @@ function complete(node, key, inTurn) {
     uses.set(child.name, (uses.get(child.name) ?? 0) + 1);
     complete(child, `${key}\n${child.name} ${uses.get(child.name)}`, inTurn);
   }
+  // A step that a crash has cut off belongs to the attempt that finished it. Subgraphs stay in the order of their calls.
+  if (!children.some((one) => one.isSubgraph)) children.sort((one, other) => one.from - other.from);
   const isOfAdapter = inTurn && isGenerated(node);
   const isDone = entry?.status === "done";
   return Object.assign(node, {
@@ -88,7 +90,12 @@ function labelOf(name) {
   return NODE.exec(name)?.[1] ?? name.replace(CALL_ID, "$1$2");
 }
 
-const gistOf = (json) => GIST.exec(json)?.[1].slice(1).replace(/\\n/g, " ").replace(/\\"/g, '"') ?? json;
+// All values of the first such field, as for a model that calls two tools.
+function gistOf(json) {
+  const found = [...json.matchAll(GIST)];
+  const values = found.filter(([, field]) => field === found[0][1]).map(([, , value]) => value);
+  return [...new Set(values)].join(" · ").replace(/\\n/g, " ").replace(/\\"/g, '"') || json;
+}
 
 export class StepTree {
   /** The rows that the reader has opened or closed, by key. */

@@ -46,6 +46,8 @@ export function repetitionOf(message) {
 export function notesOf(message) {
   const notes = [];
   if (message.cleaning_up) notes.push("cleaning up");
+  if (message.requests) notes.push("asked for an approval or an answer");
+  if (message.state === "succeeded" && message.attempts > 1) notes.push(plural(message.attempts, "attempt"));
   if (message.waits_for) {
     const hasDeadline = message.due && message.state !== "running";
     notes.push(`waits for ${message.waits_for}${hasDeadline ? `, ends ${ago(message.due)}` : ""}`);

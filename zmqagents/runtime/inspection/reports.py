@@ -161,6 +161,8 @@ class MessageSummary(Struct, kw_only=True):
     """When it last started, paused or ended."""
     warnings: list[WarningReport] = []
     usage: TokenUsage | UnsetType = UNSET
+    requests: int | UnsetType = UNSET
+    """How many approvals and questions a turn has ended with."""
     preview: str | UnsetType = UNSET
     """The start of its message, if the request allows payloads."""
 

@@ -21,7 +21,7 @@ BYTES_PER_ENTRY = 4_096  # what reading a record costs beside its content
 
 
 async def add_contents(store: RecordStore, job: DurableMessage, summary: MessageSummary, *, with_preview: bool) -> int:
-    """Set the summary's ``usage`` and ``preview``, and return about how many bytes that has read. Raises StoreError."""
+    """Complete a job's summary, and return about how many bytes that has read. Raises StoreError."""
     is_turn = job.type_name in turns.MESSAGE_TYPES
     read_bytes = 0
     with suppress(msgspec.DecodeError, ValueError, RecursionError):  # a damaged or expired job must not hide the others
@@ -33,7 +33,7 @@ async def add_contents(store: RecordStore, job: DurableMessage, summary: Message
                 text = turns.text_of(body.message[2]) if is_turn else _start_of(body.message)
                 summary.preview = printable(abridged(" ".join(text[: 8 * PREVIEW_CHARS].split()), PREVIEW_CHARS))
             if is_turn and body.result is not None:
-                summary.usage = turns.usage_of(body.result[2])
+                summary.usage, summary.requests = turns.outcome_of(body.result[2])
                 return read_bytes
         may_be_turn = is_turn or job.type_name == "str"  # a hosted agent takes a string too, and responds with one
         if may_be_turn and 0 < job.entries <= MAX_ENTRIES:

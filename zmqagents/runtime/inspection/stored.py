@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import json
+import re
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, suppress
@@ -66,6 +67,8 @@ MAX_NAMED_STEPS = 10  # in a sentence about what runs again
 MAX_TIMELINE, MAX_TIMELINE_CHARS = 200, 4_000  # entries in a response, and the preview of each
 MAX_REQUEST_CHARS = 500
 MAX_PARSED_BYTES = 4 << 20  # for a preview; parsing more would block the host's event loop
+
+_BASE64 = re.compile(r'(?<="content": ")[A-Za-z0-9+/]{1000,}=*(?=")')  # a file, which would crowd out all else
 
 PayloadFormat: TypeAlias = Callable[[Payload], Any]
 
@@ -315,5 +318,5 @@ def _preview(decode: PayloadFormat, max_chars: int, payload: Payload) -> str | N
     if len(payload[2]) > MAX_PARSED_BYTES:
         text = payload[2][: max_chars + 1].decode(errors="replace") + " " * max_chars
     else:
-        text = json.dumps(decode(payload), indent=2, ensure_ascii=False)
+        text = _BASE64.sub("(Base64)", json.dumps(decode(payload), indent=2, ensure_ascii=False))
     return printable(abridged(text, max_chars), lines=True)

@@ -85,6 +85,7 @@ class _SubmittedTurn(Struct):
 
 class _MeteredResponse(Struct):
     usage: TokenUsage = TokenUsage()
+    requests: list[msgspec.Raw] = []
 
 
 class _JobResult(Struct):
@@ -110,9 +111,10 @@ def _as_text(value: Any) -> str:
     return value if isinstance(value, str) else json.dumps(value, ensure_ascii=False)
 
 
-def usage_of(result: bytes) -> TokenUsage:
-    """Return the tokens of a turn that has succeeded."""
-    return msgspec.json.decode(result, type=_JobResult).response.usage
+def outcome_of(result: bytes) -> tuple[TokenUsage, int]:
+    """Return the tokens of a turn that has succeeded, and the number of requests that it ended with."""
+    response = msgspec.json.decode(result, type=_JobResult).response
+    return response.usage, len(response.requests)
 
 
 def usage_in(notes: Iterable[bytes]) -> TokenUsage:
