@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Iterator
 from contextlib import aclosing, contextmanager, suppress
+from datetime import datetime, timezone
 from typing import Any, NoReturn, TypeAlias
 
 from a2a.server.context import ServerCallContext
@@ -344,7 +345,7 @@ class ArtifactStream:
                 if not is_working:
                     is_working = True
                     status = pb.TaskStatus(state=pb.TaskState.TASK_STATE_WORKING)
-                    status.timestamp.GetCurrentTime()
+                    status.timestamp.FromDatetime(datetime.now(timezone.utc))
                     yield pb.TaskStatusUpdateEvent(status=status, **self._ids)
                 for update in filter(None, map(self._update_for, item)):
                     yield update

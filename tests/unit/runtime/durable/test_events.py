@@ -18,6 +18,7 @@ from zmqagents import SerializationError, StateError
 from zmqagents.runtime.durable.core import transitions as t
 from zmqagents.runtime.durable.store.schema import MESSAGE
 from zmqagents.runtime.durable.store.storage import MessageStore, message_of
+from zmqagents.runtime.runtime import internals_of
 
 SUBSCRIBER_RECORDS = ["announced/book/", "announced/book/Note", "subscriptions/book"]
 
@@ -227,6 +228,7 @@ async def test_unfinished_events_go_to_the_next_home_in_order_without_a_store(wi
     await within(host.stop())
     gates["model"].set()
     await eventually(lambda: len(started) >= 10)
+    await eventually(internals_of(successor).is_idle)
     state = await within(successor.agent_save_state(AgentId(cls.__name__.lower(), "1")))
     assert (state["numbers"], host.dead_letters_count) == (list(range(10)), 0)
 
