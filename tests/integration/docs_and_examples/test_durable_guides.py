@@ -68,13 +68,17 @@ async def test_scheduled_agent_mails_one_digest_a_day(max_runs):
 
 async def test_turn_in_a_step_replays_its_requests(agent_cluster):
     pydantic_ai = pytest.importorskip("pydantic_ai")
-    [call] = re.findall(r'`await (step\("ask".*?)`', (ROOT / "docs/schedules.md").read_text())
+    [call] = re.findall(r"`(chat\.submit\(.*?)`", (ROOT / "docs/schedules.md").read_text())
+
+    async def take_turn(chat, message):
+        turn = await eval(call, {"chat": chat, "message": message, "key": "ann-daily@1"})
+        return await turn.result()
 
     class Asker(RoutedAgent):
         @rpc
         async def on_prompt(self, message: str, ctx: MessageContext) -> int:
             chat = Conversation(self.runtime, "analyst", "ann")
-            response = await eval(call, {"step": step, "chat": chat, "message": message, "key": "ann-daily@1"})
+            response = await step("ask", take_turn, chat, message)
             return len(response.requests)
 
     runtime = agent_cluster.runtime(state=agent_cluster.store, always_replay=True, strict_replay=True)

@@ -156,6 +156,9 @@ async def test_operator_lists_and_answers_and_the_timeline_names_the_approver(cl
         assert "can't decide" in await run("approvals", "answer", request["id"], "true", "--user", "ann", exit_code=1)
         await run("approvals", "answer", request["id"], "true", "--user", "olga")
         assert "no open request" in await run("approvals", "answer", request["id"], "false", exit_code=1)
+    # A command writes to the store, so the host lists the answer's turn only after its next sweep.
+    while not await last_text(client):  # noqa: ASYNC110
+        await asyncio.sleep(0.02)
     assert await last_text(client) == "Paid to ann."
     assert (await all_events(client, JOB + "/events"))[-1].data["response"] is True
     turn_id = (await client.get("/conversations/support/c")).json()["history"][-1]["turn_id"]
