@@ -13,7 +13,14 @@ from tests.requirements import require
 from tests.timeouts import DEADLINE_S
 from zmqagents._platform.locks import FileLock
 
-RELEASES = {"0.1.0": "5ab7fc7", "0.2.0": "e8de1f9", "0.3.0": "093f5914", "0.4.0": "57919256", "0.5.0": "87d5d249"}
+RELEASES = {
+    "0.1.0": "5ab7fc7",
+    "0.2.0": "e8de1f9",
+    "0.3.0": "093f5914",
+    "0.4.0": "57919256",
+    "0.5.0": "87d5d249",
+    "0.6.0": "c5f83a5b",
+}
 """The commit of each version, oldest first."""
 
 PRERELEASE = "f3eb68a"  # claims wire protocol 1, but encodes frames differently
