@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Iterable
 
 import pytest
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from tests.unit.protocol.builders import node_id
@@ -112,8 +112,9 @@ def test_overlay_is_connected_and_bounded_whatever_the_ids_are(ids: list[NodeId]
 
 @settings(max_examples=25)
 @given(large, st.integers(0, 2**32))
+@example(random_ids(65, 3), 3)  # the newcomer comes from the same sequence as the members
 def test_join_changes_a_few_connections_of_the_whole_cluster(ids: list[NodeId], seed: int) -> None:
-    newcomer = random_ids(1, seed + 2**33)[0]
+    newcomer = next(one for one in random_ids(len(ids) + 1, seed) if one not in ids)
     before, after = graph_of(ids), graph_of([*ids, newcomer])
     changed = [one for one in ids if before[one] != after[one]]
     assert all(after[one] - before[one] == {newcomer} for one in changed)
