@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from typing import Any
 
@@ -32,6 +33,7 @@ from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import app_path, route
 from zmqagents.http.turns import (
     ConversationService,
+    MaskedConversation,
     history_since,
     input_of,
     open_requests,
@@ -40,6 +42,8 @@ from zmqagents.http.turns import (
     response_of,
 )
 
+ENTRIES_PER_TURN = 2
+MAX_LAST = 999_999_999  # nine digits
 PART_EVENTS = {
     TextDelta: "text",
     ReasoningDelta: "reasoning",
@@ -108,12 +112,27 @@ class ActiveTurn(Struct):
     """The turn that it regenerates or edits."""
 
 
+class FailedTurn(ActiveTurn, kw_only=True):
+    """The last turn, which has failed. The history lacks it, and the model doesn't remember it unless it is kept."""
+
+    has_finished_tools: bool
+    """Whether another message would make the model forget tools that have had their effect."""
+    can_keep: bool
+    """Whether the agent takes `keep=true`."""
+
+
 class ConversationDocument(Struct):
-    """The finished turns, the requests that wait for answers, and the turn to follow."""
+    """The finished turns, the requests that wait for answers, and the turn to follow or to retry.
+
+    It has `failed_turn` only if the last turn has failed, and `earlier` only for a request with `last` or `before`.
+    """
 
     history: list[HistoryEntry]
     requests: list[InputRequest]
     active_turn: ActiveTurn | None
+    failed_turn: FailedTurn | UnsetType = UNSET
+    earlier: bool | UnsetType = UNSET
+    """Whether the history has turns before these."""
 
 
 class ConversationRoutes:
@@ -129,22 +148,29 @@ class ConversationRoutes:
             route(chat, GET=self._read, DELETE=self._delete),
             route(chat + "/turns/{turn}", PUT=self._submit, GET=self._status, DELETE=self._cancel),
             route(chat + "/turns/{turn}/events", GET=self._events),
+            route(chat + "/turns/{turn}/retry", POST=self._retry),
         ]
 
-    def _open(self, request: Request) -> Conversation:
+    def _open(self, request: Request) -> MaskedConversation:
         return self._service.open(request, request.path_params["id"], "id")
 
-    def _open_turn(self, request: Request) -> tuple[Conversation, str]:
+    def _open_turn(self, request: Request) -> tuple[MaskedConversation, str]:
         return self._open(request), check_id("turn", request.path_params["turn"])
 
     async def _read(self, request: Request) -> Response:
         chat = self._open(request)
+        last, before = _last_of(request), request.query_params.get("before")
         jobs = await self._service.jobs_of(chat)  # first, so that a turn which ends now is in at least one of the two
-        history = await chat.history()
-        finished = {entry.turn_id for entry in history}
+        entries = await _history_of(chat, None if last is None else last + 1, before)  # one more, to learn `earlier`
+        latest = entries if before is None else await chat.history(1)
+        finished = {entry.turn_id for entry in latest}
         job = next((job for job in jobs if job.id not in finished), None)
         active = None if job is None else ActiveTurn(job.id, await input_of(job), await replaced_by(job) or UNSET)
-        return json_response(ConversationDocument(history, list(open_requests(history)), active))
+        failed = await _failed_turn(chat, latest) if active is None else UNSET
+        has_earlier = last is not None and len(entries) > ENTRIES_PER_TURN * last
+        history = entries[ENTRIES_PER_TURN:] if has_earlier else entries
+        earlier = UNSET if last is None and before is None else has_earlier
+        return json_response(ConversationDocument(history, list(open_requests(latest)), active, failed, earlier))
 
     async def _delete(self, request: Request) -> Response:
         await self._open(request).delete()
@@ -154,8 +180,24 @@ class ConversationRoutes:
         chat, turn_id = self._open_turn(request)
         body = await read_struct(request, TurnBody)
         job = await self._service.submit(chat, turn_id, body.as_input(), **body.options(turn_id))
-        location = app_path(request, "conversations", chat.name, request.path_params["id"], "turns", turn_id)
-        return json_response(await document_of(job, response_of), 202, {"location": location})
+        return _accepted(request, await document_of(job, response_of))
+
+    async def _retry(self, request: Request) -> Response:
+        chat, turn_id = self._open_turn(request)
+        document = await _turn_document(chat, turn_id)
+        if document.state != "failed":  # `job.retry()` would also revive a turn that the user has stopped
+            return _accepted(request, document)
+        job = await chat.turn(turn_id).job()
+        if (await input_of(job)).answers is not None:  # a retry would void an approver's decision
+            raise ProblemError("invalid-answer", "a turn with answers can't be retried: answer again in a new turn")
+        last = await chat.failed_job(await chat.history(1))
+        if last is not None and last.id == turn_id:
+            # Another turn may still slip in before this one runs. If this one has finished tools, its host then
+            # refuses it; otherwise it runs as a message that was sent now.
+            await self._service.retry(chat, job)
+        elif (await job.status()).updated == document.updated:  # else a concurrent request has just retried it
+            raise ProblemError("job-finished", "the turn has been kept, or a later turn follows it")
+        return _accepted(request, await _turn_document(chat, turn_id))
 
     async def _status(self, request: Request) -> Response:
         return json_response(await _turn_document(*self._open_turn(request)))
@@ -170,7 +212,7 @@ class ConversationRoutes:
         except JobNotFoundError:  # requests stay open for longer than jobs are retained
             if not (entries := await history_since(chat, turn_id)):
                 raise
-            is_cancelled = len(entries) == 2 and await chat.dismiss(keep=keep == "true")
+            is_cancelled = len(entries) == ENTRIES_PER_TURN and await chat.dismiss(keep=keep == "true")
         document = await _turn_document(chat, turn_id)
         if not is_cancelled and document.state != "cancelled":
             raise ProblemError("job-finished", "the turn has finished")
@@ -180,6 +222,42 @@ class ConversationRoutes:
         chat, turn_id = self._open_turn(request)
         job = await chat.turn(turn_id).job()
         return await job_events(request, job, _part_event, lambda: _turn_document(chat, turn_id))
+
+
+def _accepted(request: Request, turn: JobDocument) -> Response:
+    names = request.path_params
+    location = app_path(request, "conversations", names["name"], names["id"], "turns", turn.id)
+    return json_response(turn, 202, {"location": location})
+
+
+def _last_of(request: Request) -> int | None:
+    last = request.query_params.get("last")
+    if last is not None and not re.fullmatch("[0-9]{1,9}", last):
+        raise invalid_field("last", f"write a number of turns from 0 to {MAX_LAST:,}")
+    return None if last is None else int(last)
+
+
+async def _history_of(chat: Conversation, last: int | None, before: str | None) -> list[HistoryEntry]:
+    if before is None:
+        return await chat.history(last)
+    try:
+        return await chat.history(last, before=before)
+    except ValueError:
+        raise invalid_field("before", "the history doesn't have this turn, or no longer") from None
+
+
+async def _failed_turn(chat: MaskedConversation, latest: list[HistoryEntry]) -> FailedTurn | UnsetType:
+    job = await chat.failed_job(latest)
+    if job is None:
+        return UNSET
+    try:
+        given, replaces = await input_of(job), await replaced_by(job)
+    except JobNotFoundError:  # it has just expired
+        return UNSET
+    if given.answers is not None and not open_requests(latest):  # they were dismissed since
+        return UNSET
+    has_tools, can_keep = await chat.keeping_of(job)
+    return FailedTurn(job.id, given, replaces or UNSET, has_finished_tools=has_tools, can_keep=can_keep)
 
 
 def _part_event(message: UnknownPayload) -> tuple[str, Any] | None:

@@ -20,7 +20,7 @@ from zmqagents.http.agents import CURSOR_PATTERN, DEFAULT_PAGE, MAX_PAGE, TYPE_H
 from zmqagents.http.approvals import DEFAULT_APPROVALS, MAX_APPROVALS, ApprovalPage, DecisionBody
 from zmqagents.http.bodies import json_response
 from zmqagents.http.catalog import MessageCatalog, ServedMessage
-from zmqagents.http.conversations import PART_EVENTS, ConversationDocument, TurnBody
+from zmqagents.http.conversations import MAX_LAST, PART_EVENTS, ConversationDocument, TurnBody
 from zmqagents.http.jobs import EVENT_ID_PATTERN, JobDocument, State
 from zmqagents.http.problems import MEDIA_TYPE, STATUSES
 from zmqagents.http.routing import app_path, route
@@ -32,6 +32,9 @@ from zmqagents.runtime.durable.store import approvals
 _COMPONENTS = "#/components/schemas/"
 _TEXT = {"type": "string"}
 _ID = {**_TEXT, "minLength": 1, "maxLength": MAX_ID_CHARS, "pattern": ID_PATTERN}
+_RETRY = """Continue a failed turn, without repeating its finished tools.
+
+A turn in any other state doesn't change. One with answers, or one that a later turn follows, gets a 409."""
 _PROBLEM = {
     "description": "An RFC 9457 problem document.",
     "type": "object",
@@ -169,12 +172,18 @@ class OpenApiDocument:
         self._operation(line, f"{name}.conversation.list", "List your conversations.", listed, parameters=paging)
         turn = _job(_ref("TurnResponse"))
         read = {"200": _json("The conversation; empty if it is new.", _ref("ConversationDocument"))}
-        self._operation(f"GET {base}", f"{name}.conversation.get", "Read a conversation.", read)
+        count = {"type": "integer", "minimum": 0, "maximum": MAX_LAST}
+        window = [
+            _parameter("query", "last", count, "How many of the newest turns; by default all."),
+            _parameter("query", "before", _TEXT, "Only turns before this one, which the history must have."),
+        ]
+        self._operation(f"GET {base}", f"{name}.conversation.get", "Read a conversation.", read, parameters=window)
         deleted = {"204": {"description": "It no longer exists."}}
         self._operation(f"DELETE {base}", f"{name}.conversation.delete", "Delete a conversation.", deleted)
         path = f"{base}/turns/{{turn}}"
         accepted = {"202": _accepted(turn, f"{name}.turns", "id", "turn")}
         self._operation(f"PUT {path}", f"{name}.turns.submit", "Submit a turn, once.", accepted, body=_ref("TurnBody"))
+        self._operation(f"POST {path}/retry", f"{name}.turns.retry", _RETRY, accepted)
         self._add_job(path, f"{name}.turns", "turn", turn, {kind: _ref(c.__name__) for c, kind in PART_EVENTS.items()})
         keep = _parameter("query", "keep", {"type": "boolean"}, "The model remembers the message and finished calls.")
         self._paths[path]["delete"]["parameters"].append(keep)

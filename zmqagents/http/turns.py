@@ -41,8 +41,8 @@ from zmqagents.http.quotas import UserQuotas
 from zmqagents.http.settings import AppSettings
 from zmqagents.http.shares import UserShares
 from zmqagents.runtime.context import current_user
-from zmqagents.runtime.durable.jobs.handle import Job
-from zmqagents.runtime.runtime import ZmqAgentRuntime
+from zmqagents.runtime.durable.jobs.handle import Job, list_jobs
+from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
 
 T = TypeVar("T")
 
@@ -68,6 +68,25 @@ class MaskedConversation(Conversation):
     async def shared_state_with(self, sent: Any) -> dict[str, Any] | None:
         """Return the shared state as it would be after a client has sent this one; None if there is none."""
         return (await self._query(ConversationQuery(client_state=sent or {}))).shared_state
+
+    async def failed_job(self, history: Sequence[HistoryEntry]) -> Job | None:
+        """Return the job of the last turn, if that has failed. ``history`` is the history, or its end."""
+        jobs = list_jobs(
+            internals_of(self._runtime).jobs, await self.agent_id(), None, None, prefix=False, first_page=1
+        )
+        job = await anext((job async for job in jobs if is_turn(job)), None)
+        status = None if job is None else job.listed_status
+        if job is None or status is None or status.state != "failed":
+            return None
+        # Only the history knows of a later `send`, which has no job, and of a failed turn that was kept.
+        failed = status.updated or status.submitted
+        is_superseded = any(entry.turn_id == job.id or entry.finished > failed for entry in history[-1:])
+        return None if is_superseded else job
+
+    async def keeping_of(self, failed: Job) -> tuple[bool, bool]:
+        """Return whether tools have finished in the last turn, which has failed, and whether it can be kept."""
+        view = await self._query(ConversationQuery(replaces=failed.id))  # only such tools prevent its replacement
+        return bool(view.refusal), bool(view.can_keep)
 
 
 def masked_response(response: Mapping[str, Any]) -> dict[str, Any]:

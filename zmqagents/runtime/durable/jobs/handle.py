@@ -744,14 +744,16 @@ async def list_jobs(
     after: str | None,
     *,
     prefix: bool,
+    first_page: int = FIRST_LISTED,
 ) -> AsyncIterator[Job]:
     """Yield handles to an agent's jobs, newest first. Implements ``ZmqAgentRuntime.jobs``.
 
     ``state`` filters the jobs by state. ``after`` is the ``Job.cursor`` of the last job already seen. If ``prefix`` is
-    True, the listing covers all agents of the type whose keys start with this agent's key.
+    True, the listing covers all agents of the type whose keys start with this agent's key. ``first_page`` is the
+    number of jobs that the first request reads.
     """
     key = check_text("the agent id", agent_key(agent))
-    request = JobsRequest(key, FIRST_LISTED, _states_of(state), None if after is None else _rank_of(after), prefix)
+    request = JobsRequest(key, first_page, _states_of(state), None if after is None else _rank_of(after), prefix)
     client = await connect()
     while True:
         try:
