@@ -120,9 +120,9 @@ class BlockingConversation:
         """Drop the open requests, as ``Conversation.dismiss`` does. Returns False if none was open."""
         return self._run(lambda chat: chat.dismiss(keep=keep, turn_id=turn_id))
 
-    def history(self, last: int | None = None) -> list[HistoryEntry]:
-        """Return the input and the response of each finished turn, or of the ``last`` ones, oldest first."""
-        return self._run(lambda chat: chat.history(last))
+    def history(self, last: int | None = None, *, before: str | None = None) -> list[HistoryEntry]:
+        """Return the input and the response of each finished turn, or of the ``last`` ones ``before`` a turn."""
+        return self._run(lambda chat: chat.history(last, before=before))
 
     def pending(self) -> list[InputRequest]:
         """Return the requests that wait for an answer."""

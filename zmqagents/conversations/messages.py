@@ -428,6 +428,8 @@ class ConversationQuery:
     """Asks for the view's ``data_schema``."""
     client_state: Any = None
     """Asks for the view's ``shared_state``, as it would be after these values from a client."""
+    before: str = ""
+    """Limits ``last`` to the turns before the one with this id."""
 
 
 @dataclass
@@ -449,6 +451,8 @@ class ConversationView:
     data_schema: dict[str, Any] | None = None
     """Of the ``data`` that an HTTP client may send, if the agent takes no text."""
     shared_state: dict[str, Any] | None = None
+    has_before: bool | None = None
+    """Whether the history has the query's turn ``before``; None from a worker up to release 0.6.0, which ignores it."""
 
 
 @dataclass

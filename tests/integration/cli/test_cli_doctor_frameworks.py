@@ -115,7 +115,7 @@ async def test_missing_temporary_folder_is_only_a_warning(tmp_path, monkeypatch)
     assert (await check_framework("langgraph")).status is Severity.WARN
 
 
-@pytest.mark.parametrize(("tested", "levels"), [("2.0.0", [logging.INFO]), ("99.0.0", [])])
+@pytest.mark.parametrize(("tested", "levels"), [("2.0.0", [logging.WARNING]), ("99.0.0", [])])
 async def test_host_names_doctor_once_if_its_framework_is_newer(tested, levels, cluster, caplog, monkeypatch):
     monkeypatch.setitem(NEWEST_TESTED, "pydantic-ai-slim", tested)
     monkeypatch.setitem(NEWEST_TESTED, "langgraph", "1.0.0")

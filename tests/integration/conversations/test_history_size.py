@@ -2,6 +2,7 @@
 
 import base64
 import random
+from dataclasses import replace
 
 import pytest
 from autogen_core import AgentId
@@ -194,3 +195,26 @@ async def test_history_of_0_3_0_loses_nothing_to_the_bound(start):
     await ann.send("Hello")
 
     assert [len(entry.text) for entry in (await ann.history())[::2]] == [99_000] * 6 + [5]
+
+
+async def paged(chat, last, before):
+    return [entry.turn_id for entry in await chat.history(last, before=before) if entry.role == "user"]
+
+
+@pytest.mark.parametrize("is_earlier_worker", [False, True])
+async def test_history_is_read_in_pages_before_a_turn(hosted, is_earlier_worker, monkeypatch):
+    chat = await hosted(max_history=10)
+    for turn_id in "0abcdefghij":  # the first is still stored, but beyond max_history
+        await chat.send("Hi", turn_id=turn_id)
+    if is_earlier_worker:
+        ask = chat._query
+
+        async def without_before(asked):
+            return replace(await ask(replace(asked, before="")), has_before=None)
+
+        monkeypatch.setattr(chat, "_query", without_before)
+    assert await paged(chat, 2, "e") == ["c", "d"]
+    assert await paged(chat, 5, "c") == await paged(chat, None, "c") == ["a", "b"]
+    assert await paged(chat, 5, "a") == await paged(chat, 0, "e") == []
+    with pytest.raises(ValueError, match="before='z': the history has no such turn"):
+        await chat.history(1, before="z")

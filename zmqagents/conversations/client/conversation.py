@@ -334,7 +334,7 @@ class Conversation:
             return True
         return bool(await self._runtime.send_message(ConversationStop(turn_id or ""), agent))
 
-    async def history(self, last: int | None = None) -> list[HistoryEntry]:
+    async def history(self, last: int | None = None, *, before: str | None = None) -> list[HistoryEntry]:
         """Return the input and the response of each finished turn, oldest first.
 
         The history may take a quarter of ``max_message_bytes``, up to 32 MiB. Beyond that, the oldest turns lose their
@@ -342,10 +342,29 @@ class Conversation:
 
         Args:
             last: How many of the latest turns; by default all.
+            before: The id of a turn. Only earlier turns are returned, so that a long history can be read in pages.
+
+        Raises:
+            ValueError: The history doesn't have the turn ``before``.
         """
         if last is not None and (type(last) is not int or last < 0):
             raise ValueError(f"last={last!r}: write a number of turns, or leave it out")
-        return [entry for turn in (await self._query(ConversationQuery(last))).turns for entry in entries_of(turn)]
+        if before is None:
+            turns = (await self._query(ConversationQuery(last))).turns
+        else:
+            turns = await self._turns_before(check_turn_id(before), last)
+        return [entry for turn in turns for entry in entries_of(turn)]
+
+    async def _turns_before(self, turn_id: str, last: int | None) -> list[dict[str, Any]]:
+        view = await self._query(ConversationQuery(last, before=turn_id))
+        if view.has_before:
+            return view.turns
+        is_from_earlier_worker = view.has_before is None
+        turns = (await self._query(ConversationQuery(None))).turns if is_from_earlier_worker else []
+        end = next((index for index, turn in enumerate(turns) if turn["id"] == turn_id), None)
+        if end is None:
+            raise ValueError(f"before={turn_id!r}: the history has no such turn")
+        return turns[0 if last is None else max(end - last, 0) : end]
 
     async def pending(self) -> list[InputRequest]:
         """Return the requests that wait for an answer."""

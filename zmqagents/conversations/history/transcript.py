@@ -76,14 +76,18 @@ class Transcript:
 
     def find(self, turn_id: str, state: Mapping[str, Any]) -> StoredTurn | None:
         """A finished turn with all its contents, unless it has left the history."""
-        for index in reversed(range(len(self.turns))):
-            if self.turns[index]["id"] == turn_id:
-                return stored_turns.expanded(self.turns[index:], StateFiles(state), count=1)[0]
-        return None
+        index = self.index_of(turn_id)
+        return None if index is None else self.latest(1, state, end=index + 1)[0]
 
-    def latest(self, count: int, state: Mapping[str, Any]) -> list[StoredTurn]:
-        """The latest turns with all their contents, oldest first."""
-        return stored_turns.expanded(self.turns[-count:], StateFiles(state)) if count else []
+    def index_of(self, turn_id: str) -> int | None:
+        """Return the position of a turn in ``turns``, or None if it is not there."""
+        return next((index for index in reversed(range(len(self.turns))) if self.turns[index]["id"] == turn_id), None)
+
+    def latest(self, count: int, state: Mapping[str, Any], *, end: int | None = None) -> list[StoredTurn]:
+        """Return the latest turns before the position ``end``, with all their contents, oldest first."""
+        end = len(self.turns) if end is None else end
+        start = max(end - count, 0)
+        return stored_turns.expanded(self.turns[start:], StateFiles(state), count=end - start)
 
     # -- the last exchange ---------------------------------------------------------------------------------------------
 

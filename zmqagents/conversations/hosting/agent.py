@@ -153,14 +153,16 @@ class ConversationAgent(LoadedConversation):
         transcript = self._transcript
         state = self._pack(self._state)
         adapter = self._source.first
+        end = transcript.index_of(message.before) if message.before else len(transcript.turns)
         if message.turn_id:
             turns = list(filter(None, [transcript.find(message.turn_id, state)]))
         else:
-            count = self._max_history if message.last is None else min(message.last, self._max_history)
-            turns = transcript.latest(count, state)
+            surplus = max(len(transcript.turns) - self._max_history, 0)  # old turns are dropped in batches
+            count = max((end or 0) - surplus, 0)
+            turns = transcript.latest(count if message.last is None else min(message.last, count), state, end=end)
         turns = [{**turn, "response": self.hosting.with_output_keys(turn["response"])} for turn in turns]
         editable = admission.editable_requests(transcript, can_edit_arguments=adapter.can_edit_arguments)
-        view = ConversationView(turns, transcript.requests, adapter.can_keep, editable)
+        view = ConversationView(turns, transcript.requests, adapter.can_keep, editable, has_before=end is not None)
         view.media_types = list(self.hosting.media_types or adapter.media_types)
         if message.data_schema:
             view.data_schema = adapter.data_schema(self.hosting.input_keys)

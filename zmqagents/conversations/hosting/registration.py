@@ -146,6 +146,7 @@ async def host(
     reasoning: bool = False,
     publish_to: str | None = None,
     bind_answers: bool | None = None,
+    keep_streamed: bool | None = None,
     replay_tool_hooks: bool | None = None,
 ) -> None:
     """Serve an agent of any framework to ``Conversation``. Several processes can host the same name.
@@ -183,6 +184,8 @@ async def host(
             final failure or cancellation. A failed ``send`` publishes nothing. This needs a store.
         bind_answers: For LangGraph. If False, an answer goes to the ``interrupt`` in its place, as it does unhosted,
             even if the value has changed since it was shown. By default the graph then asks again.
+        keep_streamed: For LangGraph. If True, the text that a graph's models have streamed stays in the history, beside
+            the messages that its ``messages`` has gained.
         replay_tool_hooks: For Pydantic AI. Whether a replay runs the tool hooks of capabilities again. By default it
             skips them, with a warning.
 
@@ -218,7 +221,9 @@ async def host(
         reasoning=reasoning,
         publish_to=publish_to,
     )
-    source = await source_of(agent, adapter, bind_answers=bind_answers, replay_tool_hooks=replay_tool_hooks)
+    source = await source_of(
+        agent, adapter, bind_answers=bind_answers, keep_streamed=keep_streamed, replay_tool_hooks=replay_tool_hooks
+    )
     name = source.first.name if name is None else name
     if not name or not isinstance(name, str):
         raise ValueError(
@@ -265,8 +270,9 @@ def _check_keys(adapter: Adapter[Any], name: str, options: HostOptions) -> None:
 @cache  # once per process, however many agents it hosts
 def _log_if_untested(distribution: str) -> None:
     if (versions := Versions(distribution)).is_newer:
-        logger.info(
-            "%s is installed, but the newest tested version is %s: run `zmqagents doctor` to check it",
+        logger.warning(
+            "%s is installed, but the newest tested version is %s. A retried turn may repeat model calls and tools:"
+            " run `zmqagents doctor` to check it",
             versions.installed,
             versions.tested,
         )
