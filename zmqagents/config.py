@@ -29,6 +29,7 @@ ALL = ("all",)
 MAX_LABEL_BYTES = 255  # SPEC.md section 6.1
 MAX_HEARTBEAT_S = 1_000  # ZMTP sends the TTL, three intervals, in 16 bits as tenths of a second
 DEFAULT_MESSAGE_BYTES = 128 << 20
+DEFAULT_IDLE_BYTES = 32 << 20  # in memory they take two to three times as much, which suits a container of 512 MiB
 DEFAULT_RETENTION_S = float(86_400)  # compared by identity, to tell an omitted retention_s from an explicit day
 MAX_MESSAGE_BYTES = 1 << 62  # the limit of libzmq: a signed 64-bit number
 
@@ -39,7 +40,12 @@ POLICIES = ("by_key", "rebalance", "least_loaded", "round_robin", "random", "loc
 # Settings that can come from the environment.
 _TEXTS = ("cluster", "discovery", "instance_id", "broker_url", "state", "metrics", "traces")
 _LISTS = ("interfaces", "seeds", "listen", "advertise")  # of strings
-_NUMBERS = ("port", "gossip_port", "weight")
+_NUMBERS = {  # with what an error tells the user to write
+    "port": "a number from 0 to 65535",
+    "gossip_port": "a number from 0 to 65535",
+    "weight": f"a whole number from 0 to {MAX_WEIGHT:,}",
+    "max_idle_bytes": "a whole number of bytes, 0 or more",
+}
 _KEYS = ("cluster_key", "other_cluster_key")
 _SECONDS = ("drain_timeout_s", "idle_s")
 _OTHERS = ("insecure_lan", *_SECONDS)
@@ -249,7 +255,16 @@ class RuntimeConfig:
     need the same one. None keeps state in memory. Environment: ``ZMQAGENTS_STATE``, ``memory`` for None."""
     idle_s: float | None = None
     """The idle time after which a persisted agent is deactivated; the next message reactivates it. None means never,
-    except for hosted conversations beyond the 256 most recently used. Environment: ``ZMQAGENTS_IDLE_S``."""
+    except for hosted conversations beyond the 256 most recently used, or beyond ``max_idle_bytes``. Environment:
+    ``ZMQAGENTS_IDLE_S``."""
+    max_idle_bytes: int = DEFAULT_IDLE_BYTES
+    """How large the stored states of this process's idle conversations may be together. Beyond that, the least recently
+    used are unloaded, but never the newest. Conversations that the store can't restore, and those of a host with
+    ``idle_s=math.inf``, stay and don't count. Environment: ``ZMQAGENTS_MAX_IDLE_BYTES``.
+
+    A loaded conversation takes two to three times its stored size, and more if it consists of many short messages. A
+    lower bound saves memory; a higher one saves loading a conversation again for its next turn.
+    """
     drain_timeout_s: float = 10.0
     """How long ``stop`` waits for running handlers and for messages in flight, in all. Only the handoff of idle
     agents continues beyond it, while it progresses. Environment: ``ZMQAGENTS_DRAIN_TIMEOUT_S``."""
@@ -325,6 +340,8 @@ class RuntimeConfig:
         object.__setattr__(self, "concurrency", _concurrency(self.concurrency))
         rule = "write a whole number of bytes above 0"
         check_number("max_message_bytes", self.max_message_bytes, 1, MAX_MESSAGE_BYTES, rule, whole=True)
+        rule = f"write {_NUMBERS['max_idle_bytes']}"
+        check_number("max_idle_bytes", self.max_idle_bytes, 0, math.inf, rule, whole=True)
 
     def _apply_listen_defaults(self) -> None:
         """Defaults that depend on other settings: ``listen`` on the key, and ``interfaces`` on ``listen``."""
@@ -436,6 +453,7 @@ class Settings(TypedDict, total=False):
     traces: str
     state: Any
     idle_s: float | None
+    max_idle_bytes: int
     drain_timeout_s: float
     idle_timeout_s: float
     event_retention_s: float
@@ -533,10 +551,9 @@ def _from_environment(environment: Mapping[str, str]) -> dict[str, Any]:
     if found.get("state", "").lower() == "memory":
         found["state"] = None
     found |= {name: items for name in _LISTS if (items := split_list(given.get(name, "")))}
-    for name in _NUMBERS:
+    for name, rule in _NUMBERS.items():
         if name in given:
             if not given[name].isdecimal():
-                rule = f"a whole number from 0 to {MAX_WEIGHT:,}" if name == "weight" else "a number from 0 to 65535"
                 raise ConfigError(f"{VARIABLES[name]}={quoted(given[name])}: write {rule}")
             found[name] = int(given[name])
     for name in _SECONDS:

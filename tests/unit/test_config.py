@@ -50,6 +50,8 @@ WRONG: list[tuple[dict[str, Any], str]] = [
     ({"placements": {"worker": "by_hand"}}, "placements['worker']: policy='by_hand': write one of by_key, rebalance,"),
     ({"max_message_bytes": 0}, "max_message_bytes=0: write a whole number of bytes above 0"),
     ({"max_message_bytes": 1.5}, "max_message_bytes=1.5: write a whole number of bytes above 0"),
+    ({"max_idle_bytes": -1}, "max_idle_bytes=-1: write a whole number of bytes, 0 or more"),
+    ({"max_idle_bytes": "32MB"}, "max_idle_bytes='32MB': write a whole number of bytes, 0 or more"),
     ({"heartbeat_s": 0}, "heartbeat_s=0: write a number of seconds above 0"),
     ({"zmtp_heartbeat_s": -0.5}, "zmtp_heartbeat_s=-0.5: write a number of seconds above 0"),
     ({"zmtp_heartbeat_s": math.inf}, "zmtp_heartbeat_s=inf: write a number of seconds above 0, and at most 1,000"),
@@ -345,3 +347,10 @@ def test_broker_url_of_autogens_documentation_is_taken_for_a_forwarders_address(
     assert config.forwarders() == ("tcp://broker:50051",)
     assert len(caplog.messages) == 1
     assert "broker_url='grpc://broker:50051' is treated as 'tcp://broker:50051'" in caplog.messages[0]
+
+
+def test_max_idle_bytes_comes_from_the_environment():
+    assert make_config({}, {}).max_idle_bytes == 32 << 20
+    assert make_config({}, {"ZMQAGENTS_MAX_IDLE_BYTES": "0"}).max_idle_bytes == 0
+    with pytest.raises(ConfigError, match="ZMQAGENTS_MAX_IDLE_BYTES='32M': write a whole number of bytes, 0 or more"):
+        make_config({}, {"ZMQAGENTS_MAX_IDLE_BYTES": "32M"})

@@ -229,7 +229,7 @@ class Services:
             telemetry=registry.telemetry,
         )
         self.handoff = Handoff(catalog, self.driver, self.tasks, self._releases, config.max_message_bytes)
-        Evictor(catalog, self.driver, self.tasks, self.handoff.drop, config.idle_s).start()
+        Evictor(catalog, self.driver, self.tasks, self.handoff.drop, config.idle_s, config.max_idle_bytes).start()
 
     def _wire_calls(self) -> None:
         config = self._config

@@ -16,8 +16,9 @@ from autogen_ext.models.replay import ReplayChatCompletionClient
 
 from tests.conformance.speakers import Speaker
 from tests.integration.clusters import eventually, within
-from tests.integration.conversations.plain import echo
+from tests.integration.conversations.plain import PlainAdapter, PlainAgent, echo
 from tests.internals import lifecycle_of, registry_of
+from tests.timeouts import NEVER_S
 from zmqagents.agentchat.wire import ChatControl
 from zmqagents.conversations import Conversation, host
 from zmqagents.conversations.hosting.captured import Captures
@@ -113,6 +114,67 @@ async def test_evicted_agents_are_freed_although_their_client_retains_its_calls(
     await say(there, "abcdefgh", name="poet")
     await eventually(lambda: len(in_memory(there, "poet")) <= 3)  # and the factory's first result
     await eventually(lambda: gc.collect() is None or sum(type(one) is Poet for one in gc.get_objects()) <= 3)
+
+
+# -- max_idle_bytes ------------------------------------------------------------------------------------------------
+
+LONG = "x" * 10_000  # it is stored in the adapter's state and in the history
+
+
+async def acknowledge(turn):
+    return f"{len(turn.state or [])} earlier"
+
+
+@pytest.fixture
+def bounded(cluster, store, monkeypatch):
+    """Returns a host on which only growth starts a scan, and two conversations with a long text fit."""
+    monkeypatch.setattr(eviction, "MAX_EVICTABLE", 100)
+    monkeypatch.setattr(eviction, "MIN_IDLE_S", NEVER_S)
+    monkeypatch.setattr(eviction, "SCAN_S", NEVER_S)
+    monkeypatch.setattr(eviction, "SCAN_BYTES", 1)
+
+    async def start(**options):
+        runtime = await cluster.host(state=store, max_idle_bytes=5 * len(LONG))
+        await host(runtime, PlainAgent(acknowledge), adapter=PlainAdapter, **options)
+        return runtime
+
+    return start
+
+
+async def test_conversations_beyond_max_idle_bytes_leave_at_once_and_continue(bounded):
+    runtime = await bounded()
+    await say(runtime, "abcd", LONG)
+    await say(runtime, "e")
+    await eventually(lambda: in_memory(runtime) == {"c", "d", "e"})
+    assert await say(runtime, "abcd") == ["1 earlier"] * 4
+
+
+async def test_conversations_that_only_a_query_has_loaded_count_too(bounded):
+    runtime = await bounded()
+    await say(runtime, "abcdef", LONG)
+    await eventually(lambda: not in_memory(runtime) & set("abc"))
+    for user in "abc":
+        assert (await within(Conversation(runtime, "plain", user).history()))[0].text == LONG
+    await eventually(lambda: not in_memory(runtime) & set("def"))
+
+
+async def test_newest_idle_conversation_stays_whatever_its_size(cluster, store):
+    runtime = await cluster.host(state=store, max_idle_bytes=0)
+    await host(runtime, PlainAgent(), adapter=PlainAdapter)
+    await say(runtime, "ab")
+    await eventually(lambda: in_memory(runtime) == {"b"})
+
+
+async def test_conversations_of_a_host_with_infinite_idle_s_stay_and_do_not_count(bounded):
+    runtime = await bounded(name="stays", idle_s=math.inf)
+    await host(runtime, PlainAgent(acknowledge), adapter=PlainAdapter)
+    await say(runtime, "abc", LONG)
+    await say(runtime, "abcd", LONG, name="stays")
+    await eventually(lambda: in_memory(runtime) == {"b", "c"})
+    assert in_memory(runtime, "stays") == set("abcd")
+
+
+# -- what must stay ------------------------------------------------------------------------------------------------
 
 
 class Stateless(BaseChatAgent):

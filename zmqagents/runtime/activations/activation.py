@@ -74,6 +74,8 @@ class Activation:
     """The event loop time at which the store last confirmed that ``version`` is current."""
     is_pinned: bool = False
     """Whether the application has registered this instance itself, and so may change it outside any handler."""
+    stored_bytes: int = 0
+    """The size of the encoded state, as it was last loaded or saved."""
     timer: asyncio.TimerHandle | None = None
     """The timer that requests a snapshot ``every_s`` seconds after the state changes; None if no timer is running."""
     deferred: SnapshotRequest | None = None

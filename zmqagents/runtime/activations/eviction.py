@@ -1,18 +1,24 @@
 """Removes idle persisted agents from memory, so that memory use doesn't grow with every agent ever activated.
 
 If the runtime's ``idle_s`` is set, persisted agents are evicted after that idle time. A subclass of ``Evictable`` can
-set its own ``idle_s``. When too many ``Evictable`` agents are idle, the least recently used ones are also evicted,
-provided that they can be fully restored from their saved states.
+set its own ``idle_s``. When the idle ``Evictable`` agents are too many, or their stored states too large together, the
+least recently used ones are also evicted, provided that they can be fully restored from their saved states.
+
+The bound on bytes has no grace period, and growth brings the next scan forward. Otherwise a worker's peak memory would
+depend on how many photos it can receive in a second.
 """
 
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from itertools import accumulate
 from operator import attrgetter
 from typing import cast
 
+from zmqagents.config import DEFAULT_IDLE_BYTES
 from zmqagents.driver import Driver
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import Phase
@@ -22,9 +28,10 @@ from zmqagents.runtime.activations.state_manager import SAVES
 from zmqagents.runtime.tasks import Tasks
 
 MAX_EVICTABLE = 256  # idle agents per process; a conversation takes some 50 KiB, and more with each turn
-MIN_IDLE_S = 1.0  # before the bound evicts an agent, so that a busy set of more agents is not reloaded all the time
+MIN_IDLE_S = 1.0  # before that bound evicts an agent, so that a busy set of more agents is not reloaded all the time
 SCAN_S = 1.0
 SCAN_S_PER_AGENT = 0.0002  # with very many agents that have to stay, scans take about 1 % of the time
+SCAN_BYTES = 4 << 20  # states may grow by this much before a scan is due; storing it takes far longer than a scan
 PAUSE_S = 0.01  # between two batches
 
 
@@ -32,7 +39,13 @@ class Evictor:
     """Periodically removes idle persisted agents from memory, by calling ``drop`` with their keys."""
 
     def __init__(
-        self, catalog: Catalog, driver: Driver, tasks: Tasks, drop: Callable[[AgentKey], None], idle_s: float | None
+        self,
+        catalog: Catalog,
+        driver: Driver,
+        tasks: Tasks,
+        drop: Callable[[AgentKey], None],
+        idle_s: float | None,
+        max_idle_bytes: int = DEFAULT_IDLE_BYTES,
     ) -> None:
         self._catalog = catalog
         self._states = catalog.states
@@ -41,7 +54,13 @@ class Evictor:
         self._tasks = tasks
         self._drop = drop
         self._idle_s = math.inf if idle_s is None else idle_s
+        self._max_idle_bytes = max_idle_bytes
         self._eviction: asyncio.Task[None] | None = None
+        self._next_scan: asyncio.Handle
+        self._context = contextvars.copy_context()
+        """The context of scans. Growth is reported in a handler's context, which they must not inherit."""
+        self._grown_bytes = 0
+        """By how much the loaded states have grown since the last scan."""
 
     def start(self) -> None:
         """Start the periodic scan for idle agents.
@@ -50,18 +69,29 @@ class Evictor:
         """
         if self._states.has_store:
             self._scan()
+            self._states.watch_growth(self._note_growth)
+
+    def _note_growth(self, added_bytes: int) -> None:
+        self._grown_bytes += added_bytes
+        self._scan_if_grown()
+
+    def _scan_if_grown(self) -> None:
+        if self._grown_bytes >= SCAN_BYTES:
+            self._next_scan.cancel()
+            self._next_scan = asyncio.get_running_loop().call_soon(self._scan, context=self._context)
 
     def _scan(self) -> None:
         if self._driver.closed:
             return
         is_evicting = self._eviction is not None and not self._eviction.done()
         if self._driver.node.record.phase is Phase.ACTIVE and not is_evicting:
+            self._grown_bytes = 0
             self._retire_vacated()
             surplus = self._surplus()
             if surplus or next(self._states.idle(self._idle_s), None) is not None:
                 self._eviction = self._tasks.spawn(self._evict_all(surplus))
         interval_s = max(min(SCAN_S, self._idle_s / 4), SCAN_S_PER_AGENT * len(self._catalog.evictable))
-        asyncio.get_running_loop().call_later(interval_s, self._scan)
+        self._next_scan = asyncio.get_running_loop().call_later(interval_s, self._scan)
 
     def _retire_vacated(self) -> None:
         """Tell the protocol layer that agents without an instance are no longer active.
@@ -75,45 +105,56 @@ class Evictor:
             if needs_no_retiring or self._agents.retire(key):
                 catalog.vacated.remove(key)
 
-    def _surplus(self) -> list[Activation]:
-        """Return the activations of the ``Evictable`` agents that should be evicted now.
+    def _surplus(self) -> dict[Activation, float]:
+        """Return the activations of the ``Evictable`` agents that should be evicted now, with their last uses.
 
-        An agent is included if it has been idle for its own ``idle_s``. If too many agents are idle, the least recently
-        used ones are included too.
+        An agent is included if it has been idle for its own ``idle_s``. If the idle agents are too many or too large,
+        the least recently used ones are included too.
         """
         now_s = asyncio.get_running_loop().time()
-        is_crowded = len(self._catalog.evictable) > MAX_EVICTABLE
         expired = []
-        restorable = []
+        idle = []
         for key, agent in self._catalog.evictable.items():
             activation = self._states.get(key)
             if activation is None or self._is_running(key) or agent.idle_s == math.inf:
                 continue
             if agent.idle_s is not None and now_s - activation.checked_s >= agent.idle_s:
                 expired.append(activation)
-            elif is_crowded and agent.is_restorable():
-                restorable.append(activation)
-        restorable.sort(key=attrgetter("checked_s"), reverse=True)
-        # Recently used agents stay even beyond the limit, or a large busy set would be reloaded all the time.
-        return expired + [one for one in restorable[MAX_EVICTABLE:] if now_s - one.checked_s >= MIN_IDLE_S]
+            else:
+                idle.append(activation)
+        return {one: one.checked_s for one in expired + self._beyond_bounds(idle, now_s)}
 
-    async def _evict_all(self, surplus: Sequence[Activation]) -> None:
-        for start in range(0, len(surplus), SAVES):
-            await self._evict([one for one in surplus[start : start + SAVES] if self._is_surplus(one)])
+    def _beyond_bounds(self, idle: Sequence[Activation], now_s: float) -> list[Activation]:
+        """Return those of the idle agents that can be restored, and that the bounds leave no room for."""
+        if len(idle) <= MAX_EVICTABLE and sum(one.stored_bytes for one in idle) <= self._max_idle_bytes:
+            return []
+        restorable = [one for one in idle if cast("Evictable", one.agent).is_restorable()]
+        restorable.sort(key=attrgetter("checked_s"), reverse=True)
+        totals = accumulate(one.stored_bytes for one in restorable)
+        fitting = max(sum(total <= self._max_idle_bytes for total in totals), 1)  # the newest stays
+        # Recently used agents stay even if they are too many, or a large busy set would be reloaded all the time.
+        too_many = [one for one in restorable[MAX_EVICTABLE:fitting] if now_s - one.checked_s >= MIN_IDLE_S]
+        return too_many + restorable[fitting:]
+
+    async def _evict_all(self, surplus: Mapping[Activation, float]) -> None:
+        selected = list(surplus)
+        for start in range(0, len(selected), SAVES):
+            await self._evict([one for one in selected[start : start + SAVES] if self._is_surplus(one, surplus[one])])
         for batch in self._states.idle(self._idle_s):
             await self._evict([one for one in batch if self._own_idle_s(one) is None])
             for activation in batch:  # otherwise the agents that stay would fill the next batch too
                 self._states.used(activation)
+        self._scan_if_grown()  # a scan during this eviction has selected nothing
 
-    def _is_surplus(self, activation: Activation) -> bool:
+    def _is_surplus(self, activation: Activation, used_s: float) -> bool:
         """Return whether an agent that was selected for eviction should still be evicted.
 
-        The agent may have handled a message since it was selected.
+        The agent may have handled a message since it was selected, when its last use was at ``used_s``.
         """
         agent = cast("Evictable", activation.agent)
         unused_s = asyncio.get_running_loop().time() - activation.checked_s
         is_expired = agent.idle_s is not None and unused_s >= agent.idle_s
-        return is_expired or (unused_s >= MIN_IDLE_S and agent.is_restorable())
+        return is_expired or (activation.checked_s == used_s and agent.is_restorable())
 
     def _own_idle_s(self, activation: Activation) -> float | None:
         return activation.agent.idle_s if isinstance(activation.agent, Evictable) else None

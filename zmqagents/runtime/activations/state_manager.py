@@ -91,6 +91,7 @@ class StateManager:
         self._is_failing = False
         self._hosts_read_chunks: Callable[[AgentKey], bool] = lambda _: False
         self._wait_until_free: Callable[[AgentKey], Awaitable[None]]
+        self._grown: Callable[[int], None] = lambda _: None
         self.is_open = False
         self.store_identity = IN_MEMORY
         """The string that identifies this process's store to its peers; ``IN_MEMORY`` while no store is open."""
@@ -147,6 +148,16 @@ class StateManager:
         self._attached.clear()
         await self.store.close()
 
+    def watch_growth(self, grown: Callable[[int], None]) -> None:
+        """Call ``grown`` with the added bytes whenever a state is loaded, or is saved larger than it was."""
+        self._grown = grown
+
+    def _note_size(self, activation: Activation, state: bytes) -> None:
+        added_bytes = len(state) - activation.stored_bytes
+        activation.stored_bytes = len(state)
+        if added_bytes > 0:
+            self._grown(added_bytes)
+
     # -- activations -------------------------------------------------------------------------------------------
 
     async def activate(
@@ -182,6 +193,7 @@ class StateManager:
             raise
         digest = None if row.value is None else hash(row.value)
         activation = self._activations[key] = Activation(key, agent, row.version, digest, every_s, now_s, is_pinned)
+        self._note_size(activation, state or b"")
         if migrated is not None:
             self.touch(activation)
 
@@ -680,6 +692,7 @@ class StateManager:
         if activation.ended:
             self._end(activation, activation.ended, request)
             return
+        self._note_size(activation, state)
         digest = hash(state)
         engine = self.store.engine
         is_new = digest != activation.digest or (engine is not None and engine.needs_rewrite(activation.key))
