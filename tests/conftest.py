@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING
 import pytest
 import typer.testing
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 from tests import cache, effort
 from tests.compatibility.releases import checkout, each_release, shared
@@ -54,12 +55,27 @@ def pytest_addoption(parser):
 def pytest_configure(config):
     effort.thorough = config.getoption("--all")
     cache.newest = config.getoption("--newest")
-    # On a busy machine, an example may take any time.
-    patient = settings(deadline=None, suppress_health_check=[HealthCheck.too_slow], max_examples=effort.examples(100))
-    settings.register_profile("patient", patient)
-    settings.load_profile("patient")
+    configure_hypothesis()
     if config.option.timeout is None:
         config.option.timeout = float(config.getini("timeout")) * FACTOR
+
+
+def configure_hypothesis():
+    """Draw new examples with ``--all``, and otherwise the same ones in every run."""
+    patient = settings(
+        settings.get_profile("default"),  # where CI is set, the active profile is another
+        max_examples=effort.examples(100),
+        derandomize=not effort.thorough,
+        print_blob=True,
+        deadline=None,  # on a busy machine, an example may take any time
+        suppress_health_check=[HealthCheck.too_slow],
+    )
+    settings.register_profile("patient", patient)
+    settings.load_profile("patient")
+    if not effort.thorough:
+        # Hypothesis also draws the literals of our modules that happen to be imported. Despite the seed, the examples
+        # would depend on unrelated edits, and on which tests a process has run before. There is no setting for this.
+        providers.is_local_module_file = lambda _: False
 
 
 def pytest_collection_modifyitems(config, items):

@@ -132,7 +132,7 @@ async def on_cluster(program, places, slow, intervened):
 
 @pytest.mark.parametrize("examples", [25, pytest.param(250, marks=pytest.mark.soak)])
 def test_program_gives_the_same_result_when_its_agents_are_spread_out(examples):
-    @settings(max_examples=examples, derandomize=True)
+    @settings(max_examples=examples)
     @given(
         program=st.lists(sends(3), min_size=1, max_size=2),
         places=st.permutations([0, 1, 2, 1, 2]).map(lambda places: places[: len(TOPICS)]),

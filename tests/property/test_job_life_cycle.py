@@ -133,7 +133,7 @@ class JobLife(RuleBasedStateMachine):
 
 
 TestJobLife = JobLife.TestCase
-TestJobLife.settings = settings(max_examples=examples(60), stateful_step_count=40, derandomize=True)
+TestJobLife.settings = settings(max_examples=examples(60), stateful_step_count=40)
 
 
 @pytest.fixture(scope="module")

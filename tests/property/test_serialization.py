@@ -17,7 +17,7 @@ from typing import Any, Literal, Optional, Union
 
 import pytest
 from autogen_core import AgentId, UnknownPayload
-from hypothesis import example, given, seed, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 from pydantic import BaseModel, ConfigDict, Field, SecretBytes, SecretStr, create_model
 
@@ -169,7 +169,6 @@ def same(one: Any, other: Any) -> bool:
     return bool(one == other)
 
 
-@seed(1)
 @settings(max_examples=examples(250))
 @given(message=MESSAGES)
 def test_generated_message_arrives_unchanged(message: Any) -> None:
@@ -181,7 +180,6 @@ def test_generated_message_arrives_unchanged(message: Any) -> None:
 
 
 @pytest.mark.parametrize("serializer", [MsgpackSerializer, CborSerializer])
-@seed(1)
 @settings(max_examples=examples(80))
 @given(message=MESSAGES)
 def test_generated_message_arrives_unchanged_in_a_binary_format(
@@ -192,7 +190,6 @@ def test_generated_message_arrives_unchanged_in_a_binary_format(
     assert same(made.deserialize(payload), message), payload
 
 
-@seed(1)
 @settings(max_examples=examples(80))
 @given(message=MESSAGES)
 def test_generated_message_is_plain_json_for_peers_that_read_nothing_else(message: Any) -> None:
@@ -217,7 +214,6 @@ STATE_VALUES = st.recursive(
 )
 
 
-@seed(1)
 @settings(max_examples=examples(150))
 @given(state=st.dictionaries(STATE_KEYS, STATE_VALUES, max_size=3))
 def test_generated_state_is_restored_unchanged_also_from_an_export(state: Any) -> None:
@@ -271,7 +267,6 @@ def check(name: str, content_type: str, payload: bytes) -> None:
         REGISTRY.decode(name, content_type, payload)
 
 
-@seed(1)
 @settings(max_examples=examples(300))
 @given(
     name=st.sampled_from(TYPE_NAMES) | st.text(max_size=20),
@@ -286,7 +281,6 @@ def test_any_bytes_give_a_value_an_unknown_payload_or_a_serialization_error(
     check(name, content_type, payload)
 
 
-@seed(1)
 @settings(max_examples=examples(300))
 @given(data=st.data(), content_type=st.sampled_from(CONTENT_TYPES))
 def test_damaged_payload_gives_a_value_or_a_serialization_error(data: st.DataObject, content_type: str) -> None:
@@ -316,7 +310,6 @@ TABLES = st.recursive(
 )
 
 
-@seed(1)
 @settings(max_examples=examples(300))
 @given(value=JSON_VALUES | st.fixed_dictionaries({"child": JSON_VALUES, "anything": JSON_VALUES}), table=TABLES)
 def test_any_type_table_gives_a_value_or_a_serialization_error(value: Any, table: Any) -> None:

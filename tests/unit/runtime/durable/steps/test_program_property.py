@@ -302,7 +302,6 @@ def _no_pauses(monkeypatch):
 
 searching = settings(
     max_examples=600 if effort.thorough else 35,
-    derandomize=not effort.thorough,
     suppress_health_check=list(HealthCheck),
     phases=(Phase.explicit, Phase.generate),  # a failure depends on timing, so shrinking it would only take long
 )

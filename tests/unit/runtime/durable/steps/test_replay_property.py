@@ -96,7 +96,6 @@ def assert_consistent(world):
 @pytest.mark.slow
 @settings(
     max_examples=effort.examples(400),
-    derandomize=not effort.thorough,
     suppress_health_check=list(HealthCheck),
     phases=PHASES,
 )
