@@ -2,8 +2,10 @@
 
 import pytest
 
-from tests.compatibility.releases import shared, with_current_tests
+from tests.compatibility.releases import run_python, shared, with_current_tests
 from tests.integration.conftest import cluster, launch
+from tests.integration.processes import ROOT
+from zmqagents import __version__
 
 __all__ = ["cluster", "launch"]
 
@@ -12,6 +14,12 @@ __all__ = ["cluster", "launch"]
 def package_of(tmp_path_factory):
     """Returns the package of a release, as a source in which today's test programs run."""
     return lambda version: shared(tmp_path_factory, with_current_tests, version)
+
+
+@pytest.fixture
+def python(package_of):
+    """Runs Python with a version of the package."""
+    return lambda version, *arguments: run_python(ROOT if version == __version__ else package_of(version), *arguments)
 
 
 @pytest.fixture(scope="session")

@@ -48,6 +48,21 @@ SINCE_0_5_0 = {
     "zmqagents.RuntimeConfig defaults to strict_replay=False",
     "zmqagents state claim --release",
 }
+SINCE_0_6_0 = {
+    "zmqagents.patched",
+    "zmqagents.testing.crash_test",
+    "zmqagents.conversations.HistoryEntry.messages",
+    "zmqagents.conversations.TurnEnded.user",
+    "zmqagents.conversations.host takes shared_state=",
+    "zmqagents jobs check --export",
+}
+FIRST_RELEASED = {
+    "0.1.0": ONE_OF_EACH_KIND,
+    "0.3.0": SINCE_0_3_0,
+    "0.4.0": SINCE_0_4_0,
+    "0.5.0": SINCE_0_5_0,
+    "0.6.0": SINCE_0_6_0,
+}
 
 
 @cache
@@ -63,10 +78,9 @@ def test_every_module_of_the_api_page_is_compared():
 @pytest.mark.parametrize("version", RELEASES)
 def test_names_arguments_settings_variables_flags_and_routes_remain(source_of, version):
     released = interface_of(source_of(version))
-    assert released >= ONE_OF_EACH_KIND
-    assert version in ("0.1.0", "0.2.0") or released >= SINCE_0_3_0
-    assert version in ("0.1.0", "0.2.0", "0.3.0") or released >= SINCE_0_4_0
-    assert version in ("0.1.0", "0.2.0", "0.3.0", "0.4.0") or released >= SINCE_0_5_0
+    versions = list(RELEASES)
+    for earlier in versions[: versions.index(version) + 1]:
+        assert released >= FIRST_RELEASED.get(earlier, set())
     lost = sorted(released - interface_of(ROOT))
     assert not lost, "\n".join(lost)
 

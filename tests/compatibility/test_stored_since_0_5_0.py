@@ -2,21 +2,13 @@
 
 import pytest
 
-from tests.compatibility.releases import run_python
 from tests.effort import soak
 from tests.integration.clusters import new_name
-from tests.integration.processes import ROOT
 from zmqagents import __version__
 
 pytestmark = [pytest.mark.integration, pytest.mark.slow]
 
 ENGINES = ["sqlite", *soak("redis", "postgresql")]
-
-
-@pytest.fixture
-def python(package_of):
-    """Runs Python with a version of the package."""
-    return lambda version, *arguments: run_python(ROOT if version == __version__ else package_of(version), *arguments)
 
 
 def begin(python, version, url):
