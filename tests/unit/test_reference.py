@@ -60,6 +60,7 @@ VALUES = {
     "traces": "autogen",
     "drain_timeout_s": "60",
     "idle_s": "600",
+    "max_idle_bytes": "1000000",
 }
 
 
