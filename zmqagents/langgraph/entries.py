@@ -60,6 +60,11 @@ def in_force(log: Sequence[Entry], state: Mapping[str, Any]) -> list[Entry]:
     return [entry for entry in entries if "last_step" not in entry or entry["record"]["id"] in needed]
 
 
+def count_paused(entries: Sequence[Entry], turn_id: str) -> int:
+    """Return how many of the first entries belong to earlier turns, which have ended in ``ask``."""
+    return max((count for count, entry in enumerate(entries, 1) if entry.get("turn", turn_id) != turn_id), default=0)
+
+
 def _needs_of(entry: Entry) -> list[str]:
     """Return the ids of the checkpoints that a progress log entry depends on.
 

@@ -18,7 +18,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, NamedTuple
 
 from langchain_core.runnables import RunnableConfig
 from langgraph.checkpoint.base import ChannelVersions, Checkpoint, CheckpointMetadata, CheckpointTuple
@@ -58,6 +58,14 @@ class _Resumption:
     untracked_writes: list[tuple[str, str, Blob | None]] = field(default_factory=list)
 
 
+class SubgraphRun(NamedTuple):
+    """Two states of a subgraph, each as the checkpoints that are needed to rebuild it."""
+
+    given: list[CheckpointRecord]
+    """Just after it got its input; empty if that was in an earlier turn, which an ``interrupt`` has ended."""
+    now: list[CheckpointRecord]
+
+
 class _RecursionLimit(int):
     """A ``recursion_limit`` value that also counts the supersteps of earlier attempts.
 
@@ -91,6 +99,8 @@ class LoggingSaver(TurnSaver):
         Anything that depends on one of these checkpoints is left out of the log too.
         """
         self._last_steps: dict[Place, int] = {}
+        self._given: dict[Place, list[CheckpointRecord]] = {}
+        """For ``SubgraphRun.given``."""
         self._undecided: dict[str, list[tuple[str, Any]]] = {}
         """The state updates that may contain writes to ``UntrackedValue`` channels.
 
@@ -110,10 +120,12 @@ class LoggingSaver(TurnSaver):
             for record in records.values():
                 _assign_keys(record)
         for entry in entries:
-            if "record" in entry:
-                self._replay_entry(entry)
+            self.replay_entry(entry)
 
-    def _replay_entry(self, entry: Entry) -> None:
+    def replay_entry(self, entry: Entry) -> None:
+        """Restore one more entry, after ``replay``."""
+        if "record" not in entry:
+            return
         place, stored = Place(*entry["place"]), entry["record"]
         sources = self._sources(place, stored.get("parent") or stored["id"], entry["enclosing"])
         known = {blob.key: blob for blob in sources}
@@ -140,6 +152,17 @@ class LoggingSaver(TurnSaver):
         """
         latest = self.latest(place)
         return latest is not None and latest.id in self._replayed
+
+    def unfinished_subgraphs(self, thread_id: str) -> list[SubgraphRun]:
+        """Return the subgraphs that unfinished tasks have called, except those that have yet to read their input."""
+        found = []
+        for place in self.places(thread_id):
+            if place.namespace and (latest := self.latest(place)) is not None and START not in latest.values:
+                # The checkpoints of a subgraph with memory outlive the task that has called it.
+                callers = self.loaded(latest.metadata).get("parents", {}) if place.has_memory else {}
+                if all(getattr(self.latest(Place(thread_id, name)), "id", None) == callers[name] for name in callers):
+                    found.append(SubgraphRun(self._given.get(place, []), self.needed(place)))
+        return found
 
     def get_tuple(self, config: RunnableConfig) -> CheckpointTuple | None:
         """Return the checkpoint that ``config`` names, or the latest checkpoint if ``config`` names none.
@@ -355,6 +378,8 @@ class LoggingSaver(TurnSaver):
         """
         records = self._places[place]
         if record.parent in records:
+            if place.namespace and START in records[record.parent].values:
+                self._given[place] = [*self.needed(place)[:-1], record]
             deltas = self.loaded(record.metadata).get(internals.DELTA_CHANNELS, ())
             records[record.parent] = records[record.parent].reduced_to(deltas)
 
@@ -362,6 +387,7 @@ class LoggingSaver(TurnSaver):
         for inner in self.places(place.thread_id):
             if task_id in inner.namespace:
                 del self._places[inner]
+                self._given.pop(inner, None)
 
 
 def _with_handlers_merged(writes: list[tuple[str, str, Any]], record: CheckpointRecord) -> list[tuple[str, str, Any]]:
