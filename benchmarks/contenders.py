@@ -69,6 +69,7 @@ _JOBS = "zmqagents_jobs"
 _STEPS = "zmqagents_steps"
 _REMINDERS = "zmqagents_reminders"
 _LONG_TURNS = "zmqagents_long_turns"
+_PHOTOS = "zmqagents_photos"
 _CHAT = "zmqagents_chat"
 _CONVERSATIONS = "zmqagents_conversations"
 _AGENTCHAT = ("autogen_agentchat", "autogen_ext")
@@ -132,6 +133,7 @@ STORES = tuple(f"store-{engine}" for engine in _STORES)
 STEPS = 10
 STATEFUL_JOBS = {"postgresql": "jobs-postgresql", "sqlite": "zmqagents-job", "redis": "jobs-redis"}
 TURN_HOSTS = ("turns-pydantic-ai", "turns-langgraph")
+PHOTO_HOSTS = ("photos-pydantic-ai", "photos-langgraph")
 TOKEN_STREAMS = ("tokens-1", "tokens-50", "tokens-1000", "open-turns", "tokens-pydantic-ai")
 DISTANCE_S = 0.02  # a round trip to a database in another region
 
@@ -224,12 +226,12 @@ _ALL = (
     _restate("restate-http", "Restate", idempotent=True, http=True),
     _restate("restate-steps", "Restate", steps=STEPS),
     *(
-        _behind_gateway(
-            Contender(name, title, _LONG_TURNS, {"engine": "sqlite", "framework": module}, imports=(module,))
-        )
-        for name, title, module in (
-            ("turns-pydantic-ai", "Pydantic AI", "pydantic_ai"),
-            ("turns-langgraph", "LangGraph", "langgraph"),
+        _behind_gateway(Contender(name, title, peer, {"engine": "sqlite", "framework": module}, imports=(module,)))
+        for name, title, peer, module in (
+            ("turns-pydantic-ai", "Pydantic AI", _LONG_TURNS, "pydantic_ai"),
+            ("turns-langgraph", "LangGraph", _LONG_TURNS, "langgraph"),
+            ("photos-pydantic-ai", "Pydantic AI", _PHOTOS, "pydantic_ai"),
+            ("photos-langgraph", "LangGraph", _PHOTOS, "langgraph"),
         )
     ),
     _behind_gateway(

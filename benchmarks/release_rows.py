@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from . import chat_measures, job_measures, measures, stores, token_measures
+from . import chat_measures, job_measures, measures, memory_measures, stores, token_measures
 from .contenders import LATEST, STATEFUL_JOBS, STEPS, STORES, TURN_HOSTS
 from .measures import ECHO_IN_FLIGHT, IN_FLIGHT, STEP_JOBS_IN_FLIGHT
 from .results import Better, Goal
@@ -134,6 +134,13 @@ RELEASE_ROWS = (
         LESS,
         ("zmqagents-large-steps", f"zmqagents-large-steps-{LATEST}"),
         job_measures.cpu_per_job,
+    ),
+    _time_row(
+        "cpu-short-turn",
+        "CPU of a turn over HTTP in a short conversation, on SQLite",
+        "ms",
+        dict.fromkeys(TURN_HOSTS, _NO_SLOWER),
+        how=memory_measures.short_http_turn,
     ),
     _time_row(
         "cpu-long-turn",

@@ -4,8 +4,17 @@ from __future__ import annotations
 
 from functools import partial
 
-from . import backlog_measures, chat_measures, check_measures, job_measures, measures, step_measures, stores
-from .contenders import DISTANCE_S, MODEL_LIMIT, STEPS, STORES
+from . import (
+    backlog_measures,
+    chat_measures,
+    check_measures,
+    job_measures,
+    measures,
+    memory_measures,
+    step_measures,
+    stores,
+)
+from .contenders import DISTANCE_S, MODEL_LIMIT, PHOTO_HOSTS, STEPS, STORES
 from .measures import AT_ONCE, ECHO_IN_FLIGHT, IN_FLIGHT, STEP_JOBS_IN_FLIGHT, TEXT_SIZE, TURNS_AT_ONCE
 from .release_rows import RELEASE_ROWS
 from .results import Better, Goal
@@ -18,6 +27,7 @@ _STREAMS = ("zmqagents-1000-streams", "zmqagents-100-streams")
 _HTTP_STREAMS = ("http-1000-streams", "http-100-streams")
 _HTTP_LIMITS = ("http-default-limits", "http-user-limits")
 _DISTANT = f"{DISTANCE_S * 1e3:g} ms to the database"
+_PHOTOS = f"{memory_measures.USERS} users with a photo of 2 MB each, {memory_measures.USERS_AT_ONCE} at a time"
 _CALLED = (OWN, AUTOGEN, CEILING, "pyzmq-json", "grpc", "nats", "xoscar")
 
 
@@ -456,6 +466,26 @@ _ALL = (
         ("zmqagents-hosted",),
         chat_measures.bytes_per_turn,
         goals=(Goal("zmqagents-hosted", "", must=80, aim=30),),
+        most_rounds=1,
+    ),
+    Row(
+        "photo-memory",
+        f"{_PHOTOS}: the worker's peak memory",
+        "MB",
+        LESS,
+        PHOTO_HOSTS,
+        memory_measures.peak_with_photos,
+        goals=tuple(Goal(name, "", must=450, aim=250) for name in PHOTO_HOSTS),
+        most_rounds=1,
+    ),
+    Row(
+        "photo-growth",
+        f"{_PHOTOS}: that peak, against the peak after half of them",
+        "x",
+        LESS,
+        PHOTO_HOSTS,
+        memory_measures.growth_with_photos,
+        goals=tuple(Goal(name, "", must=1.2, aim=1.05) for name in PHOTO_HOSTS),
         most_rounds=1,
     ),
     Row(

@@ -34,7 +34,7 @@ class Stage:
         self._all: list[Worker] = []
         self.hosts: list[Worker] = []
         self.servers: list[Worker] = []
-        self._gateways: list[Worker] = []
+        self.gateways: list[Worker] = []
         self._caller: Worker | None = None
         self._events = 0
 
@@ -49,7 +49,7 @@ class Stage:
     def measured(self) -> list[Worker]:
         """The processes whose resources count: not an HTTP client, which stands for other people's programs."""
         callers = [] if self.contender.options.get("http") else [self.caller]
-        return [*self.hosts, *self.servers, *self._gateways, *callers]
+        return [*self.hosts, *self.servers, *self.gateways, *callers]
 
     async def cpu_s(self) -> float:
         """The CPU time that the measured processes have used so far, the database's included."""
@@ -61,7 +61,7 @@ class Stage:
         launched = await asyncio.gather(*(self._launch(role, 0) for role in roles))
         self.hosts = [worker for role, worker in zip(roles, launched, strict=True) if role == "host"]
         self.servers = [worker for role, worker in zip(roles, launched, strict=True) if role == "server"]
-        self._gateways = [worker for role, worker in zip(roles, launched, strict=True) if role == "gateway"]
+        self.gateways = [worker for role, worker in zip(roles, launched, strict=True) if role == "gateway"]
         self._caller = launched[-1]
         await asyncio.gather(*(worker.ready() for worker in launched))
 
@@ -75,7 +75,7 @@ class Stage:
 
     async def begin(self) -> None:
         """Start the sides, in the order that the contender needs."""
-        for worker in self.hosts + self.servers + self._gateways:
+        for worker in self.hosts + self.servers + self.gateways:
             self.address = await worker.ask("start", address=self.address)
         self.address = await self.caller.ask("start", address=self.address)
 

@@ -6,7 +6,7 @@ from __future__ import annotations
 
 import os
 import secrets
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack
 from typing import Any
 
@@ -53,6 +53,8 @@ class Script:
 class LongTurnHost(Server):
     """The worker."""
 
+    script_class = Script
+
     def commands(self) -> dict[str, Command]:
         """See Side."""
         return super().commands() | {"build_history": self.build_history, "messages_seen": self.messages_seen}
@@ -60,7 +62,7 @@ class LongTurnHost(Server):
     async def start(self, address: Address) -> Address:
         """See Side."""
         os.environ.update(LANGSMITH_TRACING="false", LANGCHAIN_TRACING_V2="false")
-        self._script = Script()
+        self._script = self.script_class()
         self._runtime = make_runtime({"settings": {"state": address["store"]}}, address)
         make_agent = _graph if self.options["framework"] == "langgraph" else _pydantic_agent
         await host(self._runtime, make_agent(self._script), name=NAME)
@@ -162,10 +164,10 @@ class TurnTaker(HttpReader):
         """See Side."""
         return super().commands() | {"take_turn": self.take_turn}
 
-    async def take_turn(self) -> None:
+    async def take_turn(self, conversation: str = CONVERSATION, files: Sequence[Any] = ()) -> None:
         """Submit a turn, and read its events. Raises BenchError unless it streams a text and succeeds."""
-        turn = f"/conversations/{NAME}/{CONVERSATION}/turns/{secrets.token_hex(8)}"
-        (await self._client.put(turn, json={"text": _text()})).raise_for_status()
+        turn = f"/conversations/{NAME}/{conversation}/turns/{secrets.token_hex(8)}"
+        (await self._client.put(turn, json={"text": _text(), "files": files})).raise_for_status()
         events = (await self._client.get(f"{turn}/events")).text
         if "event: text" not in events or '"succeeded"' not in events.rpartition("event: done")[2]:
             raise BenchError(f"the turn has not succeeded: {events[-300:]}")
