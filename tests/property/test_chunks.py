@@ -7,7 +7,7 @@ import random
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from zmqagents.state.chunks import CHUNK_BYTES, split
+from zmqagents.state.chunks import CHUNK_BYTES, ChunkedState, digest_of, split
 
 edits = st.tuples(st.floats(0, 1), st.integers(0, 40_000), st.integers(0, 40_000))
 
@@ -17,12 +17,13 @@ edits = st.tuples(st.floats(0, 1), st.integers(0, 40_000), st.integers(0, 40_000
 def test_edit_costs_its_own_size_and_a_few_chunks(changes, is_repetitive):
     chance = random.Random(1)
     value = b"abc" * 200_000 if is_repetitive else chance.randbytes(600_000)
-    chunks = split(value, [])
+    state = split(value, ChunkedState())
     for place, removed, added in changes:
         start = int(place * len(value))
         value = value[:start] + chance.randbytes(added) + value[start + removed :]
-        previous, chunks = chunks, split(value, chunks)
-        assert b"".join(chunk.data for chunk in chunks) == value
-        assert min(len(chunk.data) for chunk in chunks) >= CHUNK_BYTES // 4
-        written = sum(len(chunk.data) for chunk in set(chunks) - set(previous))
+        previous, state = state, split(value, state)
+        assert b"".join(data for _, data in state.parts()) == value
+        assert all(chunk == (digest_of(data), len(data)) for chunk, data in state.parts())
+        assert min(chunk.size_bytes for chunk in state.chunks) >= CHUNK_BYTES // 4
+        written = sum(chunk.size_bytes for chunk in set(state.chunks) - set(previous.chunks))
         assert is_repetitive or written <= added + 2 * removed + 4 * CHUNK_BYTES

@@ -8,20 +8,21 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
-from zmqagents.state.chunks import LARGE_BYTES, Chunk, digest_of, digests_in, manifest_of, split
+from zmqagents.state.chunks import LARGE_BYTES, Chunk, ChunkedState, digest_of, digests_in, manifest_of, split
 from zmqagents.state.reads import ALL, INTERNAL, INTERNAL_QUEUE, GetRecords, ListRecords, ListRows, Read
 from zmqagents.state.records import StoredRecord, Transaction, Write
 from zmqagents.state.store import Change, Row
 
 CHUNKS = f"{INTERNAL}chunk/"
 _FETCHED_CHUNKS = 4_096  # in one request: 32 MiB
+_NO_CHUNKS = ChunkedState()
 
 
 class Plan(NamedTuple):
     """A transaction as it is stored, and the chunks that its rows have afterwards."""
 
     transaction: Transaction
-    chunks: dict[str, list[Chunk]]
+    chunks: dict[str, ChunkedState]
 
 
 class ChunkedRows:
@@ -29,7 +30,7 @@ class ChunkedRows:
 
     def __init__(self, read: Callable[[Sequence[Read]], Awaitable[list[Any]]]) -> None:
         self._read = read
-        self._chunks: dict[str, list[Chunk]] = {}
+        self._chunks: dict[str, ChunkedState] = {}
         self._held: dict[str, Callable[[str], bool]] = {}
 
     def hold(self, key: str, may_chunk: Callable[[str], bool]) -> None:
@@ -45,6 +46,12 @@ class ChunkedRows:
         """The store may have lost the row's chunks, so the next write must not build on them."""
         self._chunks.pop(key, None)
 
+    def share(self, key: str, value: bytes) -> None:
+        """The row's agent has encoded an unchanged state. Retain that object, rather than an equal one beside it."""
+        known = self._chunks.get(key)
+        if known is not None and known.value == value:
+            self._chunks[key] = known._replace(value=value)
+
     def needs_rewrite(self, key: str) -> bool:
         """As in ``Engine``."""
         return key in self._chunks and not self._may_chunk(key)
@@ -52,9 +59,9 @@ class ChunkedRows:
     def _may_chunk(self, key: str) -> bool:
         return key in self._held and self._held[key](key)
 
-    def _remember(self, key: str, chunks: list[Chunk]) -> None:
-        if chunks:
-            self._chunks[key] = chunks
+    def _remember(self, key: str, state: ChunkedState) -> None:
+        if state.chunks:
+            self._chunks[key] = state
         else:
             self._chunks.pop(key, None)
 
@@ -70,7 +77,7 @@ class ChunkedRows:
             change.key: self._split(change) for one in transactions for change in one.changes if self._involves(change)
         }
         # A failover, or an import by an older release, may have left chunks behind that this process doesn't know.
-        unknown = [key for key, wanted in chunks.items() if wanted and key not in self._chunks]
+        unknown = [key for key, wanted in chunks.items() if wanted.chunks and key not in self._chunks]
         listings = await self._read([ListRecords(chunk_prefix(key), "", ALL) for key in unknown]) if unknown else []
         leftovers = {
             key: {one.key for one in records if one.queue == INTERNAL_QUEUE}  # the others are the row's summaries
@@ -82,36 +89,34 @@ class ChunkedRows:
         """The store has committed the plan's transaction."""
         for key, chunks in plan.chunks.items():
             # If the agent has left during the commit, no ``release`` would follow to free its chunks.
-            self._remember(key, chunks if key in self._held else [])
+            self._remember(key, chunks if key in self._held else _NO_CHUNKS)
 
     def _involves(self, change: Change) -> bool:
         return change.value is not None and (len(change.value) >= LARGE_BYTES or change.key in self._chunks)
 
-    def _split(self, change: Change) -> list[Chunk]:
+    def _split(self, change: Change) -> ChunkedState:
         """The chunks of the new state; none if it is stored whole."""
         value = change.value or b""
         if len(value) >= LARGE_BYTES and self._may_chunk(change.key):
-            return split(value, self._chunks.get(change.key, ()))
-        return []
+            return split(value, self._chunks.get(change.key, _NO_CHUNKS))
+        return _NO_CHUNKS
 
-    def _plan(self, transaction: Transaction, chunks: dict[str, list[Chunk]], leftovers: dict[str, set[str]]) -> Plan:
+    def _plan(self, transaction: Transaction, chunks: dict[str, ChunkedState], leftovers: dict[str, set[str]]) -> Plan:
         own = {change.key: chunks[change.key] for change in transaction.changes if change.key in chunks}
         writes = list(transaction.writes)
         for key, wanted in own.items():
             writes += self._chunk_writes(key, wanted, leftovers.get(key, set()))
-        changes = [
-            change._replace(value=manifest_of(own[change.key])) if own.get(change.key) else change
-            for change in transaction.changes
-        ]
+        manifests = {key: manifest_of(state.chunks) for key, state in own.items() if state.chunks}
+        changes = [change._replace(value=manifests.get(change.key, change.value)) for change in transaction.changes]
         return Plan(Transaction(writes, changes), own)
 
-    def _chunk_writes(self, key: str, chunks: list[Chunk], leftovers: set[str]) -> list[Write]:
+    def _chunk_writes(self, key: str, state: ChunkedState, leftovers: set[str]) -> list[Write]:
         prefix = chunk_prefix(key)
-        wanted = dict(chunks)
-        stored = dict(self._chunks.get(key, ()))
-        new = {prefix + digest.hex(): wanted[digest] for digest in sorted(wanted.keys() - stored.keys())}
+        wanted = dict(state.chunks)
+        stored = dict(self._chunks.get(key, _NO_CHUNKS).chunks)
+        new = {prefix + chunk.digest.hex(): data for chunk, data in state.parts() if chunk.digest not in stored}
         unused = {prefix + digest.hex() for digest in stored.keys() - wanted.keys()} | (leftovers - new.keys())
-        added = [StoredRecord(name, 1, INTERNAL_QUEUE, 0, b"", data) for name, data in new.items()]
+        added = [StoredRecord(name, 1, INTERNAL_QUEUE, 0, b"", bytes(new[name])) for name in sorted(new)]
         deletions = [Write(name, None, None) for name in unused]
         return deletions + [Write(record.key, None, record) for record in added]
 
@@ -121,7 +126,7 @@ class ChunkedRows:
         """As ``assemble``, for rows that this process has just claimed: its next writes build on their chunks."""
         assembled = await self._assemble(rows)
         for row, chunks in assembled:
-            self._remember(row.key, chunks)
+            self._remember(row.key, ChunkedState(row.value or b"", chunks))
         return [row for row, _ in assembled]
 
     async def assemble(self, rows: Sequence[Row]) -> list[Row]:
@@ -138,8 +143,9 @@ class ChunkedRows:
             for number, row in pending.items():
                 digests = digests_in(row.value)
                 if all(digest in found[row.key] for digest in digests):
-                    chunks = [Chunk(digest, found[row.key][digest]) for digest in digests]
-                    assembled[number] = row._replace(value=b"".join(chunk.data for chunk in chunks)), chunks
+                    parts = [found[row.key][digest] for digest in digests]
+                    chunks = list(map(Chunk, digests, map(len, parts)))
+                    assembled[number] = row._replace(value=b"".join(parts)), chunks
                 else:
                     incomplete[number] = row
             # An owner may have replaced a chunk since the manifest was read.

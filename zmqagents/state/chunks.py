@@ -24,10 +24,26 @@ _MAGIC = b"#zmqagents chunks 1\n"
 
 
 class Chunk(NamedTuple):
-    """A part of a state."""
+    """Identifies a part of a state."""
 
     digest: bytes
-    data: bytes
+    size_bytes: int
+
+
+class ChunkedState(NamedTuple):
+    """A state and its chunks, which hold no copy of it."""
+
+    value: bytes = b""
+    chunks: Sequence[Chunk] = ()
+
+    def parts(self) -> Iterator[tuple[Chunk, memoryview]]:
+        """Yield each chunk with its contents."""
+        view = memoryview(self.value)
+        start = 0
+        for chunk in self.chunks:
+            end = start + chunk.size_bytes
+            yield chunk, view[start:end]
+            start = end
 
 
 def digest_of(data: bytes) -> bytes:
@@ -35,35 +51,35 @@ def digest_of(data: bytes) -> bytes:
     return hashlib.blake2b(data, digest_size=_DIGEST_BYTES).digest()
 
 
-def split(value: bytes, previous: Sequence[Chunk]) -> list[Chunk]:
-    """Chunks that add up to ``value``, reusing the previous ones where they occur in order."""
-    reach = max(len(value) - sum(len(chunk.data) for chunk in previous), 0) + _SEARCH_BYTES
+def split(value: bytes, previous: ChunkedState) -> ChunkedState:
+    """Cut ``value`` into chunks, reusing the previous ones where they occur in order."""
+    reach = max(len(value) - len(previous.value), 0) + _SEARCH_BYTES
     chunks: list[Chunk] = []
     position = misses = 0
-    for chunk in previous:
+    for chunk, data in previous.parts():
         found = -1
-        if value.startswith(chunk.data, position):
+        if value.startswith(data, position):
             found = position
         elif misses.bit_count() <= 1:  # ever more rarely, so that a wholly new state takes linear time
-            found = value.find(chunk.data, position, position + misses * CHUNK_BYTES + reach)
+            found = value.find(data, position, position + misses * CHUNK_BYTES + reach)
         if found < 0 or 0 < found - position < _MIN_BYTES:
             misses += 1
             continue
         if found > position:
             chunks += _cut(value[position:found])
         chunks.append(chunk)
-        position = found + len(chunk.data)
+        position = found + chunk.size_bytes
         misses = 0
     if chunks and 0 < len(value) - position < _MIN_BYTES:
-        position -= len(chunks.pop().data)
-    return [*chunks, *_cut(value[position:])]
+        position -= chunks.pop().size_bytes
+    return ChunkedState(value, [*chunks, *_cut(value[position:])])
 
 
 def _cut(data: bytes) -> Iterator[Chunk]:
     count = -(-len(data) // CHUNK_BYTES)
     for number in range(count):
         part = data[len(data) * number // count : len(data) * (number + 1) // count]
-        yield Chunk(digest_of(part), part)
+        yield Chunk(digest_of(part), len(part))
 
 
 def manifest_of(chunks: Sequence[Chunk]) -> bytes:

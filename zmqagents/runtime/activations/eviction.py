@@ -6,18 +6,24 @@ least recently used ones are also evicted, provided that they can be fully resto
 
 The bound on bytes has no grace period, and growth brings the next scan forward. Otherwise a worker's peak memory would
 depend on how many photos it can receive in a second.
+
+Eviction alone doesn't free a conversation. The runs of Pydantic AI and LangGraph are reference cycles that hold their
+messages, and Python schedules full collections by the number of objects, whatever their size. So a full collection
+follows once enough bytes were evicted.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
+import gc
 import math
 from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate
 from operator import attrgetter
 from typing import cast
 
+from zmqagents._platform import environment
 from zmqagents.config import DEFAULT_IDLE_BYTES
 from zmqagents.driver import Driver
 from zmqagents.protocol.wire.ids import AgentKey
@@ -33,6 +39,32 @@ SCAN_S = 1.0
 SCAN_S_PER_AGENT = 0.0002  # with very many agents that have to stay, scans take about 1 % of the time
 SCAN_BYTES = 4 << 20  # states may grow by this much before a scan is due; storing it takes far longer than a scan
 PAUSE_S = 0.01  # between two batches
+COLLECTION_BYTES = 16 << 20  # of evicted states; it takes thousands of conversations with short texts to reach that
+COLLECTION_SHARE = 0.05  # of the time, at most
+
+
+class Collector:
+    """Runs a full garbage collection after large states were evicted, unless the application has disabled them."""
+
+    def __init__(self) -> None:
+        self.evicted_bytes = 0
+        """Since the last collection."""
+        self._allowed_us = 0.0
+        """The uptime from which the next collection is within ``COLLECTION_SHARE``."""
+
+    def collect_if_due(self) -> None:
+        """Collect if enough bytes were evicted, and the last collection was long enough ago."""
+        is_enabled = gc.isenabled() and gc.get_threshold()[0] > 0
+        if self.evicted_bytes < COLLECTION_BYTES or not is_enabled:
+            return
+        begun_us = environment.current.uptime_us()
+        if begun_us >= self._allowed_us:
+            self.evicted_bytes = 0
+            gc.collect()
+            self._allowed_us = begun_us + (environment.current.uptime_us() - begun_us) / COLLECTION_SHARE
+
+
+_collector = Collector()  # a collection pauses the whole process, so its runtimes share the time
 
 
 class Evictor:
@@ -86,6 +118,7 @@ class Evictor:
         is_evicting = self._eviction is not None and not self._eviction.done()
         if self._driver.node.record.phase is Phase.ACTIVE and not is_evicting:
             self._grown_bytes = 0
+            _collector.collect_if_due()
             self._retire_vacated()
             surplus = self._surplus()
             if surplus or next(self._states.idle(self._idle_s), None) is not None:
@@ -177,5 +210,6 @@ class Evictor:
             if is_safe_to_drop and self._agents.retire(activation.key):
                 if isinstance(activation.agent, Evictable):
                     activation.agent.before_eviction()
+                    _collector.evicted_bytes += activation.stored_bytes
                 self._drop(activation.key)
         await asyncio.sleep(PAUSE_S)

@@ -696,6 +696,8 @@ class StateManager:
         digest = hash(state)
         engine = self.store.engine
         is_new = digest != activation.digest or (engine is not None and engine.needs_rewrite(activation.key))
+        if engine is not None and not is_new and not activation.was_saved:  # the engine has the bytes that it loaded
+            engine.chunks.share(activation.key, state)
         for write in self._attached.get(activation.key, {}).values():
             request.add(write())
         needs_write = is_new or request.outcomes or request.writes

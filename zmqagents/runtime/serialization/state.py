@@ -145,7 +145,8 @@ def join_state(data: dict[str, Any], tree: Any, *, compact: bool = False) -> byt
 
 def _compact_json(data: dict[str, Any]) -> bytes:
     try:
-        return orjson.dumps(data)
+        # A copy, since orjson's result retains all that it has reserved: twelve times the size of a long string.
+        return bytes(memoryview(orjson.dumps(data)))
     except orjson.JSONEncodeError:  # a lone surrogate, an integer beyond 64 bits, or deep nesting
         return json.dumps(data).encode()
 
