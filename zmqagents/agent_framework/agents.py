@@ -36,7 +36,8 @@ from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.hosting import registration
 from zmqagents.conversations.hosting.agent import DEFAULT_MAX_HISTORY, ConversationAgent
 from zmqagents.conversations.hosting.base import HostedAgent, has_reader, is_job
-from zmqagents.conversations.hosting.registration import HostOptions, check_per_agent, lenient, limited, register
+from zmqagents.conversations.hosting.options import HostOptions
+from zmqagents.conversations.hosting.registration import check_per_agent, lenient, limited, register
 from zmqagents.conversations.hosting.source import AgentSource, Loss
 from zmqagents.conversations.messages import (
     ConversationDismissal,

@@ -22,7 +22,8 @@ from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.history.transcript import RecentTurns
 from zmqagents.conversations.hosting import registration
 from zmqagents.conversations.hosting.agent import DEFAULT_MAX_HISTORY, ConversationAgent
-from zmqagents.conversations.hosting.registration import HostOptions, check_per_agent, lenient, register
+from zmqagents.conversations.hosting.options import HostOptions
+from zmqagents.conversations.hosting.registration import check_per_agent, lenient, register
 from zmqagents.conversations.hosting.source import AgentSource
 from zmqagents.conversations.messages import TurnInput, dump
 from zmqagents.runtime.activations.persistence import Migrate
@@ -170,7 +171,7 @@ class Chat(ConversationAgent):
             await self._control(None, message.action, ctx)
         self._recent = RecentTurns({})
         emptied = self._transcript.emptied()
-        self._update_inbox(emptied)
+        self._update_records(emptied)
         self._transcript = emptied
 
     @interleave

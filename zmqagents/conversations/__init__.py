@@ -19,9 +19,9 @@ The host calls the factory again, and logs one warning, in these cases:
 - If an aborted turn ignores its cancellation, or the framework can't roll back.
 - After it has unloaded the conversation to save memory.
 
-**Unloading.** With a store, the host keeps the 256 most recently used idle conversations in memory, or all with
-``idle_s=math.inf``. It also keeps paused agents, and those with mutable state such as a ``ListMemory`` or an MCP
-session, which the log names. A path or a string doesn't count as such state.
+**Unloading.** With a store, the host keeps the most recently used idle conversations in memory: at most 256, within the
+setting ``max_idle_bytes``, or all with ``idle_s=math.inf``. It also keeps paused agents, and those with mutable state
+such as a ``ListMemory`` or an MCP session, which the log names. A path or a string doesn't count as such state.
 
 Unloading closes what the factory created, such as MCP clients and code executors. Shared objects stay open: those that
 the factory returned for two conversations, AgentChat's pooled executors and workbenches, and everything in an agent

@@ -144,6 +144,14 @@ class Adapter(ABC, Generic[AgentT]):
         """Return the keys that the host's ``shared_state`` may list; None for any. ``run`` applies ``client_state``."""
         return ()
 
+    def persistable_fields(self) -> Collection[str] | None:
+        """Return the fields that the host's ``persisted_fields`` may list; None for any. ``run`` applies those."""
+        return ()
+
+    def can_decline(self, request_id: str) -> bool:  # noqa: ARG002
+        """Return whether the agent continues after False for this approval. If not, its expiry is a dismissal."""
+        return True
+
     def shared_values(self, state: Any, keys: Collection[str]) -> Mapping[str, Any]:  # noqa: ARG002
         """Return the values that these keys have in a state from ``run``, or in None. Other keys are ignored."""
         return {}

@@ -427,6 +427,7 @@ def fields_after(
         "ids": {digest_of([key, revision, request.id])[:16]: request.id for request in response.requests},
         "context": start.context or None,
         "user": None if start.user is None else [start.user.id, *sorted(start.user.groups)],
+        "expiry": start.phase.expiry,
     }
     if not is_paused:
         return {**members, "before": start.phase.before or packed_state, "key": digest_of([key, "answered"])}

@@ -41,6 +41,7 @@ from zmqagents.conversations.messages import (
     Usage,
     to_json,
 )
+from zmqagents.conversations.persisted_fields import PersistedFields
 from zmqagents.conversations.replay.journal import FunctionJournal, StoreStep, TurnJournal
 from zmqagents.conversations.replay.ledger import Ledger
 from zmqagents.conversations.replay.notes import TurnNotes
@@ -58,6 +59,7 @@ T = TypeVar("T")
 SETTLE_S = 0.02  # for the parallel tools of one model response to start, and to ask as well
 MAX_SETTLE_S = 60.0  # for running steps to finish before a turn pauses; they may need a lock that the asking one holds
 MAX_REPORTED = 1_000  # warnings per hosted agent; an adapter may put a call's id into each
+_ALWAYS_DIGESTED = ("id", "kind", "text", "tool", "arguments")  # later fields must not change a stored request's path
 _USER_PREFIX = re.compile(r"[0-9a-f]{32}\.")  # of every conversation that an HTTP server with authentication reaches
 
 
@@ -108,6 +110,7 @@ class TurnContext:
         shows_reasoning: bool = False,
         shared_keys: Sequence[str] = (),
         client_state: Mapping[str, Any] | None = None,
+        persisted_fields: PersistedFields | None = None,
     ) -> None:
         self.identity = identity
         """The same as ``current_turn()``."""
@@ -128,6 +131,8 @@ class TurnContext:
         """The values of ``shared_keys`` that the client has changed, as JSON data. Write them before the agent runs."""
         self.shared_state = dict(self.client_state)
         """Those, or the latest that were passed to ``share``."""
+        self.persisted_fields = persisted_fields or PersistedFields()
+        """Restores and saves the fields that the host's ``persisted_fields`` lists."""
         self.state = state
         """From the last ``TurnResult``; None in the first turn. Don't change it: a rollback needs it."""
         self.state_after_failure = state
@@ -485,7 +490,7 @@ class TurnContext:
             return await _run_on(self._loop, lambda: self.ask(request, is_editable=is_editable))
         numbered = self._recording.number("ask")
         # The tool runs again, and must not get this approval for a request that has changed meanwhile.
-        members = {key: value for key, value in vars(request).items() if key != "approvers" or value is not None}
+        members = {key: value for key, value in vars(request).items() if key in _ALWAYS_DIGESTED or value is not None}
         path = f"{text_of(numbered[:-1])}{numbered[-1]} {digest_of(members)}"
         self.notes.moves_on()
         if path not in self.notes.answers:

@@ -3,8 +3,8 @@
 On the wire these classes travel as plain data inside the ``Conversation...`` envelopes. A message type is registered by
 its bare name, and an application may well have a ``File`` or a ``ToolCall`` of its own.
 
-``usage``, ``output_type``, ``messages`` and a part's ``source`` take no part in comparisons, so that
-``response == TurnResponse("Hello")`` holds whatever the model has cost.
+``usage``, ``output_type``, ``messages``, a part's ``source``, and a request's ``expires`` and ``approval_id`` take no
+part in comparisons, so that ``response == TurnResponse("Hello")`` holds whatever the model has cost.
 """
 
 from __future__ import annotations
@@ -66,6 +66,10 @@ class InputRequest:
     """The tool's arguments, or other JSON data that describes the request."""
     approvers: str | None = None
     """The group that decides it; None if the conversation's owner does."""
+    expires: datetime | None = field(default=None, compare=False)
+    """When its host's ``answer_timeout_s`` ends; None if it has no deadline."""
+    approval_id: str | None = field(default=None, compare=False)
+    """If it has ``approvers``: its id under the HTTP route ``/approvals``, and in ``zmqagents approvals``."""
 
 
 FRONTEND_TOOLS = "frontend_tools"
@@ -187,7 +191,9 @@ class HistoryEntry:
 
 @dataclass(frozen=True)
 class TurnEnded:
-    """The durable event for ``host(..., publish_to=)``. Its topic's source is the conversation's id.
+    """What ``host(..., on_turn_ended=)`` gets, and the durable event for ``publish_to=``.
+
+    The event's topic has the conversation's id as its source.
 
     It is published after the turn's commit, or after a submitted turn has finally failed or was cancelled, even across
     crashes. A failed ``send``, a dismissal and a deletion publish nothing.
@@ -469,6 +475,15 @@ class ConversationStop:
 
     turn_id: str = ""
     """Empty for whichever turn has made the open requests."""
+
+
+@dataclass
+class ConversationDeadline:
+    """The reminder that the open requests have expired."""
+
+    request_id: str
+    """That of the first request."""
+    due_ms: int
 
 
 RESPONSE_SERIALIZERS: list[JsonSerializer[Any]] = [

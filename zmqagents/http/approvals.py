@@ -23,6 +23,7 @@ from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import route
 from zmqagents.http.settings import AppSettings
 from zmqagents.runtime.context import current_user
+from zmqagents.runtime.durable.core.message import NEVER_MS
 from zmqagents.runtime.durable.jobs.client import JobOptions
 from zmqagents.runtime.durable.jobs.handle import time_of
 from zmqagents.runtime.durable.jobs.server import DECIDE, LIST_APPROVALS, InboxRequest
@@ -71,10 +72,14 @@ class ApprovalDocument(Struct):
     group: str
     created: datetime
     failed_decision: FailedDecision | None
+    expires: datetime | None = None
+    """After this time it can't be decided."""
+    message: str | None = None
+    """The text of the user's message, if the agent's host has `approvers_see_message`."""
 
     @classmethod
     def of(cls, request: OpenRequest) -> ApprovalDocument:
-        """What an approver sees of a request: nothing of its conversation."""
+        """What an approver sees of a request: nothing of its conversation, unless the host shows the message."""
         approval = request.approval
         content = request.content
         requester = approval.guard.requester
@@ -89,6 +94,8 @@ class ApprovalDocument(Struct):
             group=approval.guard.group,
             created=time_of(opened_ms(approval.id)),
             failed_decision=FailedDecision.of(request),
+            expires=time_of(approval.deadline_ms) if approval.deadline_ms < NEVER_MS else None,
+            message=content.message,
         )
 
 
@@ -114,7 +121,7 @@ class ApprovalRoutes:
 
     def routes(self) -> list[Route]:
         """All of them."""
-        return [route("/approvals", GET=self._list), route("/approvals/{approval}", POST=self._decide)]
+        return [route("/approvals", GET=self._list), route("/approvals/{approval}", GET=self._read, POST=self._decide)]
 
     async def _list(self, request: Request) -> Response:
         limit = request.query_params.get("limit", str(DEFAULT_APPROVALS))
@@ -123,16 +130,27 @@ class ApprovalRoutes:
             raise invalid_field("limit", f"write a number from 1 to {MAX_APPROVALS}")
         if after is not None and not re.fullmatch(ID_PATTERN, after):
             raise invalid_field("after", "write the value of `next` in the previous page")
+        return json_response(await self._page(after or "", int(limit)))
+
+    async def _read(self, request: Request) -> Response:
+        identifier = request.path_params["approval"]
+        # The inbox is sorted by id, and an id's own prefix comes just before it.
+        found = (await self._page(identifier[:-1], 1)).approvals if re.fullmatch(ID_PATTERN, identifier) else []
+        if not found or found[0].id != identifier:
+            raise ProblemError("not-found", "you have no such request to decide; it may be decided, or have expired")
+        return json_response(found[0])
+
+    async def _page(self, after: str, limit: int) -> ApprovalPage:
         user = current_user()
         if user is None or not user.groups:
-            return json_response(ApprovalPage([], None))
+            return ApprovalPage([], None)
         client = await internals_of(self._runtime).jobs()
-        page = await client.ask_any_store(LIST_APPROVALS, InboxRequest(user, after or "", int(limit)))
-        return json_response(ApprovalPage(list(map(ApprovalDocument.of, page.requests)), page.next))
+        page = await client.ask_any_store(LIST_APPROVALS, InboxRequest(user, after, limit))
+        return ApprovalPage(list(map(ApprovalDocument.of, page.requests)), page.next)
 
     async def _decide(self, request: Request) -> Response:
         value = (await read_struct(request, DecisionBody)).answer
-        not_found = ProblemError("not-found", "your groups have no such request; it may have been withdrawn")
+        not_found = ProblemError("not-found", "your groups have no such request; it may have expired or been withdrawn")
         user = current_user()
         if user is None or not user.groups:
             raise not_found

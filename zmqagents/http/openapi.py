@@ -208,6 +208,12 @@ class OpenApiDocument:
             ],
         )
         self._operation(
+            "GET /approvals/{approval}",
+            "approvals.get",
+            "Read a request that the user may decide.",
+            {"200": _json("The request.", _ref("ApprovalDocument"))},
+        )
+        self._operation(
             "POST /approvals/{approval}",
             "approvals.decide",
             "Decide a request. The first decision stands.",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from itertools import chain
 from typing import Any, ClassVar
 
@@ -36,8 +36,10 @@ from zmqagents.conversations import (
 )
 from zmqagents.conversations.history.blocks import Block, blocks_of
 from zmqagents.conversations.messages import to_json
+from zmqagents.conversations.persisted_fields import fields_in
 from zmqagents.conversations.replay.values import Packed, pack, unpack
 from zmqagents.conversations.shared_state import check_fields
+from zmqagents.errors import ConfigError
 from zmqagents.pydantic_ai.approvals import requests_of, results_of
 from zmqagents.pydantic_ai.approvers import why_unguarded
 from zmqagents.pydantic_ai.compat import has_output_validators
@@ -50,6 +52,7 @@ from zmqagents.runtime.serialization.state import JsonList, is_json
 
 _URLS: dict[str, Any] = {"audio": AudioUrl, "image": ImageUrl, "video": VideoUrl}
 _OWN_ARGUMENTS = {"message_history", "infer_name"}
+_PERSISTED = "persisted_fields"  # the member of the state that has their values
 
 
 class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
@@ -90,6 +93,8 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
     _state: Any = None
     _blocks: Sequence[Block[list[Any]]] = ()
     """The messages of ``_state``, as objects and as JSON data."""
+    _deps: Any = None
+    """Those of the running turn. They stay after a stop, which keeps what the finished tools have changed."""
 
     @classmethod
     def accepts(cls, agent: object) -> bool:
@@ -114,8 +119,8 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         if turn.frontend_tools:
             options["capabilities"].append(FrontendTools(turn.frontend_tools))
         if turn.shared_keys:
-            options["deps"] = deps_with_state(self.agent.deps_type, options.get("deps"), _shared_after(turn))
             options["capabilities"].append(StateSharing(turn))
+        options["deps"] = self._deps = self._deps_for(turn, options.get("deps"))
         if turn.input.answers is None:
             options["user_prompt"] = _prompt_of(turn.input)
         else:
@@ -132,7 +137,19 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         state = self._state_of(result.all_messages(), turn)
         if isinstance(result.output, DeferredToolRequests) and result.output.metadata:
             state["deferred_metadata"] = _packed_metadata(result.output.metadata)
+        if response.requests:
+            _warn_of_lost_changes(turn, recorder.changed_fields())
         return TurnResult(state, response)
+
+    def _deps_for(self, turn: TurnContext, deps: Any) -> Any:
+        """Return the ``deps`` from the host's options, with the shared state and the persisted fields."""
+        turn.persisted_fields.check_is_new(deps)
+        if turn.shared_keys:
+            if "state" in turn.persisted_fields.names:
+                raise ConfigError("persisted_fields= can't list 'state', which shared_state= shares with clients")
+            deps = deps_with_state(self.agent.deps_type, deps, _shared_after(turn))
+        turn.persisted_fields.restore(deps, (turn.state or {}).get(_PERSISTED, {}))
+        return deps
 
     async def replay(self, turn: TurnContext) -> None:
         """As ``run``, but no output function or handler of deferred calls begins."""
@@ -157,9 +174,16 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
 
     async def recover(self) -> bool:
         """The agent holds no history. The aborted run may have changed the cached messages in place."""
-        self._state = None
+        self._state = self._deps = None
         self._blocks = ()
         return True
+
+    async def migrated(self, state: Any, convert: Callable[[Any], Awaitable[Any]]) -> Any:
+        """Return the converted state. ``migrate`` doesn't get the persisted fields, so it can't drop them."""
+        if _PERSISTED not in state:
+            return await convert(state)
+        shown = {key: value for key, value in state.items() if key != _PERSISTED}
+        return {**await convert(shown), _PERSISTED: state[_PERSISTED]}
 
     def _history(self, state: Any) -> list[ModelMessage]:
         if state is None:
@@ -180,6 +204,11 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         state: dict[str, Any] = {"messages": cls(chain.from_iterable(forms))}
         if shared := _shared_after(turn):
             state["shared"] = shared
+        # A field that this host doesn't list stays, since a host of the next deploy may have stored it.
+        changed = {} if self._deps is None else turn.persisted_fields.saved(self._deps)
+        if persisted := {**(turn.state or {}).get(_PERSISTED, {}), **changed}:
+            state[_PERSISTED] = persisted
+        self._deps = None
         self._state = state
         return state
 
@@ -187,6 +216,10 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
         """Return the fields of the model in ``deps.state``, by their aliases; None if that is a dictionary."""
         model = state_model_of(self.agent.deps_type)
         return None if model is None else [field.alias or name for name, field in model.model_fields.items()]
+
+    def persistable_fields(self) -> Collection[str] | None:
+        """Return the fields of the agent's ``deps_type``; None unless that is a dataclass or a model."""
+        return fields_in(self.agent.deps_type)
 
     def shared_values(self, state: Any, keys: Collection[str]) -> Mapping[str, Any]:  # noqa: ARG002
         """Return the shared fields of ``deps.state``, as the last turn has left them."""
@@ -214,6 +247,17 @@ def _shared_after(turn: TurnContext) -> dict[str, Any]:
     """The shared state, with what the client and the turn have changed so far."""
     values = {**(turn.state or {}).get("shared", {}), **turn.shared_state}
     return {key: value for key, value in values.items() if key in turn.shared_keys}
+
+
+def _warn_of_lost_changes(turn: TurnContext, changed: Collection[str]) -> None:
+    """Log each field of ``deps`` that a tool has changed, and that the turn with the answers will find reset."""
+    lasting = [*turn.persisted_fields.names, *(["state"] if turn.shared_keys else [])]
+    for name in sorted(set(changed).difference(lasting)):
+        turn.warn_once(
+            f"deps.{name}",
+            f"a tool has changed deps.{name}, but the turn that answers its requests gets new deps from options=. If"
+            f" that function doesn't load the change, pass persisted_fields=[{name!r}] to host()",
+        )
 
 
 def _takes_output_type(agent: AbstractAgent[Any, Any]) -> bool:

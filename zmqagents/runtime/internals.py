@@ -10,15 +10,17 @@ from autogen_core import (
 
 from zmqagents._platform import environment
 from zmqagents.errors import StateError, StateStoreError, StoreError
+from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.context import User, add_user, user_in
-from zmqagents.runtime.durable.core.message import Kind, decode_body
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind, decode_body
 from zmqagents.runtime.durable.jobs.client import JobClient
 from zmqagents.runtime.durable.jobs.handle import Job
 from zmqagents.runtime.durable.replay.outcomes import StoredJournal
+from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 from zmqagents.runtime.durable.service import DurableService
 from zmqagents.runtime.durable.store.reports import OutcomeReport, reminder_of
 from zmqagents.runtime.durable.store.schema import key_of
-from zmqagents.runtime.durable.store.storage import MessageStore, record_of, versioned
+from zmqagents.runtime.durable.store.storage import Clock, MessageStore, record_of, versioned
 from zmqagents.runtime.identities import agent_key
 from zmqagents.runtime.inspection.summaries import StateSummaries
 from zmqagents.runtime.lifecycle import Lifecycle
@@ -88,14 +90,28 @@ class RuntimeInternals:
 
     def report_with_state(self, report: OutcomeReport, user: User | None) -> None:
         """Deliver a report to its agent's reporter, if and when that agent's next commit succeeds."""
+        name = environment.current.token_hex(16)
+        self.schedule_with_state(report.agent, reminder_of(report, name, add_user(None, user), self.clock().now_us()))
+
+    def schedule_with_state(self, agent: AgentKey, message: DurableMessage) -> None:
+        """Store and schedule a new job or reminder, if and when this agent's next commit succeeds."""
+        scheduler = self._scheduler()
+        message = versioned(message)
+        is_job = message.kind is Kind.JOB
+        writes = scheduler.storage.insertion_of(message) if is_job else [Write(message.key, None, record_of(message))]
+        if (request := self._registry.catalog.states.include(agent, writes)) is not None:
+            scheduler.announce_soon(message.key, request.committed())
+
+    def clock(self) -> Clock:
+        """Return the clock of the store, by which durable work is scheduled. Raises StateError."""
+        return self._scheduler().storage.clock
+
+    def _scheduler(self) -> Scheduler:
         records = self._lifecycle.require_running().durable.records
         if records is None:
-            raise StateError("this store has no records, which publish_to= needs", lacks_jobs=True)
-        now_us = records.scheduler.storage.clock.now_us()
-        reminder = versioned(reminder_of(report, environment.current.token_hex(16), add_user(None, user), now_us))
-        request = self._registry.catalog.states.include(report.agent, [Write(reminder.key, None, record_of(reminder))])
-        if request is not None:
-            records.scheduler.announce_soon(reminder.key, request.committed())
+            text = "publish_to=, on_turn_ended= and answer_timeout_s= need a store with the methods of RecordStore"
+            raise StateError(text, lacks_jobs=True)
+        return records.scheduler
 
     def count_tokens(self, agent_type: str, input_tokens: int, output_tokens: int) -> None:
         """Add a model's usage to the statistics."""

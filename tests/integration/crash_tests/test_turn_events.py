@@ -1,4 +1,4 @@
-"""``publish_to``: one event for each turn that ends, and the manual's recipe for approvers."""
+"""``publish_to`` and ``on_turn_ended``: one event for each turn that ends, and the manual's recipe for approvers."""
 
 import asyncio
 import re
@@ -13,6 +13,7 @@ from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from zmqagents import Retry, User
 from zmqagents.conversations import Conversation, TurnEnded, ask, host
 from zmqagents.errors import ConfigError
+from zmqagents.runtime.durable.store.schema import DEAD
 from zmqagents.runtime.runtime import internals_of
 from zmqagents.testing import AgentCluster, crash_test, effect
 
@@ -55,8 +56,8 @@ class Listener(RoutedAgent):
         self.heard = list(state["heard"])
 
 
-async def host_plain(runtime, agent=None):
-    await host(runtime, agent or PlainAgent(respond), adapter=KeepingAdapter, publish_to="turns")
+async def host_plain(runtime, agent=None, **options):
+    await host(runtime, agent or PlainAgent(respond), adapter=KeepingAdapter, publish_to="turns", **options)
 
 
 @pytest.fixture
@@ -138,43 +139,58 @@ async def test_persisted_subscriber_hears_of_each_turn_once_and_after_its_commit
     await crash_test(setup, scenario, check=lambda outcome: outcome.result == expected, ignore=["no_effects"])
 
 
-def recipe():
-    async def notify(group, text, *, key):
-        effect("notify", [group, text], key=key)
-        space["notified"].append((group, text))
+async def test_recipe_notifies_and_declines_after_two_days_whenever_the_worker_dies():
+    async def send_mail(group, link, *, key):
+        effect("mail", group, key=key)
+        links.append(link)
 
     page = (Path(__file__).parents[3] / "docs" / "approvals.md").read_text()
-    [code] = [one for one in re.findall(r"```py\n(.*?)```", page, re.DOTALL) if "Notifier" in one]
+    [code] = [one for one in re.findall(r"```py\n(.*?)```", page, re.DOTALL) if "on_turn_ended" in one]
     agent = Agent("test", tools=[Tool(lambda: "Refunded", name="refund", requires_approval=True)])
-    space = {"__name__": __name__, "agent": agent, "notify": notify, "notified": []}
-    exec(code, space)
-    return space
+    app, links = {"agent": agent, "send_mail": send_mail}, []
+    exec(code, app)
 
-
-async def test_recipe_notifies_and_dismisses_after_two_days_whenever_the_worker_dies():
     async def scenario(runtime, cluster):
         chat = Conversation(runtime, "support", "c1")
         await (await chat.submit("Refund", turn_id="m1", user="ann")).result()
         await cluster.advance(2 * DAY_S - 600)
-        assert await chat.pending()
+        [request] = await chat.pending()
+        assert links[-1].endswith(request.approval_id)
         await cluster.advance(1_200)
-        assert not await chat.pending()
+        return [entry.text for entry in await chat.history()]
 
-    await crash_test(recipe()["setup"], scenario)
+    expected = ["Refund", "", "", '{"refund":"expired"}']
+    await crash_test(app["setup"], scenario, check=lambda outcome: outcome.result == expected)
 
 
-async def test_recipe_spares_a_later_request():
-    app = recipe()
-    async with AgentCluster() as cluster:
-        runtime = cluster.runtime(state=cluster.store)
-        await app["setup"](runtime)
-        await runtime.start()
-        chat = Conversation(runtime, "support", "c1")
-        for _ in range(2):
-            await chat.dismiss()
-            await chat.send("Refund", user="ann")
-            await cluster.advance(1.5 * DAY_S)
-        assert (len(await chat.pending()), app["notified"]) == (1, [("managers", "refund")] * 2)
+async def test_failing_function_is_retried_and_becomes_a_dead_letter_without_repeating_the_event(ann):
+    calls = []
+
+    def notify(ended):
+        calls.append(ended)
+        raise ConnectionError
+
+    await host_plain(ann.worker, PlainAgent(respond, "loud"), on_turn_ended=notify)
+    await Conversation(ann.worker, "loud", "c1").send("Hi", turn_id="m1", user="ann")
+    published = await ann.ended()
+    await ann.cluster.advance(3_600)
+    assert calls == [published] * 8
+    [letter] = await internals_of(ann.worker).records().store.queued_records(DEAD.name, (0, ""), 9)
+    assert "on_turn_ended" in letter.key
+
+
+async def test_slow_function_holds_up_no_other_call(ann):
+    calls, may_return = [], asyncio.Event()
+
+    async def notify(ended):
+        calls.append(ended.turn_id)
+        await may_return.wait()
+
+    await host(ann.worker, PlainAgent(respond, "loud"), adapter=KeepingAdapter, on_turn_ended=notify)
+    for turn_id in ("m1", "m2"):
+        await Conversation(ann.worker, "loud", "c1").send("Hi", turn_id=turn_id)
+    await eventually(lambda: sorted(calls) == ["m1", "m2"])
+    may_return.set()
 
 
 @pytest.mark.parametrize("outcome", ["succeeded", "failed"])

@@ -8,11 +8,13 @@ from a2a.types.a2a_pb2 import GetTaskRequest
 from a2a.utils import errors
 from typer.testing import CliRunner
 
+from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from tests.integration.http.a2a_clients import STATE, TaskTracker, connect, message
 from tests.integration.http.servers import ASYNC, BOB, all_events, problem, take_turn
 from tests.internals import limit_scheduler
 from zmqagents import User
 from zmqagents.cli.main import app
+from zmqagents.conversations import Conversation, ask, host
 from zmqagents.http import user_key
 
 CAROL, DAVE = ({"authorization": f"Bearer {name}"} for name in ("carol", "dave"))
@@ -174,3 +176,31 @@ async def test_a2a_task_completes_once_an_approver_has_decided(client):
     await last_text(client)
     done = await agent.get_task(GetTaskRequest(id=task.id))
     assert (done.status.state, done.artifacts[-1].parts[0].text) == (STATE["COMPLETED"], "Paid to ann.")
+
+
+async def test_request_leads_to_its_approval_which_has_its_deadline_and_the_message(worker, serve):
+    async def respond(turn):
+        return str([await ask(f"Pay {euros}?", kind="approval", approvers="managers") for euros in (1, 2)])
+
+    options = {"approvers_see_message": True, "answer_timeout_s": 3_600}
+    await host(worker, PlainAgent(respond, "desk"), adapter=KeepingAdapter, **options)
+    client = await serve(authenticate=all_but_dave_are_managers, conversations=["desk"])
+    chat = Conversation(worker, "desk", user_key("ann", "c"))
+    await chat.send("My tea came cold. " + "Very. " * 100_000, user="ann")
+    for text in ("Pay 1?", "Pay 2?"):
+        [request] = await chat.pending()
+        path = f"/approvals/{request.approval_id}"
+        found = (await client.get(path, headers=BOB)).json()
+        assert (found["text"], found["message"][:17], found["message"][-10:]) == (
+            text,
+            "My tea came cold.",
+            "[abridged]",
+        )
+        assert (
+            found["expires"] == (await client.get("/conversations/desk/c")).json()["requests"][0]["expires"] is not None
+        )
+        for headers in ({}, DAVE):
+            assert problem(await client.get(path, headers=headers)) == (404, "not-found")
+        await chat.send(answers={request.id: True}, user=User("bob", {"managers"}))
+        for gone in (path, "/approvals/7"):
+            assert problem(await client.get(gone, headers=BOB)) == (404, "not-found")

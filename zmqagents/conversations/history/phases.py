@@ -43,6 +43,7 @@ class Idle:
     requester: ClassVar[None] = None
     before: ClassVar[None] = None
     job: ClassVar[None] = None
+    expiry: ClassVar[None] = None
 
     def stored(self) -> None:
         """See ``load_phase``."""
@@ -70,6 +71,8 @@ class AwaitingAnswers:
     """The owner's answers so far, as they were given."""
     failed: FailedCall | None = None
     job: AnsweringJob | None = None
+    expiry: str | None = None
+    """The id of the turn by which a deadline declines approvals. An exchange has at most one."""
     last_stored: Mapping[str, Any] = field(default_factory=dict, repr=False, compare=False)
     """Preserves the order of the stored members, and those that a later release has added."""
 
@@ -120,6 +123,7 @@ _STORED_FIELDS: Final = (
     "collected",
     "failed",
     "job",
+    "expiry",
 )
 
 

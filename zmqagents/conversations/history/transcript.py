@@ -149,6 +149,10 @@ class Transcript:
         """Before a job acts on its answers; or without one, after it has failed before any tool had finished."""
         return self if isinstance(self.phase, Idle) else replace(self, phase=self.phase.amended(job=job))
 
+    def with_expiry(self, turn_id: str) -> Transcript:
+        """After a deadline has stored the turn that declines the open approvals."""
+        return self if isinstance(self.phase, Idle) else replace(self, phase=self.phase.amended(expiry=turn_id))
+
     def without_requests(
         self, undo: dict[str, Any], answer: Mapping[str, Any] | None = None, *, has_tools: bool = False
     ) -> Transcript:

@@ -43,6 +43,7 @@ from zmqagents.conversations.history.transcript import Transcript
 from zmqagents.conversations.hosting import answering
 from zmqagents.conversations.hosting.approvers import Approvers
 from zmqagents.conversations.hosting.base import Hosting, TurnOutcome, has_reader, is_job
+from zmqagents.conversations.hosting.deadlines import Deadlines, deadline_of, is_expiry, may_decline
 from zmqagents.conversations.hosting.loaded import LoadedConversation
 from zmqagents.conversations.hosting.parts import send_text, send_turn_part
 from zmqagents.conversations.hosting.repeats import WatchedTurn
@@ -51,6 +52,7 @@ from zmqagents.conversations.hosting.source import AgentSource
 from zmqagents.conversations.hosting.stopping import StoppedReplay, StoppedTurn
 from zmqagents.conversations.messages import (
     FRONTEND_TOOLS,
+    ConversationDeadline,
     ConversationDismissal,
     ConversationQuery,
     ConversationResponse,
@@ -124,7 +126,12 @@ class ConversationAgent(LoadedConversation):
 
     @property
     def _approvers(self) -> Approvers:
-        return Approvers(self.runtime, self.id, self.hosting.approvers, self._source.first.can_edit_arguments)
+        hosting, can_edit_arguments = self.hosting, self._source.first.can_edit_arguments
+        return Approvers(self.runtime, self.id, hosting.approvers, can_edit_arguments, hosting.approvers_see_message)
+
+    @property
+    def _deadlines(self) -> Deadlines:
+        return Deadlines(self._cluster, self.id)
 
     def _shared(self, state: Any, transcript: Transcript) -> SharedKeys:
         return SharedKeys(self.hosting.shared_keys, self._source.first, state, transcript)
@@ -188,6 +195,10 @@ class ConversationAgent(LoadedConversation):
         """Drop the open requests, but not the tools that an answer has finished. Returns False if none is open."""
         if not self._waits_after(message.turn_id):
             return False
+        await self._dismiss(ctx)
+        return True
+
+    async def _dismiss(self, ctx: MessageContext) -> None:
         # The answer may be waiting for a retry.
         failed, has_lost_steps = await self._tools_under_answers((*answering.FAILED, *UNFINISHED))
         can_keep = self._source.first.can_keep
@@ -196,9 +207,8 @@ class ConversationAgent(LoadedConversation):
             logger.warning(_FORGETS_TOOLS, self.id, self._transcript.turns[-1]["id"], reason)
         if failed and can_keep:
             await self._keep_failed_answer(failed, ctx)
-            return True
-        self._replace_snapshot(self._state_before(), self._transcript.rolled_back())
-        return True
+        else:
+            self._replace_snapshot(self._state_before(), self._transcript.rolled_back())
 
     @rpc
     async def on_stop(self, message: ConversationStop, ctx: MessageContext) -> bool:
@@ -216,6 +226,25 @@ class ConversationAgent(LoadedConversation):
         if known is not None or not message.turn_id:
             return known is not None and known.get("stopped", False)
         return await self._keep_cancelled_turn(message.turn_id, ctx)
+
+    @rpc
+    async def on_deadline(self, message: ConversationDeadline, ctx: MessageContext) -> None:
+        """Take the next step toward closing the expired requests; see ``deadlines.py``."""
+        if deadline_of(self._transcript) != message:
+            return
+        await self._approvers.close_expired(self._transcript)
+        if [job async for job in self._cluster.jobs(self.id, state=UNFINISHED)]:
+            self._deadlines.check_again(message)
+            return
+        # Declining would contradict the tools that an answer has finished before its turn failed.
+        has_acted = any(await self._tools_under_answers(answering.FAILED))
+        if may_decline(self._transcript, self._source.first) and not has_acted:
+            self._transcript = self._deadlines.decline(self._transcript)
+            self._deadlines.check_again(message)
+        elif self._source.first.can_keep:
+            await self._keep_waiting_turn(ctx)
+        else:
+            await self._dismiss(ctx)
 
     def _waits_after(self, turn_id: str) -> bool:
         """Whether requests are open, and this turn has made them. The empty id stands for any turn."""
@@ -290,9 +319,15 @@ class ConversationAgent(LoadedConversation):
         approvers = self._approvers
         await approvers.withdraw_strays(given.answers or (), transcript)
         is_guarded = bool(approvers.guarded_in(transcript))
+        if is_expiry(request, transcript):
+            tally = await approvers.declined(transcript) if is_guarded else None
+        elif is_stopped:
+            tally = await approvers.bound_to(job_id, given, transcript) if is_guarded else None
+        else:
+            self._deadlines.check_in_time(given, transcript)
+            tally = await approvers.bind(given, transcript) if is_guarded else None
         if is_stopped:
-            return EarlierWork(tally=await approvers.bound_to(job_id, given, transcript) if is_guarded else None)
-        tally = await approvers.bind(given, transcript) if is_guarded else None
+            return EarlierWork(tally=tally)
         if is_overtaken(self._transcript.revision):
             return EarlierWork(tally=tally, overtaken_id=job_id)
         # The search for a failed job reads the headers of all retained jobs. Only complete answers need it.
@@ -446,6 +481,7 @@ class ConversationAgent(LoadedConversation):
             shows_reasoning=self.hosting.reasoning,
             shared_keys=self.hosting.shared_keys,
             client_state=self._shared(start.state, start.transcript).to_write(sent_state),
+            persisted_fields=self.hosting.persisted_fields,
         )
 
     def _count_tokens(self, usage: Usage) -> None:
@@ -491,8 +527,9 @@ class ConversationAgent(LoadedConversation):
 
         If the turn has made requests, ``members`` are the fields of the next phase.
         """
-        public_ids = members.get("ids", ())
-        requests = tuple(replace(one, id=new) for new, one in zip(public_ids, result.response.requests, strict=True))
+        asked = zip(result.response.requests, members.get("ids", ()), strict=True)
+        expires = self._deadlines.after(self.hosting.answer_timeout_s)
+        requests = tuple(self._approvers.published(one, public_id, expires) for one, public_id in asked)
         response = messages.added_to(dump(replace(result.response, requests=requests)))
         given = dict(request.input) if start.given.answers is None else dump(start.given)
         flags = {"stopped": move is Move.KEEP, "tools": has_tools}
@@ -526,17 +563,18 @@ class ConversationAgent(LoadedConversation):
     def _replace_snapshot(
         self, state: Any, transcript: Transcript, decided: Sequence[Approval] = (), *, may_share: bool = False
     ) -> None:
-        self._update_inbox(transcript, decided)
+        self._update_records(transcript, decided)
         old = StateFiles(self._pack(self._state))
         new = StateFiles(self._pack(state))
         max_bytes = min(MAX_HISTORY_BYTES, self._max_state_bytes // 4)
         self._transcript = transcript.following(old, new, may_share=may_share).bounded(max_bytes, new)
         self._state = state
 
-    def _update_inbox(self, transcript: Transcript, decided: Sequence[Approval] = ()) -> None:
-        """The transcript is about to be replaced with this one."""
+    def _update_records(self, transcript: Transcript, decided: Sequence[Approval] = ()) -> None:
+        """Make the inbox and the deadline follow the transcript, which is about to be replaced with this one."""
         if writes := self._approvers.changes(self._transcript, transcript, decided):
             internals_of(self._cluster).write_with_state(self.id, writes)
+        self._deadlines.follow(self._transcript, transcript)
 
     # -- keep=True -----------------------------------------------------------------------------------------------------
 

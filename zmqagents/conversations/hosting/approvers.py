@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
+from datetime import datetime
 from typing import Any
 
 from autogen_core import AgentId, AgentRuntime
@@ -24,10 +25,11 @@ from zmqagents.conversations.admission import (
 )
 from zmqagents.conversations.history.phases import Paused
 from zmqagents.conversations.history.transcript import Transcript
+from zmqagents.conversations.hosting import deadlines
 from zmqagents.conversations.messages import Decision, InputRequest, TurnInput, load
 from zmqagents.errors import InvalidAnswerError, StateError, StateStoreError, StoreError
 from zmqagents.runtime.context import current_user
-from zmqagents.runtime.durable.core.message import Kind
+from zmqagents.runtime.durable.core.message import NEVER_MS, Kind
 from zmqagents.runtime.durable.jobs.handle import time_of
 from zmqagents.runtime.durable.jobs.steps import current_run
 from zmqagents.runtime.durable.store import approvals
@@ -47,6 +49,8 @@ from zmqagents.state.records import Transaction, Write
 
 logger = logging.getLogger("zmqagents")
 
+MAX_MESSAGE_CHARS = 10_000
+
 
 @dataclass(frozen=True)
 class Approvers:
@@ -57,10 +61,20 @@ class Approvers:
     by_tool: Mapping[str, str]
     """The argument ``approvers`` of ``host``."""
     can_edit_arguments: bool
+    shows_message: bool = False
+    """The argument ``approvers_see_message`` of ``host``."""
 
     def assigned(self, request: InputRequest) -> InputRequest:
         """With the group that ``host`` names for its tool, unless it has one."""
         return replace(request, approvers=request.approvers or self.by_tool.get(request.tool or ""))
+
+    def published(self, request: InputRequest, public_id: str, expires: datetime | None) -> InputRequest:
+        """Return an ``assigned`` request as callers see it."""
+        approval_id = None if request.approvers is None else self._new_approval_id(public_id)
+        return replace(request, id=public_id, expires=expires, approval_id=approval_id)
+
+    def _new_approval_id(self, request_id: str) -> str:
+        return approvals.approval_id(self._records.clock.now_ms(), str(self.agent), request_id)
 
     def guarded_in(self, transcript: Transcript) -> list[InputRequest]:
         """Its requests that have approvers, decided or not. A deploy may have added them since it asked."""
@@ -92,12 +106,13 @@ class Approvers:
         return list(writes.values())
 
     def _filing(self, request: InputRequest, transcript: Transcript) -> Write:
-        agent = str(self.agent)
-        identifier = approvals.approval_id(self._records.clock.now_ms(), agent, request.id)
-        guard = Guard(identifier, request.approvers or "", transcript.phase.requester, agent)
+        identifier = request.approval_id or self._new_approval_id(request.id)
+        guard = Guard(identifier, request.approvers or "", transcript.phase.requester, str(self.agent))
         is_editable = request.id in self._editable(transcript)
-        approval = Approval(self._key(request.id), guard, request.kind, request.id, is_editable)
-        return approval.write(Content(request.text, request.tool, request.arguments).checked())
+        deadline_ms = NEVER_MS if request.expires is None else deadlines.ms_of(request.expires)
+        approval = Approval(self._key(request.id), guard, request.kind, request.id, is_editable, deadline_ms)
+        message = _message_of(transcript) if self.shows_message else None
+        return approval.write(Content(request.text, request.tool, request.arguments, message=message).checked())
 
     def _editable(self, transcript: Transcript) -> Collection[str]:
         return editable_requests(transcript, can_edit_arguments=self.can_edit_arguments)
@@ -112,9 +127,17 @@ class Approvers:
             if deletions := [one.deletion() for one in named if one.stage != "closed"]:
                 await self._write(deletions)
 
+    async def close_expired(self, transcript: Transcript) -> None:
+        """Make the records of the open requests refuse decisions, also from a process whose clock is behind."""
+        while True:  # until no approver has changed a record in between
+            found = await self._read([self._key(request.id) for request in self.guarded_in(transcript)])
+            unclosed = [one.approval for one in found if one is not None and one.approval.deadline_ms]
+            if await self._write([structs.replace(one, deadline_ms=0).write() for one in unclosed]):
+                return
+
     async def _read(self, keys: Sequence[str]) -> list[OpenRequest | None]:
         try:
-            return await approvals.read_requests(self._records.store, keys)
+            return await approvals.read_requests(self._records.store, keys) if keys else []
         except StoreError as error:
             raise StateStoreError(f"could not read the approvals of {self.agent}: {error}") from error
 
@@ -160,6 +183,12 @@ class Approvers:
             raise InvalidAnswerError(f"turn {turn_id!r} has not had all answers")
         return tally
 
+    async def declined(self, transcript: Transcript) -> AnswerTally:
+        """Return the answers at the deadline: those that were collected, and a refusal of every other approval."""
+        standing = [one for one in await self._stored(transcript) if one.approval.stage == "collected"]
+        defaults = {one["id"]: deadlines.DECLINE for one in transcript.asked if one.get("kind") == "approval"}
+        return self._tally(TurnInput(), transcript, standing, defaults)
+
     def _answers_in(self, given: TurnInput, transcript: Transcript) -> Mapping[str, Any]:
         answers = given.answers
         if answers is None:
@@ -194,7 +223,7 @@ class Approvers:
             # If any record names this job, the inbox or an earlier attempt has stored the answers in its message.
             if approval.name in answers and not own:
                 approval.guard.check(current_user())
-                if not await self._is_open(approval):
+                if not await self._is_undecided(approval):
                     raise approvals.already_decided(approval)
                 now_ms = self._records.clock.now_ms()
                 standing.append(approvals.decided(request, current_user(), answers[approval.name], now_ms))
@@ -202,17 +231,23 @@ class Approvers:
                 standing.append(request)
         return standing
 
-    async def _is_open(self, approval: Approval) -> bool:
+    async def _is_undecided(self, approval: Approval) -> bool:
         try:
-            return await approvals.is_open(self._records, approval)
+            return await approvals.is_undecided(self._records, approval)
         except StoreError as error:
             raise StateStoreError(f"could not read the approvals of {self.agent}: {error}") from error
 
-    def _tally(self, given: TurnInput, transcript: Transcript, standing: Sequence[OpenRequest]) -> AnswerTally:
+    def _tally(
+        self,
+        given: TurnInput,
+        transcript: Transcript,
+        standing: Sequence[OpenRequest],
+        defaults: Mapping[str, Any] | None = None,
+    ) -> AnswerTally:
         guarded = {request.id for request in self.guarded_in(transcript)}
         own = {name: answer for name, answer in (given.answers or {}).items() if name not in guarded}
         collected = {**transcript.collected, **own}
-        answers = {**collected, **{one.approval.name: one.content.answer for one in standing}}
+        answers = {**(defaults or {}), **collected, **{one.approval.name: one.content.answer for one in standing}}
         requests = [self.assigned(load(InputRequest, one)) for one in transcript.asked]
         answered = [request for request in requests if request.id in answers]
         checked = checked_answers(TurnInput(answers=answers), answered, self._editable(transcript))
@@ -233,8 +268,7 @@ class Approvers:
 
     async def precedents(self, transcript: Transcript) -> list[Precedent]:
         """The decisions on its open requests under which tools may have finished."""
-        keys = [self._key(request.id) for request in self.guarded_in(transcript)]
-        found = await self._read(keys) if keys else []
+        found = await self._read([self._key(request.id) for request in self.guarded_in(transcript)])
         return [one.content.precedent for one in found if one is not None and one.content.precedent is not None]
 
     async def set_precedents(self, start: TurnStart) -> list[Write]:
@@ -278,6 +312,13 @@ class Approvers:
             return await approvals.job_of(self._records.store, precedent.job) is not None
         except StoreError as error:
             raise StateStoreError(f"could not read the approvals of {self.agent}: {error}") from error
+
+
+def _message_of(transcript: Transcript) -> str:
+    """Return the text of the message that has led to the open requests, shortened to fit into a request's record."""
+    text: str = transcript.exchange[0]["input"].get("text", "")
+    shown = text if len(text) <= MAX_MESSAGE_CHARS else f"{text[:MAX_MESSAGE_CHARS]}… [abridged]"
+    return shown.encode(errors="replace").decode()  # the record can't hold a lone surrogate
 
 
 def _names(approval: Approval, job_key: str, created_us: int | None = None) -> bool:

@@ -11,6 +11,7 @@ from autogen_core.exceptions import CantHandleException
 
 from zmqagents.conversations.context import TurnContext
 from zmqagents.conversations.hosting.stopping import StoppedTurns
+from zmqagents.conversations.persisted_fields import PersistedFields
 from zmqagents.errors import JobFinishedError
 from zmqagents.runtime.context import running_handler
 
@@ -35,6 +36,9 @@ class Hosting:
     shared_keys: Sequence[str] = ()
     reasoning: bool = False
     publishes: bool = False
+    answer_timeout_s: float | None = None
+    approvers_see_message: bool = False
+    persisted_fields: PersistedFields = field(default_factory=PersistedFields)
 
     def with_output_keys(self, response: dict[str, Any]) -> dict[str, Any]:
         """Return a dumped response with the keys to which an HTTP server must limit its output."""

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import inspect
 import logging
-import math
-import re
 import sys
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from dataclasses import dataclass, field, fields, replace
+from dataclasses import fields, replace
 from functools import cache
 from importlib import import_module
 from typing import Any, TypeVar, cast
@@ -17,15 +15,17 @@ from typing import Any, TypeVar, cast
 from autogen_core import Agent, AgentId
 
 from zmqagents._logging import protect_loggers
-from zmqagents.config import Concurrency, check_number
+from zmqagents.config import Concurrency
 from zmqagents.conversations.adapter import Adapter
 from zmqagents.conversations.history.phases import Idle
 from zmqagents.conversations.history.stored_turns import StateFiles
 from zmqagents.conversations.history.transcript import TRANSCRIPT_KEY, Transcript
 from zmqagents.conversations.hosting.agent import DEFAULT_MAX_HISTORY, ConversationAgent
 from zmqagents.conversations.hosting.base import Hosting, OptionsOf
-from zmqagents.conversations.hosting.publishing import TurnPublisher
+from zmqagents.conversations.hosting.options import HostOptions
+from zmqagents.conversations.hosting.publishing import OnTurnEnded, TurnNotifier, TurnPublisher
 from zmqagents.conversations.hosting.source import AgentSource, result_of
+from zmqagents.conversations.persisted_fields import PersistedFields
 from zmqagents.conversations.private_names import FRAMEWORKS, Versions, version_advice
 from zmqagents.conversations.turn import agent_type
 from zmqagents.errors import ConfigError
@@ -53,70 +53,7 @@ _REGISTRATIONS = {
     "zmqagents.agentchat.adapter": "zmqagents.agentchat.chat:register_chats",
 }
 """For adapters whose hosts also serve a ``RemoteAgent``, by their module."""
-
-
-@dataclass(frozen=True)
-class HostOptions:
-    """The options that all ``host`` functions have. Raises ConfigError."""
-
-    limits: Concurrency
-    expire_s: float | None = None
-    version: int | None = None
-    migrate: Migrate | None = None
-    max_history: int = DEFAULT_MAX_HISTORY
-    stream: bool = True
-    options: OptionsOf | None = None
-    approvers: Mapping[str, str] = field(default_factory=dict, kw_only=True)
-    media_types: Sequence[str] | None = field(default=None, kw_only=True)
-    frontend_tools: bool = field(default=False, kw_only=True)
-    idle_s: float | None = field(default=None, kw_only=True)
-    input_keys: Collection[str] | None = field(default=None, kw_only=True)
-    output_keys: Collection[str] | None = field(default=None, kw_only=True)
-    shared_state: Collection[str] | None = field(default=None, kw_only=True)
-    reasoning: bool = field(default=False, kw_only=True)
-    publish_to: str | None = field(default=None, kw_only=True)
-
-    def __post_init__(self) -> None:
-        if self.idle_s is not None:
-            check_number("idle_s", self.idle_s, math.ulp(0.0), math.inf, "write a number of seconds above 0, or None")
-        if self.media_types is not None and not _are_media_types(self.media_types):
-            raise ConfigError(f"media_types={self.media_types!r:.80}: write a list, such as ['text/plain', 'image/*']")
-        if not _has_only_names(self.approvers):
-            raise ConfigError(f"approvers={self.approvers!r:.80}: write a group per tool, as {{'refund': 'managers'}}")
-        for name in ("input_keys", "output_keys", "shared_state"):
-            if (keys := getattr(self, name)) is not None and not _are_keys(keys):
-                raise ConfigError(f"{name}={keys!r:.80}: write a list, such as ['language']")
-        if self.publish_to is not None and not _is_topic_type(self.publish_to):
-            raise ConfigError(f"publish_to={self.publish_to!r:.80}: write a topic type, such as 'turns'")
-        if type(self.max_history) is not int or self.max_history < 1:
-            raise ConfigError(f"max_history={self.max_history!r}: write a number of turns, 1 or more")
-        if self.migrate is not None and not callable(self.migrate):
-            raise ConfigError(f"migrate={self.migrate!r:.80}: write a function that takes a state and its version")
-        for name in ("stream", "frontend_tools", "reasoning"):
-            if not isinstance(getattr(self, name), bool):
-                raise ConfigError(f"{name}={getattr(self, name)!r:.80}: write True or False")
-        if self.options is not None and not callable(self.options):
-            raise ConfigError(f"options={self.options!r:.80}: write a function that takes the turn and returns them")
-
-
-def _are_media_types(values: object) -> bool:
-    if not isinstance(values, list | tuple) or not values:
-        return False
-    return all(isinstance(one, str) and re.fullmatch(r"[a-z*]+/[a-z0-9.+*-]+", one) for one in values)
-
-
-def _is_topic_type(value: object) -> bool:
-    return isinstance(value, str) and re.fullmatch(r"[\w.:=-]+", value) is not None
-
-
-def _are_keys(values: object) -> bool:
-    return isinstance(values, list | tuple | set | frozenset) and all(isinstance(one, str) for one in values)
-
-
-def _has_only_names(groups: object) -> bool:
-    if not isinstance(groups, Mapping):
-        return False
-    return all(isinstance(name, str) and name and name.isprintable() for name in (*groups, *groups.values()))
+_NEED_STORE = ("approvers", "publish_to", "on_turn_ended", "answer_timeout_s")
 
 
 async def host(
@@ -145,6 +82,10 @@ async def host(
     shared_state: Collection[str] | None = None,
     reasoning: bool = False,
     publish_to: str | None = None,
+    on_turn_ended: OnTurnEnded | None = None,
+    answer_timeout_s: float | None = None,
+    approvers_see_message: bool = False,
+    persisted_fields: Collection[str] | None = None,
     bind_answers: bool | None = None,
     keep_streamed: bool | None = None,
     replay_tool_hooks: bool | None = None,
@@ -182,6 +123,15 @@ async def host(
         reasoning: Stream the models' reasoning as ``ReasoningDelta`` parts, and store it in the history.
         publish_to: A topic type. Each turn publishes a durable ``TurnEnded`` there after its commit, or after its job's
             final failure or cancellation. A failed ``send`` publishes nothing. This needs a store.
+        on_turn_ended: A sync or async function that gets the same ``TurnEnded``, at least once. If it raises, it is
+            called up to eight times within about two minutes, and then the event is a dead letter. This needs a store.
+        answer_timeout_s: How long requests stay open. Expired approvals are declined with the reason "expired", once
+            per message. Otherwise, as for a question, the requests are dismissed, with ``keep=True`` if the framework
+            can keep a turn. A change of this option applies only to new requests. This needs a store.
+        approvers_see_message: Show ``approvers`` the text of the user's message beside each request.
+        persisted_fields: For Pydantic AI. The fields of ``deps`` that outlast a turn. ``options`` must create a new
+            object for each turn, whose fields are then set to their stored values. They are rolled back with a turn,
+            and neither ``migrate`` nor a client sees them.
         bind_answers: For LangGraph. If False, an answer goes to the ``interrupt`` in its place, as it does unhosted,
             even if the value has changed since it was shown. By default the graph then asks again.
         keep_streamed: For LangGraph. If True, the text that a graph's models have streamed stays in the history, beside
@@ -220,6 +170,10 @@ async def host(
         shared_state=shared_state,
         reasoning=reasoning,
         publish_to=publish_to,
+        on_turn_ended=on_turn_ended,
+        answer_timeout_s=answer_timeout_s,
+        approvers_see_message=approvers_see_message,
+        persisted_fields=persisted_fields,
     )
     source = await source_of(
         agent, adapter, bind_answers=bind_answers, keep_streamed=keep_streamed, replay_tool_hooks=replay_tool_hooks
@@ -240,9 +194,9 @@ async def host(
     for tool in checked.approvers:
         if (why := source.first.why_unguarded(tool)) is not None:
             raise ConfigError(f"approvers= can't be enforced for the tool {tool!r} of {name!r}: {why}")
-    if (checked.approvers or publish_to) and runtime.config.state is None:
-        option = "approvers" if checked.approvers else "publish_to"
-        raise ConfigError(f"{option}= needs a state store: set `state` (ZMQAGENTS_STATE)")
+    for option in _NEED_STORE:
+        if getattr(checked, option) and runtime.config.state is None:
+            raise ConfigError(f"{option}= needs a state store: set `state` (ZMQAGENTS_STATE)")
     for package, distribution in FRAMEWORKS.items():
         if any(cls.__module__ == f"zmqagents.{package}.adapter" for cls in type(source.first).__mro__):
             _log_if_untested(distribution)
@@ -257,6 +211,7 @@ def _check_keys(adapter: Adapter[Any], name: str, options: HostOptions) -> None:
         ("input_keys", adapter.fillable_keys, "data", "fill"),
         ("output_keys", adapter.returned_keys, "the output", "have"),
         ("shared_state", adapter.shareable_keys, "a client", "share"),
+        ("persisted_fields", adapter.persistable_fields, "the host", "persist"),
     ):
         listed = getattr(options, option)
         known = keys_of() if listed else None
@@ -390,14 +345,21 @@ async def register(
         output_keys=None if options.output_keys is None else sorted(options.output_keys),
         shared_keys=sorted(options.shared_state or ()),
         reasoning=options.reasoning,
-        publishes=options.publish_to is not None,
+        publishes=options.publish_to is not None or options.on_turn_ended is not None,
+        answer_timeout_s=options.answer_timeout_s,
+        approvers_see_message=options.approvers_see_message,
+        persisted_fields=PersistedFields(options.persisted_fields or ()),
     )
     cls.idle_s = options.idle_s
     migrate = None if options.migrate is None else _migration(source.first, base.state_key, options.migrate)
     persistent(expire_s=options.expire_s, version=options.version, migrate=migrate)(cls)
     type_name = type_name or agent_type(name)
-    if (topic_type := options.publish_to) is not None:  # first, since a stored turn may start at once
-        await TurnPublisher.register(runtime, reporter_type(type_name), lambda: TurnPublisher(name, topic_type))
+    # The reporter comes first, since a stored turn may start at once.
+    reporter, topic_type = reporter_type(type_name), options.publish_to
+    if (notify := options.on_turn_ended) is not None:
+        await TurnNotifier.register(runtime, reporter, lambda: TurnNotifier(name, topic_type, notify))
+    elif topic_type is not None:
+        await TurnPublisher.register(runtime, reporter, lambda: TurnPublisher(name, topic_type))
     await cls.register(runtime, type_name, lambda: cls(source, name, options.max_history))
     if unrecorded := list(source.first.unrecorded()):
         logger.warning("a retried turn of %r repeats what is not recorded: %s", name, "; ".join(unrecorded))

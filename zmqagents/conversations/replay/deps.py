@@ -103,6 +103,8 @@ class DepsWatcher:
         self._last = _Snapshot(None, {}, None)
         self.uncertain: list[str] = []
         """The replayed changes that any tool of the current response may have made."""
+        self.changed: set[tuple[str, ...]] = set()
+        """The paths of all data that tools have changed, whether they ran or were replayed."""
 
     def begin(self) -> None:
         """A tool begins. What has changed while none ran was changed by code that a replay runs again."""
@@ -127,12 +129,14 @@ class DepsWatcher:
         """Those since the last call, as JSON data."""
         before, self._last = self._last, _Snapshot.of(self._roots, earlier=self._last)
         changes = [_record_of(one, self._survivors) for one in _differences(before, self._last, [])]
+        self._note(changes)
         if changes and (aliases := aliases_in(self._roots, {tuple(change["path"]) for change in changes})):
             changes[-1]["aliases"] = [list(map(list, places)) for places in aliases]
         return [{**change, "is_uncertain": self._running > 1 and "lost" not in change} for change in changes]
 
     def apply(self, changes: list[dict[str, Any]]) -> None:
         """Make the changes of a replayed tool."""
+        self._note(changes)
         for change in changes:
             if change["is_uncertain"]:
                 self.uncertain.append(".".join(change["path"]))
@@ -146,6 +150,9 @@ class DepsWatcher:
                 restore_alias(self._roots, place, first)
         if changes and self._running:
             self._last = _Snapshot.of(self._roots, earlier=self._last)
+
+    def _note(self, changes: list[dict[str, Any]]) -> None:
+        self.changed.update(tuple(change["path"]) for change in changes if "lost" not in change)
 
 
 def _members_of(value: Any, level: int) -> dict[str, Any] | None:

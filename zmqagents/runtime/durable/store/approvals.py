@@ -7,8 +7,8 @@ A request's record is not updated when a job ends, so whether the request is ope
 ``Approval.job``:
 
 - A request from ``wait_for_signal`` is open until it is decided or times out, or the waiting job ends or is retried.
-- A conversation's request is open until it is decided. It reopens if the turn that acts on the decision fails, is
-  cancelled, or is restarted with ``retry()``.
+- A conversation's request is open until it is decided or expires. It reopens if the turn that acts on the decision
+  fails, is cancelled, or is restarted with ``retry()``.
 
 *Rejected:* keeping an approval valid after its turn has failed. The requester could then run the approved tool any
 number of times, by cancelling each turn after the tool has run.
@@ -20,7 +20,7 @@ import asyncio
 import hashlib
 import json
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import compress
 from typing import Any, Literal
 
@@ -39,7 +39,16 @@ from zmqagents.errors import (
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.runtime.context import User, add_user
 from zmqagents.runtime.durable.core.entries import Entry
-from zmqagents.runtime.durable.core.message import NEVER_MS, Body, DurableMessage, Kind, Payload, RetryPolicy, encode
+from zmqagents.runtime.durable.core.message import (
+    DAY_MS,
+    NEVER_MS,
+    Body,
+    DurableMessage,
+    Kind,
+    Payload,
+    RetryPolicy,
+    encode,
+)
 from zmqagents.runtime.durable.store.journal_records import Guard, Signal, store_signal
 from zmqagents.runtime.durable.store.schema import (
     COLLECTED,
@@ -178,6 +187,8 @@ class Content(Struct, frozen=True, omit_defaults=True):
     answer: Any = None
     """The approver's answer to a conversation's request; None until the request is decided."""
     precedent: Precedent | None = None
+    message: str | None = None
+    """The text of the user's message that has led to a conversation's request, if its host shows that."""
 
     def checked(self) -> Content:
         """Return this content, or raise MessageTooLargeError if its JSON exceeds ``MAX_REQUEST_BYTES``."""
@@ -351,7 +362,12 @@ async def job_of(store: RecordStore, run: JobRun | None) -> DurableMessage | Non
 
 
 async def is_open(records: MessageStore, approval: Approval) -> bool:
-    """Return whether an approval request still awaits a decision.
+    """Return whether an approval request can still be decided."""
+    return records.clock.now_ms() <= approval.deadline_ms and await is_undecided(records, approval)
+
+
+async def is_undecided(records: MessageStore, approval: Approval) -> bool:
+    """Return whether an approval request awaits a decision, disregarding its deadline.
 
     This also reads the request's job from the store. A request from ``wait_for_signal`` closes when the waiting job
     ends. A conversation's request reopens if the job that delivers its answer fails.
@@ -364,7 +380,7 @@ async def is_open(records: MessageStore, approval: Approval) -> bool:
     if job is None or JobRun.of(job) != approval.job:
         return approval.kind != "signal"
     if approval.kind == "signal":
-        return records.clock.now_ms() <= approval.deadline_ms and not job.has_outcome
+        return not job.has_outcome
     return job.status in ("failed", "cancelled")
 
 
@@ -544,13 +560,16 @@ async def decide(records: MessageStore, answer: Answer) -> DurableMessage | None
         if approval is None:
             raise _not_found(answer.id)
         approval.guard.check(answer.user)
-        if not await is_open(records, approval):
+        if not await is_undecided(records, approval):
             if approval.verdict is None:
                 raise _not_found(answer.id)
             # The same answer from the same user is a retry after a lost response, and succeeds.
             if (approval.verdict.user, approval.verdict.digest) != (answer.user.id, digest_of(answer.value)):
                 raise already_decided(approval)
             return None
+        now_us = records.clock.now_us()  # a conversation compares this same time with the deadline
+        if now_us // 1_000 > approval.deadline_ms:
+            raise _not_found(answer.id)
         if approval.kind == "signal":
             signal = Signal(approval.name, environment.current.token_hex(8), answer.payload, user=answer.user)
             try:
@@ -558,7 +577,7 @@ async def decide(records: MessageStore, answer: Answer) -> DurableMessage | None
             except JobFinishedError:  # the job ended after it was read; the next iteration reports the reason
                 continue
         else:
-            job = await _decide_turn(records, approval, answer)
+            job = await _decide_turn(records, approval, answer, now_us)
         if job is not None:
             return job
 
@@ -584,7 +603,7 @@ async def _decide_wait(records: MessageStore, approval: Approval, signal: Signal
         return None
 
 
-async def _decide_turn(records: MessageStore, approval: Approval, answer: Answer) -> DurableMessage | None:
+async def _decide_turn(records: MessageStore, approval: Approval, answer: Answer, now_us: int) -> DurableMessage | None:
     """Store an approver's decision on a conversation's request.
 
     The same transaction stores a new job, which delivers the answer to the conversation. Return that job. If the stored
@@ -596,33 +615,36 @@ async def _decide_turn(records: MessageStore, approval: Approval, answer: Answer
     precedent = request.content.precedent
     if precedent is not None and precedent.job is not None and await job_of(records.store, precedent.job) is None:
         raise steps_are_lost(precedent)
-    request = decided(request, answer.user, answer.value, records.clock.now_ms())
-    job = versioned(_answering_job(approval, answer, records.clock.now_us()))
+    request = decided(request, answer.user, answer.value, now_us // 1_000)
+    turn_id = f"decision-{environment.current.token_hex(12)}"
+    # The host doesn't trust this message. It takes the decision from the stored approval request.
+    job = answering_turn(approval.guard.agent, turn_id, {approval.name: answer.value}, approval.guard.requester, now_us)
+    job = versioned(replace(job, retry=answer.retry, retention_ms=answer.retention_ms))
     bound = replace(request.approval, job=JobRun.of(job))
     writes = [*records.insertion_of(job), bound.write(request.content)]
     return job if all(await records.store.transact([Transaction(writes)])) else None
 
 
-def _answering_job(approval: Approval, answer: Answer, now_us: int) -> DurableMessage:
-    """Build the job that delivers an approver's answer to a conversation.
+def answering_turn(
+    agent: AgentKey, turn_id: str, answers: Mapping[str, Any], requester: User | None, now_us: int
+) -> DurableMessage:
+    """Build the job that delivers answers to a conversation, with the default retry policy and retention.
 
     The job is an ordinary turn. It runs as the user who asked for approval, so that user's client can watch its
     progress.
     """
-    turn_id = f"decision-{environment.current.token_hex(12)}"
-    # The host doesn't trust this message. It takes the decision from the stored approval request.
-    turn = msgspec.json.encode({"input": {"answers": {approval.name: answer.value}}, "id": turn_id})
-    body = Body((_TURN_MESSAGE, "application/json", turn), trace=add_user(None, approval.guard.requester))
+    turn = msgspec.json.encode({"input": {"answers": answers}, "id": turn_id})
+    body = Body((_TURN_MESSAGE, "application/json", turn), trace=add_user(None, requester))
     return DurableMessage(
         Kind.JOB,
-        approval.guard.agent,
+        agent,
         turn_id,
         type_name=_TURN_MESSAGE,
         created_us=now_us,
         due_ms=now_us // 1_000,
         size_bytes=len(turn),
-        retry=answer.retry,
-        retention_ms=answer.retention_ms,
+        retry=RetryPolicy(),
+        retention_ms=DAY_MS,
         body=encode(body),
     )
 

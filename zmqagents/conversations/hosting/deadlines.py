@@ -1,0 +1,136 @@
+"""Ends the requests that nobody has answered within the host's ``answer_timeout_s``.
+
+The turn that asks commits a reminder, and the turn that closes the requests deletes it. When the reminder is due, the
+conversation takes one of three steps, under its lock:
+
+1. While any turn is unfinished, it waits. That turn may bring an answer which was given in time.
+2. If only approvals are open, it stores a turn that declines them, so that the model can tell the user. It does so once
+   per message, or a model that asks again would be declined forever.
+3. Otherwise it dismisses the requests. That includes those which an answer or the declining turn has failed to close.
+
+After the first two steps it sets another reminder, so every failure leads to the third.
+
+An answer and the deadline never both win. An answer counts by the time at which it was stored, and a late one is
+refused. An approver's decision bypasses the conversation's lock, so its record is closed by compare-and-set before the
+conversation looks for unfinished turns.
+
+*Rejected:* a delayed job instead of the reminder. It would count as an unfinished turn, for pages and for quotas.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any
+
+from autogen_core import AgentId
+
+from zmqagents._platform import environment
+from zmqagents.conversations.adapter import Adapter
+from zmqagents.conversations.admission import TurnRequest
+from zmqagents.conversations.history.phases import Idle
+from zmqagents.conversations.history.transcript import Transcript
+from zmqagents.conversations.messages import ConversationDeadline, InputRequest, TurnInput, load
+from zmqagents.errors import InvalidAnswerError
+from zmqagents.runtime.durable.core.message import Body, Kind
+from zmqagents.runtime.durable.jobs.handle import time_of
+from zmqagents.runtime.durable.jobs.steps import current_run
+from zmqagents.runtime.durable.reminders import new_reminder
+from zmqagents.runtime.durable.store.approvals import answering_turn
+from zmqagents.runtime.durable.store.schema import key_of
+from zmqagents.runtime.durable.store.storage import Clock
+from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
+from zmqagents.runtime.serialization import json_text
+from zmqagents.runtime.serialization.content_types import JSON
+from zmqagents.state.records import Write
+
+DECLINE = {"approved": False, "reason": "expired"}
+MIN_RECHECK_MS, MAX_RECHECK_MS = 1_000, 30_000  # an unfinished turn may wait hours for its retry
+
+
+def ms_of(time: datetime) -> int:
+    """Return a time in Unix milliseconds."""
+    return (time - time_of(0)) // timedelta(milliseconds=1)
+
+
+def deadline_of(transcript: Transcript) -> ConversationDeadline | None:
+    """Return the deadline of the open requests, if they have one. A partial answer doesn't change it."""
+    first = load(InputRequest, transcript.asked[0]) if transcript.asked else None
+    return None if first is None or first.expires is None else ConversationDeadline(first.id, ms_of(first.expires))
+
+
+def may_decline(transcript: Transcript, adapter: Adapter[Any]) -> bool:
+    """Return whether a turn may decline the open requests: all are approvals, and none has expired in this exchange."""
+    phase = transcript.phase
+    if isinstance(phase, Idle) or phase.expiry is not None:
+        return False
+    return all(
+        one.get("kind") == "approval" and adapter.can_decline(phase.ids[one["id"]]) for one in transcript.requests
+    )
+
+
+def is_expiry(request: TurnRequest, transcript: Transcript) -> bool:
+    """Return whether this is the turn that a deadline has stored. Its id is no secret, so it must only decline."""
+    answers = request.given.answers
+    return request.id == transcript.phase.expiry and answers == dict.fromkeys(answers or (), DECLINE)
+
+
+@dataclass(frozen=True)
+class Deadlines:
+    """Sets and enforces the deadlines of one conversation. What it stores is committed with the conversation."""
+
+    runtime: ZmqAgentRuntime
+    agent: AgentId
+
+    @property
+    def _clock(self) -> Clock:
+        return internals_of(self.runtime).clock()
+
+    def after(self, timeout_s: float | None) -> datetime | None:
+        """Return the deadline of requests that are made now."""
+        return None if timeout_s is None else time_of(self._clock.now_ms() + round(timeout_s * 1_000))
+
+    def follow(self, old: Transcript, new: Transcript) -> None:
+        """Set and delete reminders as the transcript ``old`` is replaced with ``new``."""
+        closed, opened = deadline_of(old), deadline_of(new)
+        if closed == opened:
+            return
+        # A reminder that is due may be the running handler, and deletes itself.
+        if closed is not None and closed.due_ms > self._clock.now_ms() + MIN_RECHECK_MS:
+            key = key_of(str(self.agent), Kind.REMINDER, _name_of(closed, closed.due_ms))
+            internals_of(self.runtime).write_with_state(self.agent, [Write(key, None, None)])
+        if opened is not None:
+            self._remind(opened, opened.due_ms)
+
+    def check_again(self, deadline: ConversationDeadline) -> None:
+        """Set another reminder for a deadline that has passed."""
+        now_ms = max(self._clock.now_ms(), deadline.due_ms)
+        self._remind(deadline, now_ms + min(max((now_ms - deadline.due_ms) // 2, MIN_RECHECK_MS), MAX_RECHECK_MS))
+
+    def _remind(self, deadline: ConversationDeadline, due_ms: int) -> None:
+        body = Body((type(deadline).__name__, JSON, json_text.encode(vars(deadline))))
+        name, now_us = _name_of(deadline, due_ms), self._clock.now_us()
+        reminder = new_reminder(str(self.agent), name, body, created_us=now_us, due_ms=due_ms, every_ms=0)
+        internals_of(self.runtime).schedule_with_state(str(self.agent), reminder)
+
+    def decline(self, transcript: Transcript) -> Transcript:
+        """Store the turn that declines the open requests, and return the transcript that authorizes it."""
+        turn_id = f"expiry-{environment.current.token_hex(12)}"
+        answers = {request["id"]: DECLINE for request in transcript.requests}
+        job = answering_turn(str(self.agent), turn_id, answers, transcript.phase.requester, self._clock.now_us())
+        internals_of(self.runtime).schedule_with_state(str(self.agent), job)
+        return transcript.with_expiry(turn_id)
+
+    def check_in_time(self, given: TurnInput, transcript: Transcript) -> None:
+        """Raise InvalidAnswerError if the running turn has answers, and was sent after their requests' deadline."""
+        deadline = deadline_of(transcript)
+        if deadline is None or given.answers is None:
+            return
+        run = current_run()
+        sent_ms = self._clock.now_ms() if run is None else run.created_us // 1_000
+        if sent_ms > deadline.due_ms:
+            raise InvalidAnswerError(f"the requests have expired at {time_of(deadline.due_ms):%Y-%m-%d %H:%M:%S} UTC")
+
+
+def _name_of(deadline: ConversationDeadline, due_ms: int) -> str:
+    return f"deadline {deadline.request_id} {due_ms}"

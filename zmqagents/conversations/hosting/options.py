@@ -1,0 +1,95 @@
+"""The options of ``host``, and the checks that need no agent."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from zmqagents.config import Concurrency, check_number
+from zmqagents.conversations.hosting.agent import DEFAULT_MAX_HISTORY
+from zmqagents.conversations.hosting.base import OptionsOf
+from zmqagents.conversations.hosting.publishing import OnTurnEnded
+from zmqagents.errors import ConfigError
+from zmqagents.runtime.activations.persistence import Migrate
+
+MAX_TIMEOUT_S = 1e10  # three centuries, so that a record can hold the deadline
+
+_FUNCTIONS = {
+    "migrate": "a state and its version",
+    "options": "the turn and returns them",
+    "on_turn_ended": "a TurnEnded",
+}
+
+
+@dataclass(frozen=True)
+class HostOptions:
+    """The options that all ``host`` functions have. Raises ConfigError."""
+
+    limits: Concurrency
+    expire_s: float | None = None
+    version: int | None = None
+    migrate: Migrate | None = None
+    max_history: int = DEFAULT_MAX_HISTORY
+    stream: bool = True
+    options: OptionsOf | None = None
+    approvers: Mapping[str, str] = field(default_factory=dict, kw_only=True)
+    media_types: Sequence[str] | None = field(default=None, kw_only=True)
+    frontend_tools: bool = field(default=False, kw_only=True)
+    idle_s: float | None = field(default=None, kw_only=True)
+    input_keys: Collection[str] | None = field(default=None, kw_only=True)
+    output_keys: Collection[str] | None = field(default=None, kw_only=True)
+    shared_state: Collection[str] | None = field(default=None, kw_only=True)
+    reasoning: bool = field(default=False, kw_only=True)
+    publish_to: str | None = field(default=None, kw_only=True)
+    on_turn_ended: OnTurnEnded | None = field(default=None, kw_only=True)
+    answer_timeout_s: float | None = field(default=None, kw_only=True)
+    approvers_see_message: bool = field(default=False, kw_only=True)
+    persisted_fields: Collection[str] | None = field(default=None, kw_only=True)
+
+    def __post_init__(self) -> None:
+        _check_seconds("idle_s", self.idle_s, math.inf)
+        _check_seconds("answer_timeout_s", self.answer_timeout_s, MAX_TIMEOUT_S)
+        if self.media_types is not None and not _are_media_types(self.media_types):
+            raise ConfigError(f"media_types={self.media_types!r:.80}: write a list, such as ['text/plain', 'image/*']")
+        if not _has_only_names(self.approvers):
+            raise ConfigError(f"approvers={self.approvers!r:.80}: write a group per tool, as {{'refund': 'managers'}}")
+        for name in ("input_keys", "output_keys", "shared_state", "persisted_fields"):
+            if (keys := getattr(self, name)) is not None and not _are_keys(keys):
+                raise ConfigError(f"{name}={keys!r:.80}: write a list, such as ['language']")
+        if self.publish_to is not None and not _is_topic_type(self.publish_to):
+            raise ConfigError(f"publish_to={self.publish_to!r:.80}: write a topic type, such as 'turns'")
+        if type(self.max_history) is not int or self.max_history < 1:
+            raise ConfigError(f"max_history={self.max_history!r}: write a number of turns, 1 or more")
+        for name in ("stream", "frontend_tools", "reasoning", "approvers_see_message"):
+            if not isinstance(getattr(self, name), bool):
+                raise ConfigError(f"{name}={getattr(self, name)!r:.80}: write True or False")
+        for name, arguments in _FUNCTIONS.items():
+            if (function := getattr(self, name)) is not None and not callable(function):
+                raise ConfigError(f"{name}={function!r:.80}: write a function that takes {arguments}")
+
+
+def _check_seconds(name: str, given_s: float | None, most_s: float) -> None:
+    if given_s is not None:
+        check_number(name, given_s, math.ulp(0.0), most_s, "write a number of seconds above 0, or None")
+
+
+def _are_media_types(values: object) -> bool:
+    if not isinstance(values, list | tuple) or not values:
+        return False
+    return all(isinstance(one, str) and re.fullmatch(r"[a-z*]+/[a-z0-9.+*-]+", one) for one in values)
+
+
+def _is_topic_type(value: object) -> bool:
+    return isinstance(value, str) and re.fullmatch(r"[\w.:=-]+", value) is not None
+
+
+def _are_keys(values: object) -> bool:
+    return isinstance(values, list | tuple | set | frozenset) and all(isinstance(one, str) for one in values)
+
+
+def _has_only_names(groups: object) -> bool:
+    if not isinstance(groups, Mapping):
+        return False
+    return all(isinstance(name, str) and name and name.isprintable() for name in (*groups, *groups.values()))

@@ -1,0 +1,95 @@
+"""The fields of a run's own object, such as Pydantic AI's ``deps``, that outlast a turn.
+
+The application names them, because the host can't tell a cart, which must last, from a balance, which must be fresh.
+The adapter's state holds their values, so they are rolled back with a turn.
+
+A value is converted by its field's annotation. Unlike the records of a replay, it names no class, so it survives a
+deploy that renames one or adds a field with a default.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from functools import lru_cache
+from types import SimpleNamespace
+from typing import Any, get_type_hints
+
+from pydantic import BaseModel, PydanticUserError, TypeAdapter
+
+from zmqagents.conversations.objects import copied
+from zmqagents.errors import ConfigError, SerializationError
+from zmqagents.runtime.serialization.state import decode_state, encode_state
+
+
+class PersistedFields:
+    """Restores and saves the fields that one host's ``persisted_fields`` lists: attributes, or keys of a dictionary."""
+
+    def __init__(self, names: Iterable[str] = ()) -> None:
+        self.names = sorted(names)
+        self._previous: object = None
+
+    def check_is_new(self, target: object) -> None:
+        """Raise ConfigError if ``options`` has returned this object for the previous turn too."""
+        if self.names and target is not None and target is self._previous:
+            raise ConfigError(
+                "persisted_fields= needs a new object from options= for each turn, or conversations would share its"
+                f" fields: create the {type(target).__name__} inside that function"
+            )
+        self._previous = target if self.names else None
+
+    def restore(self, target: Any, stored: Mapping[str, Any]) -> None:
+        """Set the fields that have stored values. Raises ConfigError or SerializationError."""
+        for name in self.names:
+            if not (name in target if isinstance(target, dict) else hasattr(target, name)):
+                raise ConfigError(f"persisted_fields=: options= must return an object with the field {name!r}")
+            if name not in stored:
+                continue
+            try:
+                value = _converter(target.__class__, name).validate_python(copied(stored[name]), by_name=True)
+            except ValueError as error:
+                raise SerializationError(
+                    f"the stored value of the persisted field {name!r} no longer fits its annotation; a new field"
+                    f" within it needs a default: {error!s:.300}"
+                ) from None
+            if isinstance(target, dict):
+                target[name] = value
+            else:
+                object.__setattr__(target, name, value)  # the class may be frozen
+
+    def saved(self, target: Any) -> dict[str, Any]:
+        """Return copies of the fields' values, as data that a state can hold. Raises SerializationError."""
+        return {name: _saved(target, name) for name in self.names}
+
+
+def fields_in(cls: Any) -> Collection[str] | None:
+    """Return the fields of a dataclass or a Pydantic model, and None for any other class."""
+    return getattr(cls, "model_fields", None) or getattr(cls, "__dataclass_fields__", None)
+
+
+def _saved(target: Any, name: str) -> Any:
+    value = target[name] if isinstance(target, dict) else getattr(target, name)
+    converter = _converter(target.__class__, name)
+    with suppress(ValueError, SerializationError):
+        data = decode_state(encode_state({name: converter.dump_python(value, round_trip=True, warnings=False)}))[name]
+        if converter.validate_python(copied(data), by_name=True) == value:
+            return data
+    raise SerializationError(
+        f"the persisted field {name!r} can't be stored and loaded unchanged: put only data into it, and annotate it"
+        " with its exact type, such as list[Item]"
+    )
+
+
+@lru_cache(maxsize=256)
+def _converter(cls: Any, name: str) -> TypeAdapter[Any]:
+    """Return the converter for a field's annotation; without a usable one, it takes only standard Python values."""
+    with suppress(LookupError, NameError, PydanticUserError):
+        if issubclass(cls, BaseModel):
+            return TypeAdapter(cls.model_fields[name].rebuild_annotation())
+        declared = getattr(cls, "__dataclass_fields__", {}).get(name)
+        annotation = getattr(cls, "__annotations__", {})[name] if declared is None else declared.type
+        # Only this one is resolved, since another field's class may be imported under TYPE_CHECKING.
+        alone = SimpleNamespace(__annotations__={name: annotation})
+        return TypeAdapter(get_type_hints(alone, vars(sys.modules[cls.__module__]), include_extras=True)[name])
+    return TypeAdapter(Any)
