@@ -23,6 +23,7 @@ PARTS_PER_S = 3_000  # of all streams together: at a higher rate, batching would
 HTTP_PARTS_PER_S = 1_000  # likewise
 A2A_TURNS_AT_ONCE = 4
 FLOOD_CONNECTIONS = 200
+SHORT_THREAD_TURNS = 10
 
 
 async def limited_turns(bench: Bench, contender: Contender) -> Sample:
@@ -94,6 +95,13 @@ async def bytes_per_turn(stage: Stage, seconds: float) -> Sample:
     lengths = sorted({20, 200, _long(seconds)})
     sizes = {f"at {count:,}": await stage.caller.ask("written", messages=count) / 1e3 for count in lengths}
     return Sample(max(sizes.values()), sizes)
+
+
+async def ag_ui_download(stage: Stage, seconds: float) -> Sample:
+    """The bytes of the response to an AG-UI turn in a long thread, as a multiple of those in a short one."""
+    lengths = SHORT_THREAD_TURNS, _long(seconds) // 2
+    short, long = [await stage.caller.ask("response_bytes", HISTORY_TIMEOUT_S, turns=turns) for turns in lengths]
+    return Sample(long / short, {f"kB at {lengths[0]}": short / 1e3, f"kB at {lengths[1]:,}": long / 1e3})
 
 
 async def submitted_turn(stage: Stage, seconds: float) -> Sample:

@@ -239,6 +239,7 @@ _ALL = (
             "turns-counted", "Pydantic AI", _LONG_TURNS, "postgresql", "pydantic_ai", framework="pydantic_ai", delay_s=0
         )
     ),
+    Contender("ag-ui-page", "zmqagents", "zmqagents_ag_ui", {}, _ALONE, imports=("pydantic_ai", *_HTTP)),
     _on_server("zmqagents-distant", "zmqagents on PostgreSQL", "zmqagents_distant", "postgresql", delay_s=DISTANCE_S),
     Contender("zmqagents-import", "zmqagents", "zmqagents_import", {}, _ALONE),
     _on_server("dbos", "DBOS on PostgreSQL", "dbos_queue", "postgresql", "dbos"),
@@ -314,6 +315,7 @@ _ALL = (
 )
 
 _IN_LATEST = (
+    "ag-ui-page",
     "turns-counted",
     "zmqagents",
     "zmqagents-import",

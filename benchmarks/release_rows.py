@@ -150,6 +150,16 @@ RELEASE_ROWS = (
         how=chat_measures.long_http_turn,
     ),
     Row(
+        "ag-ui-bytes",
+        f"response to an AG-UI turn at {chat_measures.LONG_MESSAGES // 2:,} turns, beside release {LATEST}",
+        f"x that at {chat_measures.SHORT_THREAD_TURNS}",
+        LESS,
+        ("ag-ui-page", f"ag-ui-page-{LATEST}"),
+        chat_measures.ag_ui_download,
+        goals=(Goal("ag-ui-page", "", must=2),),
+        most_rounds=1,
+    ),
+    Row(
         "turn-trips",
         "round trips to PostgreSQL for a turn over HTTP without tools, p50",
         "trips",

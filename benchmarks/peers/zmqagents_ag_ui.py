@@ -1,0 +1,130 @@
+"""zmqagents: an AG-UI page that stays open, and a Pydantic AI agent that calls a tool in each turn.
+
+It counts bytes, so the worker, the web server and the page share one process.
+"""
+
+from __future__ import annotations
+
+import json
+import secrets
+import tempfile
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from typing import Any
+
+import httpx
+from pydantic_ai import Agent
+from pydantic_ai.capabilities import ProcessHistory
+from pydantic_ai.messages import ModelMessage
+from pydantic_ai.models.function import AgentInfo, DeltaToolCall, FunctionModel
+
+from benchmarks.serving import Command
+from benchmarks.wire import BenchError
+from zmqagents.conversations import Conversation, host
+from zmqagents.http import create_app
+
+from .base import Adapter, Address, Caller
+from .http_readers import NAME, TOKEN, TOKENS
+from .zmqagents_runtime import make_runtime
+
+QUESTION = "What else do you know about tea?"
+RESULT_CHARS = 3_000
+MEASURED_TURNS = 5
+
+Message = dict[str, Any]
+
+
+async def _model(messages: list[ModelMessage], _: AgentInfo) -> AsyncIterator[Any]:
+    if messages[-1].parts[-1].part_kind != "tool-return":
+        yield {0: DeltaToolCall("search", "{}", tool_call_id=secrets.token_hex(12))}
+        return
+    for _token in range(TOKENS):
+        yield TOKEN
+
+
+async def search() -> str:
+    """Search the web."""
+    return secrets.token_hex(RESULT_CHARS // 2)
+
+
+async def _present_turn(messages: list[ModelMessage]) -> list[ModelMessage]:
+    """The model's context is not what is measured, and a growing one would take minutes to build."""
+    return messages[-3:] if messages[-1].parts[-1].part_kind == "tool-return" else messages[-1:]
+
+
+def _apply(page: list[Message], event: dict[str, Any]) -> None:
+    """As AG-UI's client does, for an agent that does one thing at a time."""
+    match event["type"]:
+        case "MESSAGES_SNAPSHOT":
+            page[:] = event["messages"]
+        case "TEXT_MESSAGE_START":
+            page.append({"id": event["messageId"], "role": "assistant", "content": ""})
+        case "TEXT_MESSAGE_CONTENT":
+            page[-1]["content"] += event["delta"]
+        case "TOOL_CALL_START":
+            function = {"name": event["toolCallName"], "arguments": ""}
+            call = {"id": event["toolCallId"], "type": "function", "function": function}
+            page.append({"id": event["parentMessageId"], "role": "assistant", "toolCalls": [call]})
+        case "TOOL_CALL_ARGS":
+            page[-1]["toolCalls"][0]["function"]["arguments"] += event["delta"]
+        case "TOOL_CALL_RESULT":
+            ids = {"id": event["messageId"], "toolCallId": event["toolCallId"]}
+            page.append({**ids, "role": "tool", "content": event["content"]})
+
+
+class AgUiPage(Caller):
+    """The only process."""
+
+    def commands(self) -> dict[str, Command]:
+        """See Side."""
+        return super().commands() | {"response_bytes": self.response_bytes}
+
+    async def start(self, address: Address) -> Address:
+        """See Side."""
+        self._stack = AsyncExitStack()
+        folder = self._stack.enter_context(tempfile.TemporaryDirectory(prefix="zmqagents-bench-"))
+        options = {"settings": {"state": f"sqlite://{folder}/states.db", "discovery": "none"}}
+        self._runtime = await self._stack.enter_async_context(make_runtime(options, address))
+        agent = Agent(
+            FunctionModel(stream_function=_model), tools=[search], capabilities=[ProcessHistory(_present_turn)]
+        )
+        await host(self._runtime, agent, name=NAME)
+        transport = httpx.ASGITransport(create_app(self._runtime, conversations=[NAME]))
+        client = httpx.AsyncClient(transport=transport, base_url="http://localhost")
+        self._client = await self._stack.enter_async_context(client)
+        return address
+
+    async def stop(self) -> None:
+        """See Side."""
+        await self._stack.aclose()
+
+    async def response_bytes(self, turns: int) -> float:
+        """Load a thread of that many turns into a page, and return the mean size of the responses to the next ones."""
+        thread_id = secrets.token_hex(8)
+        chat = Conversation(self._runtime, NAME, thread_id)
+        for _ in range(turns):
+            await chat.send(QUESTION)
+        page: list[Message] = []
+        await self._run(thread_id, page)
+        size_bytes = 0
+        for _ in range(MEASURED_TURNS):
+            page.append({"id": secrets.token_hex(16), "role": "user", "content": QUESTION})
+            size_bytes += await self._run(thread_id, page)
+        shown = sum(message.get("content") == TOKEN * TOKENS for message in page)
+        if shown < turns:
+            raise BenchError(f"the page has {shown} of {turns} responses")
+        return size_bytes / MEASURED_TURNS
+
+    async def _run(self, thread_id: str, page: list[Message]) -> int:
+        """Return the size of the response. Raises BenchError unless the run finishes."""
+        run = {"threadId": thread_id, "runId": secrets.token_hex(16), "messages": page}
+        response = (await self._client.post(f"/ag-ui/{NAME}", json=run)).raise_for_status()
+        events = [json.loads(line[5:]) for line in response.text.splitlines() if line.startswith("data:")]
+        if events[-1]["type"] != "RUN_FINISHED":
+            raise BenchError(f"the run has not finished: {events[-1]}")
+        for event in events:
+            _apply(page, event)
+        return len(response.content)
+
+
+ADAPTER = Adapter(AgUiPage)
