@@ -10,18 +10,20 @@ from itertools import compress
 from typing import Any, NamedTuple, TypeAlias
 
 import msgspec
+from msgspec import UnsetType
 
 from zmqagents.conversations.history.transcript import summary_of
 from zmqagents.errors import JobError
 from zmqagents.protocol.wire.ids import agent_type_of
 from zmqagents.runtime.activations.summaries import summary_writes
+from zmqagents.runtime.context import user_in
 from zmqagents.runtime.durable.core.life_cycle import apply
-from zmqagents.runtime.durable.core.message import DurableMessage, Kind
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind, decode_body
 from zmqagents.runtime.durable.core.transitions import (
     CancelRequested,
     Retried,
 )
-from zmqagents.runtime.durable.retention import UserDeletion, delete_agent
+from zmqagents.runtime.durable.retention import BODIES_PAGE, UserDeletion, delete_agent
 from zmqagents.runtime.durable.store.journal_records import read_children, read_jobs, resumption_of, wake_parent
 from zmqagents.runtime.durable.store.schema import (
     BACKFILL,
@@ -46,6 +48,7 @@ from zmqagents.runtime.durable.store.storage import (
     position_write,
     tally_writes,
 )
+from zmqagents.runtime.inspection.runs import is_owner, read_user
 from zmqagents.runtime.inspection.stored import agent_types, unfinished
 from zmqagents.runtime.inspection.turns import kept_turns
 from zmqagents.runtime.legacy.reminders import ReminderRow
@@ -104,6 +107,8 @@ class MessageFilter:
     """A part of the last error, in any case."""
     submitted_before: Moment | None = None
     submitted_after: Moment | None = None
+    user: str | None = None
+    """``matches`` only rules out the agents of other users; ``of_user`` does the rest."""
 
     def matches(self, message: DurableMessage, now_ms: int) -> bool:
         """Whether the message is selected. ``now_ms`` is the store's time."""
@@ -111,6 +116,7 @@ class MessageFilter:
         return (
             message.agent.startswith(self.prefix)
             and self.agent in (None, message.agent)
+            and (self.user is None or is_owner(self.user, message.agent) is not False)
             and self.kind in (None, message.kind)
             and self.state in (None, message.status)
             and self.message_type in (None, message.type_name)
@@ -118,6 +124,27 @@ class MessageFilter:
             and (self.submitted_before is None or submitted_ms < self.submitted_before.resolve_ms(now_ms))
             and (self.submitted_after is None or submitted_ms >= self.submitted_after.resolve_ms(now_ms))
         )
+
+
+async def users_of(store: RecordStore, jobs: Sequence[DurableMessage]) -> list[str | UnsetType]:
+    """The user whom each job runs for."""
+    users: list[str | UnsetType] = []
+    for start in range(0, len(jobs), BODIES_PAGE):
+        users += await asyncio.gather(*(read_user(store, job) for job in jobs[start : start + BODIES_PAGE]))
+    return users
+
+
+async def of_user(store: RecordStore, user: str, jobs: AsyncIterator[DurableMessage]) -> AsyncIterator[DurableMessage]:
+    """Those of the user's own agents, and then those that run for the user at other agents."""
+    others: list[DurableMessage] = []
+    async for job in jobs:
+        if is_owner(user, job.agent):
+            yield job
+        else:
+            others.append(job)
+    for job, name in zip(others, await users_of(store, others), strict=True):
+        if name == user:
+            yield job
 
 
 async def dead_letters(store: RecordStore) -> AsyncIterator[DurableMessage]:
@@ -234,8 +261,8 @@ async def messages_of(store: RecordStore, prefix: str) -> AsyncIterator[DurableM
 async def reminders_of(store: RecordStore, prefix: str) -> AsyncIterator[ReminderRow]:
     """The pending reminders among them that a row can hold."""
     async for record in _records(store, MESSAGE.of_agents(prefix), _is_reminder):
-        if (reminder := message_of(record)) is not None:
-            yield ReminderRow.of(reminder)
+        if (row := _as_row(record)) is not None:
+            yield row
 
 
 async def forget(store: Store, records: MessageStore, agent: str) -> None:
@@ -259,6 +286,8 @@ async def export_records(store: RecordStore, prefix: str) -> AsyncIterator[Any]:
     """Records as JSON values, byte for byte: all of them, or those of the agents whose ids have this prefix."""
     for start in [kind.of_agents(prefix) for kind in owned_by_agents()] if prefix else [""]:
         async for record in _records(store, start, partial(_is_exported, prefix)):
+            if _as_row(record) is not None:  # such reminders have an export format of their own
+                continue
             queue = record.queue
             if BACKLOG.matches(queue):  # hosts rebuild backlogs, and 0.2.0 reads none
                 queue = queue_of(agent_type_of(queue.removeprefix(BACKLOG.name)))
@@ -271,7 +300,7 @@ def _is_exported(prefix: str, record: StoredRecord) -> bool:
         return True
     if prefix and not kind.agent_in(record.key).startswith(prefix):
         return False
-    return kind.is_exported and not _is_reminder(record)  # pending reminders have an export format of their own
+    return kind.is_exported
 
 
 def parse_record(exported: Any) -> StoredRecord:
@@ -326,8 +355,13 @@ async def _records(
 
 def _is_reminder(record: StoredRecord) -> bool:
     is_pending = PENDING.matches(record.queue) or BLOCKED.matches(record.queue)
-    if not (record.key.startswith(MESSAGE.prefix) and is_pending and split_key(record.key)[1] == Kind.REMINDER.value):
-        return False
-    # A cron reminder is exported as a record: an import by release 0.3.0 would drop the schedule from a row.
-    reminder = message_of(record)
-    return reminder is not None and reminder.cron is None
+    return record.key.startswith(MESSAGE.prefix) and is_pending and split_key(record.key)[1] == Kind.REMINDER.value
+
+
+def _as_row(record: StoredRecord) -> ReminderRow | None:
+    """The row of a pending reminder. None for any other record, and if a row would lose the schedule or the user."""
+    reminder = message_of(record) if _is_reminder(record) else None
+    if reminder is None or reminder.cron is not None:
+        return None
+    has_user = user_in(decode_body(reminder.body or b"").trace) is not None
+    return None if has_user else ReminderRow.of(reminder)

@@ -155,6 +155,7 @@ class ClusterInspector:
     async def _read_store(self, hosts: list[PeerInfo], request: InspectRequest) -> Inspection:
         failure: StoreError | None = None
         is_whole_store = request.listing is not None or request.summary
+        user = "" if request.listing is None else request.listing.user
         hosts_store = ""
         failed_attempts = 0
         for peer in sorted(hosts, key=lambda one: bool(one.withdrawn)):
@@ -168,9 +169,11 @@ class ClusterInspector:
             except POLL_ERRORS:
                 failed_attempts += 1
             else:
-                if not is_whole_store or found.listing is not None or found.summary is not None:
+                is_listed = found.listing is not None and found.listing.user == user
+                if not is_whole_store or is_listed or found.summary is not None:
                     return found
-                hosts_store = found.store or hosts_store  # it has no store, or is of release 0.3.0 and can't list it
+                # It has no store, or its release is too old: listings need 0.4.0, and the filter by user 0.7.0.
+                hosts_store = found.store or hosts_store
         if failure is not None:
             raise failure
         try:

@@ -13,6 +13,8 @@ from typing import Any
 
 import msgspec
 import typer
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from zmqagents._text import abridged, counted, printable
 from zmqagents.admin import durable
@@ -84,15 +86,22 @@ class Actions:
                 heapq.heappush(newest, (one.created_us, total, one))
                 if 0 < limit < total:
                     heapq.heappop(newest)
-        found = [one for _, _, one in sorted(newest)]
+            found = [one for _, _, one in sorted(newest)]
+            users = await durable.users_of(store, found) if self._subject is Subject.JOBS else [UNSET] * len(found)
         if self._as_json:
-            summaries = [msgspec.to_builtins(summary_of(one)) for one in found]
+            summaries = [
+                msgspec.to_builtins(replace(summary_of(one), user=user)) for one, user in zip(found, users, strict=True)
+            ]
             print_json({"store": name, "total": total, self._subject.name.lower(): summaries})
             return
         if found:
             status = "KIND" if self._subject is Subject.DEAD_LETTERS else "STATE"
-            headings = "SUBMITTED", "AGENT", "ID", "MESSAGE", status, "ATTEMPTS", "LAST ERROR"
-            print_table(headings, [self._row(one) for one in found])
+            headings = ["SUBMITTED", "AGENT", "ID", "MESSAGE", status, "ATTEMPTS", "LAST ERROR"]
+            rows = [self._row(one) for one in found]
+            if any(users):  # last, so that scripts find the other columns in their places
+                headings.append("USER")
+                rows = [(*row, user or "-") for row, user in zip(rows, users, strict=True)]
+            print_table(headings, rows)
         print_note(f"{counted(total, self._noun)} in {name}" + ("; --limit 0 shows all" if total > len(found) else ""))
 
     async def _select(
@@ -106,9 +115,9 @@ class Actions:
             candidates = durable.pending_messages(store, selection.prefix)
         else:
             candidates = durable.messages_of(store, selection.prefix)
-        async for message in candidates:
-            if self._subject.covers(message) and selection.matches(message, now_ms):
-                yield message
+        matches = (one async for one in candidates if self._subject.covers(one) and selection.matches(one, now_ms))
+        async for message in matches if selection.user is None else durable.of_user(store, selection.user, matches):
+            yield message
 
     def _row(self, one: DurableMessage) -> tuple[str, ...]:
         submitted = format_time(iso_time(one.created_us // 1_000))

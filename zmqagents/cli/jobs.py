@@ -84,6 +84,7 @@ class Filters:
             state=None if state is None else state.value,
             message_type=self.message_type,
             error=self.error,
+            user=getattr(self, "user", None),
             submitted_after=None if self.since is None else _parse_moment(self.since, "--since"),
             submitted_before=None if self.until is None else _parse_moment(self.until, "--until"),
         )
@@ -94,6 +95,9 @@ class JobFilters(Filters):
     """The options that select jobs."""
 
     status: Annotated[JobState | None, typer.Option("--status", help="Only jobs in this state.")] = None
+    user: Annotated[str | None, typer.Option("--user", metavar="ID", help="Only the jobs and turns of this user.")] = (
+        None
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -155,7 +159,10 @@ def _actions(app: typer.Typer, url: str | None, cluster: str | None, *, as_json:
     return Actions(StoreTarget(url, cluster), _subject_of(app), as_json=as_json)
 
 
-@jobs.command("list", epilog=_examples("jobs list", "jobs list researcher/ --status failed --since 2h --json"))
+@jobs.command(
+    "list",
+    epilog=_examples("jobs list", "jobs list --user ann --status failed", "jobs list researcher/ --since 2h --json"),
+)
 @takes_options("filters", JobFilters)
 def list_jobs(
     *,

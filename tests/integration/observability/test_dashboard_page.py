@@ -241,6 +241,26 @@ async def test_search_that_has_stopped_early_claims_neither_none_nor_calm(show):
     await expect(page.locator(".empty")).to_have_text("No further matching runs.")
 
 
+async def test_runs_show_their_user_and_are_filtered_by_it(show):
+    jobs = [DurableMessage(Kind.JOB, "shop/1", user, "Order", 1_000 * BEGAN_MS, BEGAN_MS) for user in ("ann", "bob")]
+
+    async def listed(route: Route) -> None:
+        wanted = re.search(r"[?&]user=(\w*)", route.request.url)[1]
+        found = [msgspec.structs.replace(summary_of(job), user=job.id) for job in jobs if wanted in ("", job.id)]
+        await route.fulfill(json=msgspec.to_builtins(Inspection(listing=Listing(found, count=len(found)))))
+
+    page = await show([sample(0, stats(0, []))])
+    await page.route("**/list?*", listed)
+    await page.goto(f"{ADDRESS}#list=runs")
+    users = page.locator("td:nth-child(2)")
+    await expect(users).to_have_text(["ann", "bob"])
+    await page.get_by_title("All runs of ann").click()
+    await expect(users).to_have_text(["ann"])
+    await page.get_by_label("User").fill("bob")
+    await page.get_by_role("button", name="Filter").click()
+    await expect(users).to_have_text(["bob"])
+
+
 async def test_job_shows_its_failed_steps_and_its_clean_up(show):
     at_ms = BEGAN_MS
     job = DurableMessage(Kind.JOB, "shop/1", "o", "Order", 1_000 * at_ms, at_ms, has_steps=True)

@@ -6,7 +6,7 @@ import time
 from contextlib import suppress
 
 import pytest
-from autogen_core import TopicId, TypeSubscription, UnknownPayload
+from autogen_core import AgentId, TopicId, TypeSubscription, UnknownPayload
 from pydantic import BaseModel
 from typer.testing import CliRunner
 
@@ -16,6 +16,7 @@ from tests.internals import lifecycle_of
 from tests.unit.runtime.durable.workers import WORKER, Work, Worker
 from zmqagents import JobFailedError
 from zmqagents.cli.main import app
+from zmqagents.http import user_key
 from zmqagents.runtime.durable.core import transitions as t
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.scheduler.reader import Backlogs, SchedulerLimits
@@ -75,6 +76,27 @@ def test_jobs_are_listed_shown_cancelled_and_retried():
     run("jobs cancel worker/1 later")
     run("jobs retry worker/1 bad")
     assert (states()["later"], states()["bad"]) == ("cancelled", "queued")
+
+
+async def add_jobs_of_users(url):
+    async with new_cluster() as cluster:
+        runtime = await cluster.host(state=url)
+        for user in ("ann", "bob"):
+            for name, agent in (("own", AgentId("worker", user_key(user, "1"))), ("shared", WORKER)):
+                await runtime.submit(Work("e"), agent, job_id=f"{user}-{name}", user=user)
+
+
+def test_jobs_are_shown_with_their_user_and_selected_by_it(tmp_path):
+    columns = run("jobs list").splitlines()[0].split()
+    asyncio.run(add_jobs_of_users(f"sqlite://{tmp_path}/shop.db"))
+    heading, *rows = (line.split() for line in run("jobs list").splitlines())
+    assert (heading, [row[-1] for row in rows]) == ([*columns, "USER"], [*"----", "ann", "ann", "bob", "bob"])
+    found = document("jobs list --user ann")["jobs"]
+    assert [(job["id"], job["user"]) for job in found] == [("ann-own", "ann"), ("ann-shared", "ann")]
+    assert document("jobs show worker/1 bob-shared")["user"] == "bob"
+    assert run("jobs cancel --user=") == "cancelled 0 jobs\n"
+    run("jobs cancel --user bob")
+    assert list(states("--status cancelled")) == ["bob-own", "bob-shared"]
 
 
 @pytest.mark.parametrize(("verb", "state"), [("retry", "queued"), ("delete", None)])

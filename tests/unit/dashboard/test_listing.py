@@ -8,8 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from tests import phases
+from zmqagents import User
+from zmqagents.http import user_key
+from zmqagents.runtime.context import add_user
 from zmqagents.runtime.durable.core import transitions as t
-from zmqagents.runtime.durable.core.message import DAY_MS, DurableMessage, JobReference, Kind, Wait
+from zmqagents.runtime.durable.core.message import DAY_MS, Body, DurableMessage, JobReference, Kind, Wait, encode
 from zmqagents.runtime.durable.store.schema import backlog_of, markers_of
 from zmqagents.runtime.durable.store.storage import record_of, versioned
 from zmqagents.runtime.inspection import listing, queue_order
@@ -45,6 +48,9 @@ class CountingStore:
     async def queued_records(self, queue, after, limit):
         start = bisect_right(self._queues[queue], after, key=lambda one: (one.due_ms, one.key))
         return self._counted(self._queues[queue][start : start + limit])
+
+    async def get_records(self, keys):
+        return [self._by_key[bisect_right(self._by_key, key, key=lambda one: one.key) - 1] for key in keys]
 
     def _counted(self, records):
         self.queries += 1
@@ -215,3 +221,32 @@ async def test_rare_match_is_reached_through_empty_pages(large_store):
     assert {page.count for page in empty} == {0}
     assert sum(page.scanned for page in empty) + last.scanned == 100_001
     assert [one.id for one in last.messages] == ["old"]
+
+
+def job_for(user, job_id, agent, at_ms=NOW_MS):
+    body = encode(Body(("Order", "application/json", b"{}"), trace=add_user(None, User(user))))
+    return replace(failed(job_id, agent, at_ms), body=body)
+
+
+async def test_user_is_found_on_the_first_page_behind_the_runs_of_others():
+    others = [job_for(str(number), "m", f"support/{user_key(str(number), 'c')}") for number in range(3_000)]
+    own = job_for("ann", "old", f"support/{user_key('ann', 'c')}", NOW_MS - 60_000)
+    page = await listing.list_page(CountingStore(records_of([*others, own])), ListRequest("runs", "failed", user="ann"))
+    assert [(one.id, one.user) for one in page.messages] == [("old", "ann")]
+
+
+@pytest.mark.parametrize("budget", [12, 2_000], ids=["too many to sort", "few"])
+@pytest.mark.parametrize("agent", ["", "shop/"])
+async def test_pages_of_a_user_have_each_of_her_runs_once(budget, agent, monkeypatch):
+    monkeypatch.setattr(listing, "BUDGET", budget)
+    jobs = {
+        user: [
+            job_for(user, f"{user} {name} {number}", f"{name}/{key}", NOW_MS - number)
+            for name in ("shop", "support")
+            for number, key in enumerate([*(user_key(user, key) for key in "1234567"), "shared", "shared"])
+        ]
+        for user in ("ann", "anna")
+    }
+    store = CountingStore(records_of([*jobs["ann"], *jobs["anna"], failed("nobody's", "shop/shared")]))
+    expected = [one.id for one in jobs["ann"] if one.agent.startswith(agent)]
+    assert sorted(await ids(store, user="ann", agent=agent, limit=1)) == expected

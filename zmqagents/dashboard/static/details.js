@@ -4,7 +4,7 @@ import { html } from "./vendor/lit-html.js";
 import { count, duration, plural } from "./format.js";
 import { List, requestCards } from "./lists.js";
 import { StepTree } from "./tree.js";
-import { agentLink, badge, costCells, durationOf, empty, linkTo, listLink, moment, problem, repetitionOf, Resource, runCell, stateOf, table, tokensOf, warningMark } from "./widgets.js";
+import { agentLink, badge, costCells, durationOf, empty, linkTo, listLink, moment, problem, repetitionOf, Resource, runCell, stateOf, table, tokensOf, userLink, warningMark } from "./widgets.js";
 
 const PREVIEWED = 5;
 const KINDS = { job: "Jobs", reminder: "Reminders", event: "Stored events" };
@@ -69,7 +69,7 @@ function jobView(view, id, actions, tree) {
   if (!job) return view.store_error ? "" : html`<section class="full">${empty(`${view.agent} has no job ${id}. Finished jobs are deleted after their retention time.`)}</section>`;
   const running = view.hosts.flatMap((host) => host.live?.handlers ?? []).filter((one) => one.message_id === job.id);
   const facts = [
-    ["State", html`${badge(stateOf(job))}${job.cleaning_up ? ", cleaning up" : ""}`], ["Message", job.message_type], ["Sender", job.sender && agentLink(job.sender)], ["Parent job", job.parent && html`<a href=${linkTo(...job.parent)}>${job.parent.join(" ")}</a>`], ["Submitted", moment(job.submitted)],
+    ["State", html`${badge(stateOf(job))}${job.cleaning_up ? ", cleaning up" : ""}`], ["Message", job.message_type], ["User", userLink(job.user)], ["Sender", job.sender && agentLink(job.sender)], ["Parent job", job.parent && html`<a href=${linkTo(...job.parent)}>${job.parent.join(" ")}</a>`], ["Submitted", moment(job.submitted)],
     ["Duration", durationOf(job)], ["Tokens", tokensOf(job)], ["Waits for", job.waits_for], [job.waits_for ? "Wait ends" : "Due", job.due && job.state !== "running" && moment(job.due)], ["Repeats", repetitionOf(job)],
     ["Attempts", `${job.attempts}${job.crashes ? `, ${job.crashes} of them crashed` : ""}`], ["Last error", !job.cause && job.last_error], ["Deleted", job.expires && moment(job.expires)],
   ];

@@ -3,7 +3,7 @@
 import { html } from "./vendor/lit-html.js";
 import { requestText } from "./actions.js";
 import { ago, count, plural } from "./format.js";
-import { agentLink, badge, costCells, empty, linkTo, listLink, moment, problem, repetitionOf, Resource, runCell, stateOf, table, warningMark } from "./widgets.js";
+import { agentLink, badge, costCells, empty, linkTo, listLink, moment, problem, repetitionOf, Resource, runCell, stateOf, table, userLink, warningMark } from "./widgets.js";
 
 export const LISTS = { runs: "Runs", approvals: "Approvals", dead: "Dead letters", schedules: "Schedules" };
 const STATES = ["", "failed", "waiting", "running", "queued", "finished", "succeeded", "cancelled"];
@@ -50,14 +50,14 @@ export class List {
   constructor(page, query, limit = 50) {
     Object.assign(this, { page, limit });
     this.subject = query.get("list");
-    this.filters = { state: query.get("state") ?? "", prefix: query.get("prefix") ?? "", text: query.get("text") ?? "" };
+    this.filters = { state: query.get("state") ?? "", prefix: query.get("prefix") ?? "", text: query.get("text") ?? "", user: (this.subject === "runs" && query.get("user")) || "" };
     this.cursors = []; // of the pages after the first, up to this one
     this.open();
   }
 
   open() {
-    const { state, prefix, text } = this.filters;
-    const query = new URLSearchParams({ subject: this.subject, state, agent: prefix, text, limit: this.limit, after: JSON.stringify(this.cursors.at(-1) ?? null) });
+    const { state, prefix, text, user } = this.filters;
+    const query = new URLSearchParams({ subject: this.subject, state, agent: prefix, text, user, limit: this.limit, after: JSON.stringify(this.cursors.at(-1) ?? null) });
     this.resource?.stop();
     this.resource = new Resource(this.page, `list?${query}`);
   }
@@ -76,16 +76,17 @@ export class List {
   filter(event) {
     event.preventDefault();
     const form = new FormData(event.target);
-    location.hash = listLink(this.subject, { state: this.filters.state, prefix: form.get("prefix").trim(), text: form.get("text").trim() });
+    location.hash = listLink(this.subject, { state: this.filters.state, prefix: form.get("prefix").trim(), text: form.get("text").trim(), user: form.get("user")?.trim() });
   }
 
   body() {
     const { data, error } = this.resource;
-    const { state, prefix, text } = this.filters;
-    const chip = (one) => html`<a href=${listLink("runs", { state: one, prefix, text })} aria-current=${one === state}>${one || "all"}</a>`;
+    const { state, prefix, text, user } = this.filters;
+    const chip = (one) => html`<a href=${listLink("runs", { state: one, prefix, text, user })} aria-current=${one === state}>${one || "all"}</a>`;
     return html`${problem(error)}<main><section class="full list">
       <div class="filters">${this.subject === "runs" ? html`<div class="chips">${STATES.map(chip)}</div>` : html`<h2>${LISTS[this.subject]}</h2>`}
         <form @submit=${(event) => this.filter(event)}>
+          ${this.subject === "runs" ? html`<input name="user" .value=${user} placeholder="User" aria-label="User" autocomplete="off" spellcheck="false">` : ""}
           <input name="prefix" .value=${prefix} placeholder="Agent prefix" aria-label="Agent prefix" autocomplete="off" spellcheck="false">
           <input name="text" .value=${text} placeholder="Contains" aria-label="Contains" autocomplete="off" spellcheck="false"><button>Filter</button></form></div>
       ${data ? this.results(data) : empty(error ? "Unknown." : "Loading…")}</section></main>`;
@@ -125,9 +126,10 @@ export class List {
       return table("rows", ["Name", "agent", "message", "repeats", "next, in your time zone", "last error", ""], messages.map(row));
     }
     const isDead = this.subject === "dead";
-    const row = (one) => html`<tr>${runCell(one)}<td class="id">${agentLink(one.agent)}</td><td>${isDead ? one.kind : badge(stateOf(one))}${warningMark(one)}</td>
+    const hasUsers = messages.some((one) => one.user);
+    const row = (one) => html`<tr>${runCell(one)}${hasUsers ? html`<td class="id">${userLink(one.user)}</td>` : ""}<td class="id">${agentLink(one.agent)}</td><td>${isDead ? one.kind : badge(stateOf(one))}${warningMark(one)}</td>
       ${isDead ? "" : costCells(one)}<td>${moment(one.changed ?? one.submitted)}</td>
       <td class="buttons">${this.page.actions.messageButtons(one, store)}</td></tr>`;
-    return table("rows runs", ["Message", "agent", ...(isDead ? ["kind"] : ["state", "duration", "tokens"]), "changed", ""], messages.map(row));
+    return table("rows runs", ["Message", ...(hasUsers ? ["user"] : []), "agent", ...(isDead ? ["kind"] : ["state", "duration", "tokens"]), "changed", ""], messages.map(row));
   }
 }

@@ -9,6 +9,7 @@ const SLOW_FACTOR = 10; // what takes long to load, such as a job with many larg
 export const linkTo = (agent, job) => `#${new URLSearchParams(job === undefined ? { agent } : { agent, job })}`;
 export const listLink = (list, filters = {}) => `#${new URLSearchParams([["list", list], ...Object.entries(filters).filter(([, value]) => value)])}`;
 export const agentLink = (agent) => html`<a href=${linkTo(agent)} title=${agent}>${agent}</a>`;
+export const userLink = (user) => (user ? html`<a href=${listLink("runs", { user })} title=${`All runs of ${user}`}>${user}</a>` : "");
 
 export const stateOf = (message) => (message.dead ? "dead letter" : message.state);
 export const badge = (state) => html`<span class=${classOf(state)}>${state}</span>`;

@@ -5,7 +5,8 @@ can hold a match, most promising part first, and stops when its page is full or 
 returns a cursor: only a listing without one has seen everything. Every function raises StoreError if the store fails.
 
 Unfinished runs come first, by agent type, and then finished ones, latest first. Among more than 1,000 finished runs,
-those with a rare ``retention_s`` can be out of order. The runs of a few agents are ordered by submission.
+those with a rare ``retention_s`` can be out of order. The runs of a few agents are ordered by submission. So are
+those of a user's own agents, which come before the user's runs at shared agents.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from typing import NamedTuple, TypeAlias
 import msgspec
 from msgspec.structs import replace
 
+from zmqagents.runtime.context import user_prefix
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.approvals import is_open, read_requests
 from zmqagents.runtime.durable.store.schema import (
@@ -46,7 +48,7 @@ from zmqagents.runtime.inspection.reports import (
     RequestSummary,
     StoreSummary,
 )
-from zmqagents.runtime.inspection.runs import add_contents
+from zmqagents.runtime.inspection.runs import add_contents, is_owner
 from zmqagents.runtime.inspection.timeline import iso_time
 from zmqagents.runtime.inspection.turns import owners_requests
 from zmqagents.runtime.legacy import reminders
@@ -62,6 +64,7 @@ LARGE_PAGE = 32  # records or rows that are read with their contents
 
 _FINISHED_STATES = ("succeeded", "failed", "cancelled")
 _ENDED = "ended"  # a part; the cursors of the part "finished" of release 0.4.0 hold a time of expiry
+_OWN = "own"  # a part: the agents of one user
 
 
 class _Scanned(NamedTuple):
@@ -91,10 +94,10 @@ async def read(store: GroupCommit, request: InspectRequest) -> Inspection:
 
 async def list_page(store: GroupCommit, request: ListRequest, *, with_previews: bool = False) -> Listing:
     """The next page of a listing. Without previews the filter ignores payloads too, since it would reveal them."""
-    scan = _scan(store, request)
+    scan = _scan_for_user(store, request) if request.user else _scan(store, request)
     if request.subject in ("runs", "dead"):
         scan = _with_contents(store, request, scan, with_previews=with_previews)
-    return await _collect(scan, partial(_matches, request), request.limit)
+    return replace(await _collect(scan, partial(_matches, request), request.limit), user=request.user)
 
 
 async def _with_contents(store: GroupCommit, request: ListRequest, scan: _Scan, *, with_previews: bool) -> _Scan:
@@ -180,6 +183,14 @@ def _matches(request: ListRequest, step: _Scanned) -> bool:
         texts = [item.id, item.agent, item.type_name, item.error, preview if isinstance(preview, str) else None]
     else:
         return False
+    # The user of a shared agent's job is known only once its summary has been read.
+    if (
+        request.user
+        and step.summary
+        and is_owner(request.user, item.agent) is None
+        and step.summary.user != request.user
+    ):
+        return False
     wanted = request.text.casefold()
     return item.agent.startswith(request.agent) and any(wanted in text.casefold() for text in texts if text)
 
@@ -199,7 +210,7 @@ async def _scan(store: GroupCommit, request: ListRequest) -> _Scan:
     parts = [part for part in _parts_for(request) if store.has_records or part in ("rows", "states")]
     if request.agent and request.subject != "approvals" and store.has_records and (not after or after.part == "agents"):
         # A search for one user must not have to read through the jobs of all others.
-        messages = await _all_if_few(store, request.agent)
+        messages = await _all_if_few(store, [request.agent])
         if messages is not None:
             for step in _newest_first(messages, after):
                 yield step
@@ -250,20 +261,38 @@ def _scan_part(store: GroupCommit, request: ListRequest, part: str, after: Curso
 # -- the messages of a few agents ----------------------------------------------------------------------------------
 
 
-async def _all_if_few(store: RecordStore, prefix: str) -> list[DurableMessage] | None:
+async def _scan_for_user(store: GroupCommit, request: ListRequest) -> _Scan:
+    """The messages of a user's own agents, and then those of shared agents, among which she may have some."""
+    if not store.has_records:
+        return
+    prefix, after = user_prefix(request.user), request.after
+    own = await _all_if_few(store, [f"{name}/{prefix}" async for name in stored.agent_types(store, request.agent)])
+    if own is not None and (after is None or after.part == _OWN):
+        for step in _newest_first(own, after, _OWN):
+            yield step
+        request = replace(request, after=None)
+    async with aclosing(_scan(store, request)) as scan:
+        async for step in scan:
+            is_own = None if step.item is None else is_owner(request.user, step.item.agent)
+            is_candidate = is_own is None or (is_own and own is None)
+            yield step if is_candidate else step._replace(item=None)
+
+
+async def _all_if_few(store: RecordStore, prefixes: list[str]) -> list[DurableMessage] | None:
     messages: list[DurableMessage] = []
-    async with aclosing(MessageStore(store).with_prefix(MESSAGE.of_agents(prefix))) as pages:  # type: ignore[type-var]  # an async generator
-        async for page in pages:
-            messages += page
-            if len(messages) > BUDGET:
-                return None
+    for prefix in prefixes:
+        async with aclosing(MessageStore(store).with_prefix(MESSAGE.of_agents(prefix))) as pages:  # type: ignore[type-var]  # an async generator
+            async for page in pages:
+                messages += page
+                if len(messages) > BUDGET:
+                    return None
     return messages
 
 
-def _newest_first(messages: list[DurableMessage], after: Cursor | None) -> list[_Scanned]:
+def _newest_first(messages: list[DurableMessage], after: Cursor | None, part: str = "agents") -> list[_Scanned]:
     remaining = [one for one in messages if after is None or (one.created_us, one.key) < (after.time, after.key)]
     remaining.sort(key=lambda one: (one.created_us, one.key), reverse=True)
-    return [_Scanned(Cursor("agents", time=one.created_us, key=one.key), one, cost=0) for one in remaining]
+    return [_Scanned(Cursor(part, time=one.created_us, key=one.key), one, cost=0) for one in remaining]
 
 
 # -- pending messages ----------------------------------------------------------------------------------------------

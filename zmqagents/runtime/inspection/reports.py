@@ -45,6 +45,8 @@ class ListRequest(Struct, omit_defaults=True):
     """A part of the id, the agent, the message class, the preview or the error; or a request's tool, group or user."""
     after: Cursor | None = None
     limit: Annotated[int, Meta(ge=1, le=500)] = 50
+    user: Text = ""
+    """Of runs: the id of the user whom they belong to; see ``runs.py``."""
 
 
 class InspectRequest(Struct, omit_defaults=True):
@@ -165,6 +167,8 @@ class MessageSummary(Struct, kw_only=True):
     """How many approvals and questions a turn has ended with."""
     preview: str | UnsetType = UNSET
     """The start of its message, if the request allows payloads."""
+    user: str | UnsetType = UNSET
+    """The id of the user whom a job runs for."""
 
 
 class RequestSummary(Struct, kw_only=True):
@@ -270,6 +274,8 @@ class Listing(Struct):
     """How many messages or requests were read."""
     next: Cursor | None = None
     """Set unless the search has reached the end, even if the page is empty."""
+    user: str = ""
+    """The request's. Release 0.6.0 and earlier ignore that filter, and so don't return it."""
 
 
 class StoreSummary(Struct):

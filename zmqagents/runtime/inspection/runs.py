@@ -1,14 +1,23 @@
-"""Reads what a list of runs shows beyond their headers: the start of each message, and a turn's tokens."""
+"""Reads what a list of runs shows beyond their headers: the user, the start of each message, and a turn's tokens.
+
+A user's runs are the jobs of her own agents, and those that run for her at shared agents. The former have her prefix in
+their keys, so a search goes straight to them. Only its body names a job's user, so the latter take a scan.
+
+The index in ``jobs/tally.py`` can't serve, since it drops finished jobs.
+"""
 
 from __future__ import annotations
 
 from contextlib import suppress
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from zmqagents._text import abridged, printable
-from zmqagents.runtime.durable.core.message import DurableMessage, Payload, decode_body
+from zmqagents.runtime.context import user_in, user_prefix
+from zmqagents.runtime.durable.core.message import Body, DurableMessage, Payload, decode_body
 from zmqagents.runtime.durable.store.journal_records import notes_in, read_journal
+from zmqagents.runtime.durable.store.schema import user_scope_of
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.inspection import turns
 from zmqagents.runtime.inspection.reports import MessageSummary
@@ -25,16 +34,16 @@ async def add_contents(store: RecordStore, job: DurableMessage, summary: Message
     is_turn = job.type_name in turns.MESSAGE_TYPES
     read_bytes = 0
     with suppress(msgspec.DecodeError, ValueError, RecursionError):  # a damaged or expired job must not hide the others
-        if is_turn or with_preview:
-            encoded = job.body or (await MessageStore(store).get(job.key) or job).body or b""
-            read_bytes += len(encoded)
-            body = decode_body(encoded)
-            if with_preview:
-                text = turns.text_of(body.message[2]) if is_turn else _start_of(body.message)
-                summary.preview = printable(abridged(" ".join(text[: 8 * PREVIEW_CHARS].split()), PREVIEW_CHARS))
-            if is_turn and body.result is not None:
-                summary.usage, summary.requests = turns.outcome_of(body.result[2])
-                return read_bytes
+        encoded = await _read_body(store, job)
+        read_bytes += len(encoded)
+        body = decode_body(encoded)
+        summary.user = _user_of(body)
+        if with_preview:
+            text = turns.text_of(body.message[2]) if is_turn else _start_of(body.message)
+            summary.preview = printable(abridged(" ".join(text[: 8 * PREVIEW_CHARS].split()), PREVIEW_CHARS))
+        if is_turn and body.result is not None:
+            summary.usage, summary.requests = turns.outcome_of(body.result[2])
+            return read_bytes
         may_be_turn = is_turn or job.type_name == "str"  # a hosted agent takes a string too, and responds with one
         if may_be_turn and 0 < job.entries <= MAX_ENTRIES:
             entries, _ = await read_journal(store, job)
@@ -42,6 +51,28 @@ async def add_contents(store: RecordStore, job: DurableMessage, summary: Message
             if notes := notes_in(entries):
                 summary.usage = turns.usage_in(notes)
     return read_bytes
+
+
+async def read_user(store: RecordStore, job: DurableMessage) -> str | UnsetType:
+    """Return the id of the user whom a job runs for. Raises StoreError."""
+    with suppress(msgspec.DecodeError):  # damaged or expired
+        return _user_of(decode_body(await _read_body(store, job)))
+    return UNSET
+
+
+def is_owner(user_id: str, agent: str) -> bool | None:
+    """Return whether the agent is one of this user's own, or None if it is shared."""
+    scope = user_scope_of(agent)
+    return None if scope is None else scope.endswith(user_prefix(user_id))
+
+
+async def _read_body(store: RecordStore, job: DurableMessage) -> bytes:
+    return job.body or (await MessageStore(store).get(job.key) or job).body or b""
+
+
+def _user_of(body: Body) -> str | UnsetType:
+    user = user_in(body.trace)
+    return UNSET if user is None else printable(user.id)
 
 
 def _start_of(message: Payload) -> str:
