@@ -436,6 +436,8 @@ class ConversationQuery:
     """Asks for the view's ``shared_state``, as it would be after these values from a client."""
     before: str = ""
     """Limits ``last`` to the turns before the one with this id."""
+    deadline_of: str = ""
+    """Set only in the reminder of a deadline, to the id of its first request; see ``hosting/deadlines.py``."""
 
 
 @dataclass
@@ -475,15 +477,6 @@ class ConversationStop:
 
     turn_id: str = ""
     """Empty for whichever turn has made the open requests."""
-
-
-@dataclass
-class ConversationDeadline:
-    """The reminder that the open requests have expired."""
-
-    request_id: str
-    """That of the first request."""
-    due_ms: int
 
 
 RESPONSE_SERIALIZERS: list[JsonSerializer[Any]] = [

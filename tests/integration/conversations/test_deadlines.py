@@ -232,3 +232,12 @@ async def test_requester_cannot_decline_in_the_name_of_the_deadline(desk):
 async def test_host_refuses_an_option_that_it_cannot_honour(desk, options, text):
     with pytest.raises(ConfigError, match=text):
         await host(desk.cluster.runtime(), PlainAgent(), adapter=PlainAdapter, **options)
+
+
+async def test_reminder_of_requests_that_were_lost_with_their_state_deletes_itself(desk):
+    await desk.start()
+    empty = await desk.client.agent_save_state(AGENT)
+    await desk.ask("why")
+    await desk.client.agent_load_state(AGENT, empty)
+    await desk.advance(DAY_S + 600)
+    assert await desk.last() == []

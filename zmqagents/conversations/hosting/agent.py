@@ -43,7 +43,7 @@ from zmqagents.conversations.history.transcript import Transcript
 from zmqagents.conversations.hosting import answering
 from zmqagents.conversations.hosting.approvers import Approvers
 from zmqagents.conversations.hosting.base import Hosting, TurnOutcome, has_reader, is_job
-from zmqagents.conversations.hosting.deadlines import Deadlines, deadline_of, is_expiry, may_decline
+from zmqagents.conversations.hosting.deadlines import Deadlines, is_expiry, may_decline
 from zmqagents.conversations.hosting.loaded import LoadedConversation
 from zmqagents.conversations.hosting.parts import send_text, send_turn_part
 from zmqagents.conversations.hosting.repeats import WatchedTurn
@@ -52,7 +52,6 @@ from zmqagents.conversations.hosting.source import AgentSource
 from zmqagents.conversations.hosting.stopping import StoppedReplay, StoppedTurn
 from zmqagents.conversations.messages import (
     FRONTEND_TOOLS,
-    ConversationDeadline,
     ConversationDismissal,
     ConversationQuery,
     ConversationResponse,
@@ -227,20 +226,19 @@ class ConversationAgent(LoadedConversation):
             return known is not None and known.get("stopped", False)
         return await self._keep_cancelled_turn(message.turn_id, ctx)
 
-    @rpc
-    async def on_deadline(self, message: ConversationDeadline, ctx: MessageContext) -> None:
+    @rpc(match=lambda message, _: bool(message.deadline_of))  # AutoGen tries the handlers in alphabetical order
+    async def on_deadline(self, message: ConversationQuery, ctx: MessageContext) -> None:
         """Take the next step toward closing the expired requests; see ``deadlines.py``."""
-        if deadline_of(self._transcript) != message:
+        if all(request["id"] != message.deadline_of for request in self._transcript.asked):
+            self._deadlines.delete(message.deadline_of)  # an earlier release has closed them, or a state was loaded
             return
         await self._approvers.close_expired(self._transcript)
         if [job async for job in self._cluster.jobs(self.id, state=UNFINISHED)]:
-            self._deadlines.check_again(message)
             return
         # Declining would contradict the tools that an answer has finished before its turn failed.
         has_acted = any(await self._tools_under_answers(answering.FAILED))
         if may_decline(self._transcript, self._source.first) and not has_acted:
             self._transcript = self._deadlines.decline(self._transcript)
-            self._deadlines.check_again(message)
         elif self._source.first.can_keep:
             await self._keep_waiting_turn(ctx)
         else:

@@ -1,18 +1,19 @@
 """Ends the requests that nobody has answered within the host's ``answer_timeout_s``.
 
-The turn that asks commits a reminder, and the turn that closes the requests deletes it. When the reminder is due, the
-conversation takes one of three steps, under its lock:
+The turn that asks commits a reminder, which repeats from the deadline on, and whatever closes the requests deletes it.
+Each time, the conversation takes one of three steps, under its lock:
 
 1. While any turn is unfinished, it waits. That turn may bring an answer which was given in time.
 2. If only approvals are open, it stores a turn that declines them, so that the model can tell the user. It does so once
    per message, or a model that asks again would be declined forever.
 3. Otherwise it dismisses the requests. That includes those which an answer or the declining turn has failed to close.
 
-After the first two steps it sets another reminder, so every failure leads to the third.
-
 An answer and the deadline never both win. An answer counts by the time at which it was stored, and a late one is
 refused. An approver's decision bypasses the conversation's lock, so its record is closed by compare-and-set before the
 conversation looks for unfinished turns.
+
+The reminder's message is a query, which a host of an earlier release answers without effect. So a deadline outlasts a
+rollback. A class of its own would become a dead letter there, since conversations claim to handle every class.
 
 *Rejected:* a delayed job instead of the reminder. It would count as an unfinished turn, for pages and for quotas.
 """
@@ -21,7 +22,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any
+from typing import Any, NamedTuple
 
 from autogen_core import AgentId
 
@@ -30,7 +31,7 @@ from zmqagents.conversations.adapter import Adapter
 from zmqagents.conversations.admission import TurnRequest
 from zmqagents.conversations.history.phases import Idle
 from zmqagents.conversations.history.transcript import Transcript
-from zmqagents.conversations.messages import ConversationDeadline, InputRequest, TurnInput, load
+from zmqagents.conversations.messages import ConversationQuery, InputRequest, TurnInput, load
 from zmqagents.errors import InvalidAnswerError
 from zmqagents.runtime.durable.core.message import Body, Kind
 from zmqagents.runtime.durable.jobs.handle import time_of
@@ -45,7 +46,14 @@ from zmqagents.runtime.serialization.content_types import JSON
 from zmqagents.state.records import Write
 
 DECLINE = {"approved": False, "reason": "expired"}
-MIN_RECHECK_MS, MAX_RECHECK_MS = 1_000, 30_000  # an unfinished turn may wait hours for its retry
+REPEAT_MS = 5_000  # for so long, a user can't write after the declining turn has failed
+
+
+class Deadline(NamedTuple):
+    """When some requests expire, and the id of the first."""
+
+    due_ms: int
+    request_id: str
 
 
 def ms_of(time: datetime) -> int:
@@ -53,10 +61,10 @@ def ms_of(time: datetime) -> int:
     return (time - time_of(0)) // timedelta(milliseconds=1)
 
 
-def deadline_of(transcript: Transcript) -> ConversationDeadline | None:
+def deadline_of(transcript: Transcript) -> Deadline | None:
     """Return the deadline of the open requests, if they have one. A partial answer doesn't change it."""
     first = load(InputRequest, transcript.asked[0]) if transcript.asked else None
-    return None if first is None or first.expires is None else ConversationDeadline(first.id, ms_of(first.expires))
+    return None if first is None or first.expires is None else Deadline(ms_of(first.expires), first.id)
 
 
 def may_decline(transcript: Transcript, adapter: Adapter[Any]) -> bool:
@@ -83,6 +91,10 @@ class Deadlines:
     agent: AgentId
 
     @property
+    def _key(self) -> str:
+        return str(self.agent)
+
+    @property
     def _clock(self) -> Clock:
         return internals_of(self.runtime).clock()
 
@@ -93,32 +105,25 @@ class Deadlines:
     def follow(self, old: Transcript, new: Transcript) -> None:
         """Set and delete reminders as the transcript ``old`` is replaced with ``new``."""
         closed, opened = deadline_of(old), deadline_of(new)
-        if closed == opened:
-            return
-        # A reminder that is due may be the running handler, and deletes itself.
-        if closed is not None and closed.due_ms > self._clock.now_ms() + MIN_RECHECK_MS:
-            key = key_of(str(self.agent), Kind.REMINDER, _name_of(closed, closed.due_ms))
-            internals_of(self.runtime).write_with_state(self.agent, [Write(key, None, None)])
-        if opened is not None:
-            self._remind(opened, opened.due_ms)
+        if closed is not None and closed != opened:
+            self.delete(closed.request_id)
+        if opened is not None and closed != opened:
+            body = Body((ConversationQuery.__name__, JSON, json_text.encode({"deadline_of": opened.request_id})))
+            name, now_us = _name_of(opened.request_id), self._clock.now_us()
+            reminder = new_reminder(self._key, name, body, created_us=now_us, due_ms=opened.due_ms, every_ms=REPEAT_MS)
+            internals_of(self.runtime).schedule_with_state(self._key, reminder)
 
-    def check_again(self, deadline: ConversationDeadline) -> None:
-        """Set another reminder for a deadline that has passed."""
-        now_ms = max(self._clock.now_ms(), deadline.due_ms)
-        self._remind(deadline, now_ms + min(max((now_ms - deadline.due_ms) // 2, MIN_RECHECK_MS), MAX_RECHECK_MS))
-
-    def _remind(self, deadline: ConversationDeadline, due_ms: int) -> None:
-        body = Body((type(deadline).__name__, JSON, json_text.encode(vars(deadline))))
-        name, now_us = _name_of(deadline, due_ms), self._clock.now_us()
-        reminder = new_reminder(str(self.agent), name, body, created_us=now_us, due_ms=due_ms, every_ms=0)
-        internals_of(self.runtime).schedule_with_state(str(self.agent), reminder)
+    def delete(self, request_id: str) -> None:
+        """Delete the reminder of the deadline whose first request this is."""
+        key = key_of(self._key, Kind.REMINDER, _name_of(request_id))
+        internals_of(self.runtime).write_with_state(self.agent, [Write(key, None, None)])
 
     def decline(self, transcript: Transcript) -> Transcript:
         """Store the turn that declines the open requests, and return the transcript that authorizes it."""
         turn_id = f"expiry-{environment.current.token_hex(12)}"
         answers = {request["id"]: DECLINE for request in transcript.requests}
-        job = answering_turn(str(self.agent), turn_id, answers, transcript.phase.requester, self._clock.now_us())
-        internals_of(self.runtime).schedule_with_state(str(self.agent), job)
+        job = answering_turn(self._key, turn_id, answers, transcript.phase.requester, self._clock.now_us())
+        internals_of(self.runtime).schedule_with_state(self._key, job)
         return transcript.with_expiry(turn_id)
 
     def check_in_time(self, given: TurnInput, transcript: Transcript) -> None:
@@ -129,8 +134,9 @@ class Deadlines:
         run = current_run()
         sent_ms = self._clock.now_ms() if run is None else run.created_us // 1_000
         if sent_ms > deadline.due_ms:
-            raise InvalidAnswerError(f"the requests have expired at {time_of(deadline.due_ms):%Y-%m-%d %H:%M:%S} UTC")
+            when = f"{time_of(deadline.due_ms):%Y-%m-%d %H:%M:%S} UTC"
+            raise InvalidAnswerError(f"the requests have expired at {when}: wait until they close, or dismiss them")
 
 
-def _name_of(deadline: ConversationDeadline, due_ms: int) -> str:
-    return f"deadline {deadline.request_id} {due_ms}"
+def _name_of(request_id: str) -> str:
+    return f"deadline of {request_id}"
