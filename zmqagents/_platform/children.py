@@ -61,6 +61,11 @@ def hold_lifeline() -> None:
     os.close(null)
 
 
+def is_sigkill(status: int) -> bool:
+    """Return whether ``Popen.returncode`` stands for SIGKILL, which Windows lacks."""
+    return sys.platform != "win32" and status == -signal.SIGKILL
+
+
 def describe_exit(status: int) -> str:
     """``Popen.returncode`` in words."""
     with suppress(ValueError):

@@ -1,4 +1,4 @@
-"""How much memory this process uses, and whether its garbage collector is ours to configure.
+"""How much memory a process uses, and whether the garbage collector is ours to configure.
 
 Only fixed settings are safe. Before Python 3.12, a function in ``gc.callbacks`` lets threads switch within any
 allocation, so that ``list(d.items())`` is no longer atomic.
@@ -38,14 +38,17 @@ def reading_other_stacks() -> Iterator[None]:
             gc.enable()
 
 
-def memory_bytes() -> int:
-    """The resident set size; 0 where it isn't known."""
+def memory_bytes(pid: int | None = None) -> int:
+    """Return the resident set size of a process, by default of this one; 0 where it isn't known."""
     if sys.platform == "linux":
         try:
-            return int(Path("/proc/self/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
-        except OSError:  # /proc is not mounted
+            return int(Path(f"/proc/{pid or 'self'}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+        except OSError:  # /proc is not mounted, or the process has exited
             return 0
     else:
         import psutil  # noqa: PLC0415 - not installed on Linux
 
-        return psutil.Process().memory_info().rss
+        try:
+            return psutil.Process(pid).memory_info().rss
+        except psutil.Error:  # it has exited
+            return 0

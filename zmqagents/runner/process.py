@@ -14,7 +14,8 @@ from time import monotonic
 import msgspec
 
 from zmqagents._logging import get_logger
-from zmqagents._platform.children import OWN_GROUP, describe_exit, kill_group
+from zmqagents._platform.children import OWN_GROUP, describe_exit, is_sigkill, kill_group
+from zmqagents._platform.memory import memory_bytes
 from zmqagents._platform.threads import in_daemon_thread
 from zmqagents._tasks import create_task
 from zmqagents.runner.control import (
@@ -68,6 +69,8 @@ class WorkerProcess:
         """Counted instead of timed, so that a runner that was itself suspended accuses nobody."""
         self._stopping_s: float | None = None
         self._killed = False
+        self._memory_bytes = 0
+        """Its resident size when that was last read; 0 if that is unknown."""
         self._is_released = False
         self._task = create_task(self._run())
 
@@ -97,8 +100,15 @@ class WorkerProcess:
 
     @property
     def outcome(self) -> str:
-        """How it has ended, in words."""
-        return describe_exit(self.status or 0)
+        """How it has ended, in words. The kernel sends SIGKILL when a container or the machine runs out of memory."""
+        status = self.status or 0
+        if self._killed or not is_sigkill(status):
+            return describe_exit(status)
+        size = f" (it last used {self._memory_bytes >> 20:,} MiB)" if self._memory_bytes else ""
+        return (
+            f"{describe_exit(status)}, probably for lack of memory{size}: raise its memory limit, or lower its"
+            " concurrency or max_idle_bytes"
+        )
 
     def release(self) -> None:
         """Let a worker with ``Launch.preload`` import the application."""
@@ -153,12 +163,17 @@ class WorkerProcess:
         """A responsive runtime bounds its own drain, and may need longer to hand over many agents."""
         exited = create_task(in_daemon_thread(process.wait, "zmqagents-worker-exit"))
         while not exited.done():
+            self._measure_memory()  # also without reports: it may fill its memory while starting, or in a blocking call
             if not self._killed and (reason := self._reason_to_kill()):
                 logger.warning("%s %s; killing it", self, reason)
                 self.kill()
             await asyncio.wait([exited], timeout=HEARTBEAT_S)
             self._missed_heartbeats += 1
         return exited.result()
+
+    def _measure_memory(self) -> None:
+        if self._process is not None and self._process.returncode is None:
+            self._memory_bytes = memory_bytes(self._process.pid) or self._memory_bytes
 
     def _reason_to_kill(self) -> str | None:
         drain_s, stall_s = self._timeouts.drain_s, self._timeouts.stall_s
@@ -186,6 +201,7 @@ class WorkerProcess:
         if report.footprint is not None:
             self.footprint.add(report.footprint)
             return
+        self._measure_memory()
         previous, self.report, self._last_report_s = self.report, report, monotonic()
         self._missed_heartbeats = 0
         if report.phase == "stopping" and self._stopping_s is None:

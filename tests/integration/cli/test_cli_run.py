@@ -232,6 +232,16 @@ async def test_blocked_worker_is_replaced_after_the_stall_timeout(run, caller, t
     await runner.logs("event loop blocked for 1 s (--stall-timeout); killing it")
     await runner.logs("is ready as", times=2)
     assert await within(caller.send_message(1, CLERK)) == 1
+    assert "was killed by SIGKILL\n" in runner.log  # the runner has sent it, so memory is not to blame
+
+
+async def test_sigkill_from_elsewhere_names_memory_and_the_last_size(run):
+    runner = run(app=APP + "ballast = b'x' * (200 << 20)")
+    [pid] = await runner.ready()
+    os.kill(pid, signal.SIGKILL)
+    await runner.logs("restarting worker 1")
+    said = rf"\(pid {pid}\) was killed by SIGKILL, probably for lack of memory \(it last used (\d+) MiB\)"
+    assert 200 < int(re.search(said, runner.log)[1]) < 400
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has subreapers")

@@ -3,6 +3,7 @@
 import asyncio
 import resource
 import socket
+import subprocess
 import sys
 
 import psutil
@@ -37,3 +38,12 @@ def test_open_files_stay_below_a_limit_that_the_hard_limit_does_not_show(monkeyp
 def test_memory_is_known_without_proc(monkeypatch):
     monkeypatch.setattr(sys, "platform", "darwin")
     assert memory_bytes() == pytest.approx(psutil.Process().memory_info().rss, rel=0.1)
+
+
+def test_memory_of_a_child_is_known_without_proc_until_it_has_exited(monkeypatch):
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as child:
+        child.stdin.write(b"x")
+        child.stdout.read(1)
+        monkeypatch.setattr(sys, "platform", "darwin")
+        assert 0 < memory_bytes(child.pid) < memory_bytes()
+    assert memory_bytes(child.pid) == 0
