@@ -1,8 +1,8 @@
 """``zmqagents state export`` and ``import``: states, reminders and jobs as lines of JSON.
 
 A line is ``{"agent": "type/key", "state": {...}}``, or ``{"reminder": {...}}`` with the fields of ``ReminderRow``.
-The line of a state that JSON alone would change also has ``types``, its type tree. Jobs, dead letters and all other
-records are ``{"record": {...}}``.
+The line of a state that JSON alone would change also has ``types``, its type tree. Jobs, dead letters, reminders with
+a cron schedule or a user, and all other records are ``{"record": {...}}``.
 """
 
 from __future__ import annotations

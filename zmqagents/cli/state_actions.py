@@ -20,7 +20,7 @@ from zmqagents.cli.output import print_json, print_note, print_table
 from zmqagents.cli.session import CommandError
 from zmqagents.cli.store import StoreTarget
 from zmqagents.config import make_config
-from zmqagents.runtime.durable.core.message import DurableMessage
+from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.hosts.heartbeats import live_clusters
 from zmqagents.runtime.durable.hosts.ownership import CLAIM_KEY, owner_in, set_owner
 from zmqagents.runtime.durable.retention import owns_anything
@@ -83,9 +83,11 @@ async def list_agents(target: StoreTarget, prefix: str, *, as_json: bool) -> Non
 async def list_reminders(target: StoreTarget, prefix: str, *, as_json: bool) -> None:
     """Print the pending reminders. Raises typer.Exit if that fails."""
     async with target.opened() as (store, name):
-        found = [row.reminder() async for row in reminders_of(store, prefix)]
-        found += [one async for one in durable.messages_of(store, prefix) if one.cron is not None and one.is_pending]
-    found.sort(key=lambda row: row.due_ms)
+        messages = durable.messages_of(store, prefix)
+        by_key = {one.key: one async for one in messages if one.kind is Kind.REMINDER and one.is_pending}
+        rows = [row.reminder() async for row in reminders_of(store, prefix)]
+    by_key |= {row.key: row for row in rows}
+    found = sorted(by_key.values(), key=lambda row: row.due_ms)
     if as_json:
         print_json({"store": name, "reminders": [_as_document(row) for row in found]})
         return

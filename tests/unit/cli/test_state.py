@@ -7,10 +7,15 @@ import sqlite3
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import pytest
+from msgspec.structs import replace
 from typer.testing import CliRunner, Result
 
 from zmqagents.cli.main import app
+from zmqagents.runtime.context import User, add_user
+from zmqagents.runtime.durable.store.reports import OutcomeReport, reminder_of
+from zmqagents.runtime.durable.store.storage import record_of, versioned
 from zmqagents.state import default_url, file_of
 
 REMINDER = {
@@ -63,6 +68,20 @@ def test_export_can_be_imported_elsewhere(lines: Path, tmp_path: Path) -> None:
     again.write_text(exported.stdout)
     assert "imported 1,203 agents and 1 reminders" in state("import", again, "--state", other).stdout
     assert state("export", "--state", other).stdout == exported.stdout
+
+
+@pytest.mark.parametrize("prefix", [(), ("cart/",)])
+def test_export_keeps_the_user_of_a_pending_report(tmp_path: Path, prefix: tuple[str, ...]) -> None:
+    context = add_user(None, User("ann", ["sales"]))
+    report = replace(reminder_of(OutcomeReport("cart/1", "t", "succeeded"), "end", context, 0), agent="cart/1")
+    record = record_of(versioned(report))
+    line = {"record": {name: getattr(record, name) for name in ("key", "queue", "due_ms", "header", "body")}}
+    (tmp_path / "report.jsonl").write_bytes(msgspec.json.encode(line))
+    document("import", tmp_path / "report.jsonl")
+
+    exported = json.loads(state("export", *prefix).stdout)
+    assert exported["record"] == msgspec.to_builtins(line["record"])
+    assert [one["name"] for one in document("list", "--reminders")["reminders"]] == ["end"]
 
 
 def test_import_reports_a_claim_only_if_it_changes(lines: Path) -> None:
