@@ -189,12 +189,12 @@ def loaded_subclass(declared: type[Any], key: str) -> type[Any] | None:
 
 def subclasses(declared: type[Any]) -> Iterator[type[Any]]:
     """The class and all its loaded subclasses, at any depth."""
-    seen: set[type[Any]] = set()
+    seen: dict[int, type[Any]] = {}  # by identity: a metaclass may define equality, and make its classes unhashable
     pending = [declared]
     while pending:
         cls = pending.pop()
-        if cls not in seen:
-            seen.add(cls)
+        if id(cls) not in seen:
+            seen[id(cls)] = cls
             pending.extend(type.__subclasses__(cls))
             yield cls
 
