@@ -25,6 +25,8 @@ TOOLS = AgentId("tools", "default")
 
 
 def divide(dividend: int, divisor: int) -> int:
+    if divisor == 0:
+        raise ZeroDivisionError("the divisor is zero")  # Python's own text depends on its version
     return dividend // divisor
 
 
@@ -59,7 +61,7 @@ async def test_tool_result_comes_back(bench: Bench, tools: FunctionTool) -> None
         ),
         (
             FunctionCall(id="3", name="divide", arguments='{"dividend": 1, "divisor": 0}'),
-            ToolExecutionException(call_id="3", content="Error: integer division or modulo by zero", name="divide"),
+            ToolExecutionException(call_id="3", content="Error: the divisor is zero", name="divide"),
         ),
     ],
     ids=["unknown tool", "arguments", "execution"],

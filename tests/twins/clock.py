@@ -95,6 +95,10 @@ class VirtualLoop(asyncio.SelectorEventLoop):
     def run_in_executor(self, executor, func, *args):
         return self._skipper.wait_for_thread(super().run_in_executor(executor, func, *args))
 
+    async def shutdown_default_executor(self, *timeout):
+        # Since Python 3.13, a timer of the loop bounds this wait for a thread.
+        await self._skipper.wait_for_thread(self.create_task(super().shutdown_default_executor(*timeout)))
+
     def close(self):
         super().close()
         self._patches.close()

@@ -85,6 +85,8 @@ async def test_replayed_exception_of_urllib_takes_the_same_branch(host, error):
         try:
             await step("get", fetch)
         except URLError as raised:
+            if isinstance(raised, HTTPError):
+                raised.close()  # it is also a response, and Python 3.14 warns of one that is left open
             return type(raised), str(raised), repr(raised.reason)
 
     first, replayed = await after_a_wait(host, get)
