@@ -294,9 +294,7 @@ class Recorder:
                 self._warn_of_unread_refusal(task)
                 self.finished_tools.pop(task.name, None)
                 self.memos.forget(task.name)
-            # ``tool_finished`` has left its memo for this step to persist, which the step won't do if the task isn't
-            # logged.
-            if task.is_one_call:
+            if task.is_one_call:  # ``tool_finished`` has not logged its note, which a logged task doesn't need
                 self._submit(partial(self._persist_unlogged_tools, task, is_logged=entry is not None))
             self._submit(partial(self._end_step, task, is_logged=entry is not None))
             task.is_committed.set()
@@ -474,29 +472,33 @@ class Recorder:
             )
 
     def tool_finished(self, task: Task, tool: str, digest: str) -> None:
-        """Add a note about a finished tool call to the turn's progress log.
+        """Note that a tool call has finished.
 
         If ``task`` runs again and repeats the call, the note triggers a warning. ``digest`` is a hash of the tool's
         name and arguments.
         """
-        task.last_tool = f"{tool} {digest[:8]}"
-        self.add_memo(task.owner.name, "tools", {"scope": task.name, "digest": digest})
+        memo = {"scope": task.name, "digest": digest}
+        self.memos.of(task.owner.name, "tools").append(memo)
+        task.finished_calls.append((tool, memo))
         is_about_to_commit = task.is_one_call and task.id in self._tasks
-        if self._turn.may_be_continued and not is_about_to_commit:
-            self._submit(partial(self._persist, task, task.last_tool))
+        if not is_about_to_commit:
+            self._submit(partial(self._persist_unlogged_tools, task, is_logged=False))
 
-    def _persist_unlogged_tools(self, task: Task, *, is_logged: bool) -> Awaitable[None] | None:
-        """Persist the notes about a graph task's finished tool calls, if the task's result wasn't saved.
+    async def _persist_unlogged_tools(self, task: Task, *, is_logged: bool) -> None:
+        """Add the notes about a graph task's finished tool calls to the progress log, if the task's result isn't there.
 
         A retry reruns such a task, and uses the notes to warn about repeated calls. ``is_logged`` is True if the task's
         result was added to the turn's progress log.
-
-        Returns an awaitable that does the write, or None if no write is needed.
         """
         is_persisted = is_logged and not self._is_log_full
-        if is_persisted or task.last_tool is None or not self._turn.may_be_continued:
-            return None
-        return self._persist(task, task.last_tool)
+        # A worker may stop between a tool's return and the saving of its result, or while the tool's thread runs on.
+        # That call is cut off like any other step, and no change to the graph would avoid its repetition.
+        is_cut_off = task.is_one_call and self._turn.token.is_cancelled() and not self._turn.requests
+        while task.finished_calls and not (is_persisted or is_cut_off):
+            tool, memo = task.finished_calls.pop(0)
+            self._log({"memo": [task.owner.name, "tools", memo]})
+            if self._turn.may_be_continued:
+                await self._persist(task, f"{tool} {memo['digest'][:8]}")
 
     async def _persist(self, task: Task, name: str) -> None:
         """Write the turn's progress log to the store now.

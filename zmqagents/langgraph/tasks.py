@@ -114,6 +114,8 @@ class Task:
     """The exception that ended the latest try, which may be an interrupt or a cancellation."""
     parts: TaskParts = field(default_factory=TaskParts)
     """The response parts that this task and its nested tasks have streamed."""
+    repeated_parts: int = 0
+    """How many of its joined parts precede an answered ``interrupt``, and so repeat the turn that has asked."""
     busy_sources: set[str] = field(default_factory=set)
     """The ``source`` labels that this task's model calls are using for their streamed text.
 
@@ -131,8 +133,8 @@ class Task:
 
     Always False if this ``Task`` is not a tool call.
     """
-    last_tool: str | None = None
-    """The last tool call that finished in this task, as ``"<tool name> <short hash of the call>"``, or None."""
+    finished_calls: list[tuple[str, Memo]] = field(default_factory=list)
+    """The tool's name and the memo of each call that has finished in this task, and is not in the progress log."""
     call_count: int = 0
     """The number of ``ToolNode`` calls that the task has made in its current try."""
     task_count: int = 0

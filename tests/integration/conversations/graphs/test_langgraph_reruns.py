@@ -10,7 +10,7 @@ from unittest import mock
 
 import pytest
 from langchain.agents import create_agent
-from langchain.agents.middleware import HumanInTheLoopMiddleware
+from langchain.agents.middleware import HumanInTheLoopMiddleware, wrap_tool_call
 from langchain_core.messages import AIMessage, ToolMessage
 from langchain_core.tools import tool
 from langgraph.func import entrypoint, task
@@ -23,7 +23,7 @@ from tests.integration.clusters import within
 from tests.integration.conversations.graphs.support import Model, Notes, calling, chain, retried
 from tests.timeouts import DEADLINE_S
 from zmqagents import QuestionChangedError, Retry, step
-from zmqagents.conversations import ask
+from zmqagents.conversations import ask, host
 from zmqagents.langgraph import LangGraphAdapter, settling
 from zmqagents.langgraph.run import GraphRun
 
@@ -410,6 +410,33 @@ async def test_finished_tool_that_must_be_repeated_gives_a_warning(hosted, ran, 
     warnings = (await answered(chat, response, "yes"))[1] if way == "interrupt" else await warnings_of(turn)
     assert ran == ["mail", "mail"]
     assert "the tool 'mail' runs again" in warnings
+
+
+async def test_tool_whose_worker_stops_before_its_result_is_saved_gives_no_warning(cluster, store, there, hosted, ran):
+    has_returned = asyncio.Event()
+
+    def mail():
+        """Mails."""
+        ran.append("mail")
+
+    @wrap_tool_call
+    async def hold_first_result(request, handler):
+        result = await handler(request)
+        if not has_returned.is_set():
+            has_returned.set()
+            await asyncio.Event().wait()
+        return result
+
+    middleware = [HumanInTheLoopMiddleware(interrupt_on={"mail": True}), hold_first_result]
+    agent = create_agent(Model(responses=[calling("mail"), AIMessage("Sent.")]), [mail], middleware=middleware)
+    chat = await hosted(agent)
+    [request] = (await chat.send("Go.")).requests
+    turn = await chat.answer({request.id: True})
+    await within(has_returned.wait())
+    await there.close()
+    await host(await cluster.host(state=store), agent, name="graph")
+    assert (await within(turn.result())).text == "Sent."
+    assert (ran, await warnings_of(turn)) == (["mail", "mail"], "")
 
 
 async def test_calls_that_an_earlier_release_has_interrupted_give_a_warning(hosted):
