@@ -25,7 +25,8 @@ def call(name, /, **arguments):
 class Model(BaseChatModel):
     """Its response is the one in ``script`` at the count of its own responses since the user's last message.
 
-    That is a text, tool calls, an exception, or a function of the messages. After the script it echoes.
+    That is a text, tool calls, a tuple of both, an exception, or a function of the messages. After the script it
+    echoes.
     """
 
     probe: Any
@@ -47,9 +48,12 @@ class Model(BaseChatModel):
         planned = planned(messages) if callable(planned) else planned
         if isinstance(planned, Exception):
             raise planned
-        calls = [] if isinstance(planned, str) else planned if isinstance(planned, list) else [planned]
+        if not isinstance(planned, tuple):
+            planned = (planned, []) if isinstance(planned, str) else ("", planned)
+        text, calls = planned
+        calls = calls if isinstance(calls, list) else [calls]
         return AIMessage(
-            "" if calls else planned,
+            text,
             tool_calls=[{**one, "id": f"{self.label}-{len(messages)}-{index}"} for index, one in enumerate(calls)],
             response_metadata={"by": self.label, "model_provider": "scripted"},
             usage_metadata={
@@ -115,6 +119,7 @@ def unhosted(graph):
     graph = copy.copy(graph)
     graph.checkpointer = InMemorySaver()
     config = {"configurable": {"thread_id": "ann"}}
+    seen = set()
 
     async def take(turn):
         if isinstance(turn, Answer):
@@ -122,7 +127,12 @@ def unhosted(graph):
         else:
             given, context = _input_of(turn), turn.context
         output = await graph.ainvoke(given, config, context=context)
-        requests = tuple(request for _, requests in _waiting(await graph.aget_state(config)) for request in requests)
+        state = await graph.aget_state(config)
+        requests = tuple(request for _, requests in _waiting(state) for request in requests)
+        for message in state.values.get("messages", ()) if isinstance(state.values, dict) else ():
+            if _is_speech(message) and message.id not in seen:
+                seen.add(message.id)
+                take.said.append(message.text)
         if isinstance(output, dict):
             output = {key: value for key, value in output.items() if key != "__interrupt__"} or None
         if isinstance(output, str):
@@ -133,7 +143,13 @@ def unhosted(graph):
         has_text = last.type == "ai" or (last.type == "tool" and structured is None)
         return TurnResponse(last.text if has_text else "", structured or output or None, requests=requests)
 
+    take.said = []  # the texts that ``messages`` has gained
     return take
+
+
+def _is_speech(message):
+    is_from_agent = isinstance(message, AIMessage) or (isinstance(message, HumanMessage) and message.name)
+    return is_from_agent and message.text
 
 
 def _input_of(turn):

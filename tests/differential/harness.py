@@ -76,6 +76,8 @@ class Pattern:
     """Whether a reader of ``parts`` is left with the same text and tool calls after a failure as without one."""
     check_parts: Callable[[list[list]], None] | None = None
     """Asserts on the parts of each turn, in the runs with ``stream`` and ``submit``."""
+    compares_history: bool = False
+    """Whether the texts in the history must equal the list ``said``, an attribute of the unhosted agent's function."""
     usage_per_call: Usage | None = None
     """What each logged model call reports. The responses of a hosted run must add up to that, with any failure."""
     is_killed: bool = False
@@ -113,6 +115,7 @@ class Run:
     calls: list = field(default_factory=list)
     errors: list = field(default_factory=list)
     usage: Usage = field(default_factory=Usage)
+    said: list | None = None
 
     async def add(self, taking):
         """Await a turn, and return its requests."""
@@ -159,6 +162,7 @@ async def run_unhosted(pattern):
     assert bool(run.errors) == pattern.raises, "no turn has raised"
     assert probe.calls, "the pattern has logged no call"
     run.calls = probe.calls
+    run.said = take.said if pattern.compares_history else None
     return run
 
 
@@ -167,6 +171,7 @@ def assert_same(pattern, expected, run, log=None):
     if run.errors and not pattern.raises:
         raise AssertionError(f"{run.label}: a turn has raised") from run.errors[0]
     assert run.outcomes == expected.outcomes, f"{run.label}: {run.errors}"
+    assert run.said == expected.said, f"{run.label}: other texts in the history"
     assert sorted(set(run.calls)) == sorted(set(expected.calls)), f"{run.label}: other prompts or arguments"
     assert not Counter(expected.calls) - Counter(run.calls), f"{run.label}: calls are missing"
     repeated = {call.name for call in Counter(run.calls) - Counter(expected.calls)}
@@ -228,6 +233,9 @@ async def converse(chat, pattern, method, label):
             requests = await within(run.add(_take(chat, method, given, run.parts)))
         except asyncio.TimeoutError:
             raise AssertionError(f"{label}: {turn} hangs") from None
+    if pattern.compares_history:
+        messages = [one for entry in await within(chat.history()) for one in entry.messages]
+        run.said = [one.text for one in messages if one.kind == "text"]
     return run
 
 

@@ -112,8 +112,7 @@ def record_texts(
     if gained is None:
         final = [one for one in streamed if one["kind"] == "reasoning"]
     else:
-        # A turn that answers an ``ask`` doesn't stream again what precedes that question.
-        final = [*gained.stored(shows_reasoning=turn.shows_reasoning), *(one for one in unfinished if one in streamed)]
+        final = [*gained.stored(shows_reasoning=turn.shows_reasoning), *unfinished]
     # A graph may also respond with the result of a ``return_direct`` tool, or with a draft that was just approved.
     if text and (gained is None or (has_ended and not gained.ends_with_speech)):
         final.append({"kind": "text", "source": "", "text": text})

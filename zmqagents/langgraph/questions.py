@@ -145,6 +145,8 @@ class Questions:
                 self._taken.append(answered)
                 used.append((task.name, answered))
                 self._refusals.answered(value)
+                for one in task.and_outer():
+                    one.repeated_parts = len(one.parts.joined())
             else:
                 # LangGraph derives the id from the namespace and the count, which concurrent questions would share.
                 if not is_sequential or any("answer" not in one for one in questions):
