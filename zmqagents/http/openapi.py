@@ -213,6 +213,8 @@ class OpenApiDocument:
             "Read a request that the user may decide.",
             {"200": _json("The request.", _ref("ApprovalDocument"))},
         )
+        found = {"200": _json("The request.", _ref("ApprovalDocument"))}
+        self._operation("GET /approvals/{approval}", "approvals.get", "Read a request that the user may decide.", found)
         self._operation(
             "POST /approvals/{approval}",
             "approvals.decide",

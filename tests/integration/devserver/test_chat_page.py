@@ -227,7 +227,7 @@ async def test_page_shows_a_syntax_error_and_continues_at_phone_width_once_it_is
     await developer.say("price")
     await expect(page.locator(".failure")).to_contain_text("KeyError")
     project.edit("app.py", "PRICES = {}", "PRICES = {17: 12}")
-    await developer.button("Try again").click()
+    await developer.button("Retry").click()
     await developer.reads("It costs 12")
 
     await developer.say("refund")

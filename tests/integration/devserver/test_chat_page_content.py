@@ -47,7 +47,7 @@ class Reader(Developer):
 
     async def sees(self, *lines):
         """Speakers, their texts and the names of their tools, once the turn has ended."""
-        await expect(self.page.get_by_role("button", name=re.compile("Regenerate|Try again"))).to_be_visible()
+        await expect(self.page.get_by_role("button", name=re.compile("Regenerate|Retry"))).to_be_visible()
         await expect(self.page.locator(".speaker, .message.agent, .tool b")).to_have_text(list(lines))
 
     async def replace_worker(self):
@@ -275,7 +275,7 @@ async def test_failed_turn_keeps_its_text_until_it_is_tried_again(reader):
     await reader.page.reload()
     await reader.sees("script", "Hel")
     (reader.project.folder / "broken").unlink()
-    await reader.button("Try again").click()
+    await reader.button("Retry").click()
     await expect(reader.button("Regenerate")).to_be_visible()
     await reader.sees("script", "Hello")
 
@@ -456,7 +456,7 @@ async def test_page_has_enough_contrast_and_fits_a_phone(reader):
     await expect(reader.button("Regenerate")).to_be_visible()
     (reader.project.folder / "broken").touch()
     await reader.say("Again")
-    await expect(reader.button("Try again")).to_be_visible()
+    await expect(reader.button("Retry")).to_be_visible()
     await reader.button("Steps").click()
     await expect(page.locator(".steps a")).to_be_visible()
     await check_appearance(page)

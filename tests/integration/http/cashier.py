@@ -19,6 +19,8 @@ class Cashier:
     async def _respond(self, turn):
         """Responds with all messages that it remembers."""
         words = turn.input.text.split()
+        if "question" in words:
+            return await ask("Which order?")
         approvers = "managers" if "claim" in words else None
         if {"ask", "claim"} & set(words) and not await ask("May I pay?", kind="approval", approvers=approvers):
             return "Not paid."

@@ -5,14 +5,14 @@ import { composer } from "./composer.js";
 import { partsOf } from "./conversation.js";
 import { html } from "./lit-html.js";
 import { markdown } from "./markdown.js";
-import { requestCard } from "./requests.js";
-import { asLine, asText, code, copyButton, iconButton, keyed, keyedList, memo, preview } from "./view.js";
+import { deadline, requestCard } from "./requests.js";
+import { asLine, asText, code, copyButton, iconButton, keyed, keyedList, memo, preview, sentence } from "./view.js";
 
 const THOUGHT_CHARS = 200; // of the end of a model's reasoning, in which its latest sentence is sought
 
 export function chatView(chat, inbox) {
   const turns = chat.shownTurns;
-  const isEmpty = chat.isLoaded && !turns.length && !chat.active;
+  const isEmpty = chat.isLoaded && !turns.length && !chat.active && !chat.hasEarlierTurns;
   const asked = chat.turns.flatMap(turn => turn.response?.requests ?? []);
   return keyed(chat.url, html`
     <div class="log" role="log" aria-label="Conversation" aria-busy=${Boolean(chat.active)} tabindex="0">
@@ -42,10 +42,21 @@ function turnView(chat, turn, asked) {
     ${partsView(chat, turn, key)}
     ${dataView("shared state", chat.sharedStateOf(turn), key)}
     ${response ? [filesView(response.files), dataView("output", response.data, key, !response.text)] : null}
-    ${response || isActive ? null : steps.failure("The turn has failed.")}
+    ${response || isActive ? null : failureView(chat, turn, steps)}
     <footer>${isActive ? progress(turn, steps) : outcome(chat, turn, steps)}</footer>
     ${steps?.warnings()}${steps?.timeline()}
   </article>`);
+}
+
+function failureView(chat, { input, transcript, has_finished_tools: hasTools }, steps) {
+  const summary = "The turn has failed.";
+  const detail = transcript.error ? html`<small>${sentence(transcript.error.detail)}</small>` : null;
+  return html`
+    ${steps?.failure(summary) ?? html`<div class="failure"><b>${summary}</b>${detail}</div>`}
+    ${input.answers || chat.requests.length ? null : html`<div class="row">
+      <button class="primary" ?disabled=${!chat.canSend} @click=${() => chat.retry()}>Retry</button>
+      ${hasTools ? html`<small>Tools have finished in this turn. A retry doesn't repeat them.</small>` : null}
+    </div>`}`;
 }
 
 const progress = ({ transcript }, steps) =>
@@ -60,7 +71,7 @@ function outcome(chat, turn, steps) {
     ${response?.truncated ? html`<span>Shortened in the history</span>` : null}
     ${tokensIn || tokensOut ? html`<span class="tokens">${tokensIn} tokens in, ${tokensOut} out</span>` : null}
     ${steps?.button()}
-    ${isRepeatable ? html`<button class="quiet" @click=${() => chat.regenerate()}>${response ? "Regenerate" : "Try again"}</button>` : null}`;
+    ${isRepeatable ? html`<button class="quiet" @click=${() => chat.regenerate()}>${response ? "Regenerate" : "Start over"}</button>` : null}`;
 }
 
 const isNewSpeaker = (parts, index) => parts[index].kind !== "gap" && parts[index].source !== parts[index - 1]?.source;
@@ -165,5 +176,6 @@ function openRequests(chat) {
   return html`
     ${own.map(asked => requestCard(`${chat.url} ${asked.id}`, asked, answer => chat.answer(asked.id, answer)))}
     ${guarded.map(asked => html`<div class="request"><p>${asked.text || asked.tool}</p>
-      ${asked.arguments === null || asked.arguments === undefined ? null : code(asked.arguments)}</div>`)}`;
+      ${asked.arguments === null || asked.arguments === undefined ? null : code(asked.arguments)}
+      ${deadline(asked)}</div>`)}`;
 }

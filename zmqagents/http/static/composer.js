@@ -25,10 +25,11 @@ export function composer(chat) {
   };
   return html`<form class="composer column" @submit=${event => send(chat, event)} @keydown=${pressed}
     @paste=${received} @drop=${received} @dragover=${event => event.preventDefault()}>
+    ${chat.asksToKeep ? keepOrDiscard(chat) : null}
     <div class="row">
       <output>${status(chat)}</output>
       ${chat.refused ? html`<button type="button" class="quiet" @click=${() => force(chat)}>
-        ${draft.replaces ? "Send anyway" : "Regenerate anyway"}</button>` : null}
+        ${draft.replaces ? "Send anyway" : chat.failed ? "Start over anyway" : "Regenerate anyway"}</button>` : null}
       ${draft.replaces ? html`<button type="button" class="quiet" @click=${() => chat.cancelEdit()}>Cancel</button>` : null}
     </div>
     <div class="box">
@@ -43,6 +44,20 @@ export function composer(chat) {
       </div>
     </div>
   </form>`;
+}
+
+function keepOrDiscard(chat) {
+  const choose = keep => event => submit(chat, event.target.form, { keep });
+  const { can_keep: canKeep } = chat.failed;
+  return html`<div class="request" role="alert">
+    <p>Tools have finished in the failed turn. ${canKeep
+      ? "Keep it, and the agent remembers them. Discard it, and the agent may run them again."
+      : "Unless you retry it, this agent forgets them, and may run them again."}</p>
+    <div class="row">
+      ${canKeep ? html`<button type="button" class="primary" @click=${choose(true)}>Keep and send</button>` : null}
+      <button type="button" @click=${choose(false)}>Discard and send</button>
+    </div>
+  </div>`;
 }
 
 function messageFields({ draft, name }) {

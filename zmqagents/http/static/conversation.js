@@ -2,13 +2,14 @@
 
 import { RETRY_MS, newId, path, read, request, session } from "./api.js";
 import { Draft } from "./draft.js";
+import { History } from "./history.js";
 import { fieldOf } from "./schema.js";
 import { Steps } from "./steps.js";
 import { forget } from "./storage.js";
 import { Transcript } from "./transcript.js";
-import { focusComposer, redraw, sentence } from "./view.js";
+import { focusComposer, redraw, redrawFromEnd, sentence } from "./view.js";
 
-const PAGE_TURNS = 30; // drawing all of a long conversation would delay its opening
+const TOOLS_HAVE_RUN = "Tools have run in this turn, and may run again.";
 
 /** By agent and worker. */
 const forms = new Map();
@@ -19,7 +20,7 @@ export class Conversation {
   agent = null;
   /** For an agent that takes data instead of text, which only dev reveals: as `fieldOf`, with a `version`. */
   form = null;
-  /** Finished turns: {id, input, finished, response}. One that has failed has `replaces` and `transcript`, and no response. */
+  /** The loaded turns of the history, and then the `failed` one. */
   turns = [];
   requests = [];
   /** The unfinished turn: {id, input, replaces, transcript}. */
@@ -41,7 +42,11 @@ export class Conversation {
   #isClosed = false;
   #isStale = false;
   #unsent = null;
-  #shownCount = PAGE_TURNS;
+  #history;
+  /** The `statusOf` the latest document. */
+  #status = null;
+  /** The id of the failed turn about which `send` has asked. */
+  #askedAbout = null;
   #steps = new Map();
   #onLoaded;
   #loaded = new Promise(resolve => (this.#onLoaded = resolve));
@@ -51,6 +56,7 @@ export class Conversation {
     this.id = id;
     this.changed = changed;
     this.url = path("conversations", name, id);
+    this.#history = new History(this.url);
     this.#message = new Draft(`${this.url}/draft`);
     this.#edit = new Draft(`${this.url}/edit`);
     this.refresh();
@@ -61,10 +67,22 @@ export class Conversation {
     for (const turn of [...this.turns, this.active]) turn?.transcript?.events.close();
   }
 
-  /** Called every second. An approver's decision continues the conversation without this page. */
+  /** Called every second. An approver's decision, or a deadline, continues the conversation without this page. */
   tick() {
-    if (this.#isStale || (this.requests.length && !this.active)) this.refresh();
+    if (this.#isStale) this.refresh();
+    else if (this.requests.length && !this.active) this.#refreshIfChanged();
     if (this.stepsOf(this.active)?.isOpen) this.stepsOf(this.active).load();
+  }
+
+  /** Another client may have taken a turn. During the first load, a refresh would fetch the same turns again. */
+  async catchUp() {
+    if (!this.loadError) await this.#loaded;
+    if (!this.active) this.refresh();
+  }
+
+  async #refreshIfChanged() {
+    const stored = await read(`${this.url}?last=0`);
+    if (!stored || statusOf(stored) !== this.#status) this.refresh();
   }
 
   get canSend() {
@@ -77,21 +95,39 @@ export class Conversation {
   }
 
   get hasEarlierTurns() {
-    return this.turns.length > this.#shownCount;
+    return this.#history.hasEarlier;
+  }
+
+  /** The last turn, if it has failed: the document's `failed_turn`, with a `transcript` instead of a response. */
+  get failed() {
+    const last = this.turns.at(-1);
+    return last && !last.response ? last : null;
+  }
+
+  /** Whether the draft waits for the user to keep or discard the failed turn. */
+  get asksToKeep() {
+    return this.canSend && !this.#edit.replaces && this.failed?.id === this.#askedAbout;
   }
 
   /** The latest finished turns. The active one hides what it replaces: a message, and the answers that followed it. */
   get shownTurns() {
     const { id, replaces } = this.active ?? {};
-    const turns = this.turns.slice(-this.#shownCount).filter(turn => turn.id !== id);
+    const lacksRequests = this.hasEarlierTurns && this.turns[0]?.input.answers; // which tell what its answers mean
+    const turns = this.turns.slice(lacksRequests ? 1 : 0).filter(turn => turn.id !== id);
     const replaced = turns.findIndex(turn => turn.id === replaces);
     if (replaced < 0) return turns;
     return turns.slice(0, Math.max(turns.findLastIndex((turn, index) => index <= replaced && !turn.input.answers), 0));
   }
 
-  showEarlier() {
-    this.#shownCount += PAGE_TURNS;
-    redraw();
+  async showEarlier() {
+    const problem = await this.#history.loadEarlier();
+    this.note = problem ? `Not loaded: ${sentence(problem.detail)}` : "";
+    this.#setTurns(this.failed);
+    redrawFromEnd();
+  }
+
+  #setTurns(failed) {
+    this.turns = failed ? [...this.#history.turns, failed] : this.#history.turns;
   }
 
   stepsOf(turn) {
@@ -109,33 +145,35 @@ export class Conversation {
   async refresh() {
     const number = ++this.#refreshes;
     this.#isStale = false;
-    const [{ ok, status, body: stored }, form] = await Promise.all([request(this.url), formOf(this.name)]);
-    const failed = session.site.dev ? await read(path("dev", "failed", this.name, this.id)) : { turns: [] };
+    const [{ ok, status, body: stored }, form] = await Promise.all([this.#history.fetchNewest(), formOf(this.name)]);
+    const revealed = session.site.dev ? await read(path("dev", "failed", this.name, this.id)) : { agent: null };
     if (number !== this.#refreshes || this.#isClosed) return;
     this.loadError = ok ? "" : `The conversation can't be read: ${stored.detail}.`;
-    if (!ok || !failed) {
+    if (!ok || !revealed) {
       this.#isStale = status !== 500; // each try would log the agent's exception again
       return redraw();
     }
-    this.agent = failed.agent;
+    this.agent = revealed.agent;
     if (form !== undefined) this.form = form;
-    this.turns = turnsOf(stored.history, failed.turns).map(turn => (turn.response ? turn : this.#withTranscript(turn)));
+    const isUnanswered = !stored.active_turn && stored.history.at(-1)?.turn_id === this.#history.lastId;
+    if (isUnanswered && !stored.requests.length && this.requests.some(isOverdue)) this.note = "The request has expired.";
+    this.#history.update(stored);
+    this.#setTurns(stored.failed_turn && this.#withTranscript(stored.failed_turn));
     this.requests = stored.requests;
+    this.#status = statusOf(stored);
     this.isLoaded = true;
     this.#onLoaded();
-    for (const turn of failed.turns) {
-      if (!this.stepsOf(turn).job?.last_error) this.stepsOf(turn).load();
-    }
+    const steps = this.stepsOf(this.failed);
+    if (!steps?.job?.last_error) steps?.load();
     // An open stream has the last parts to come, even if its turn has finished. Its end refreshes again.
     const isFollowing = this.active && this.active.transcript.events.readyState !== EventSource.CLOSED;
     if (!isFollowing) this.#follow(stored.active_turn);
     redraw();
   }
 
-  /** Only its events tell what a failed turn has done. If it is retried and fails again, it has new ones. */
+  /** Only its events tell what a failed turn has done. */
   #withTranscript(failed) {
-    const isSameRun = turn => turn.id === failed.id && turn.finished === failed.finished;
-    const known = this.active?.id === failed.id ? this.active : this.turns.find(isSameRun);
+    const known = [this.active, this.failed].find(turn => turn?.id === failed.id);
     return { ...failed, transcript: known?.transcript ?? new Transcript(this.#urlOf(failed)) };
   }
 
@@ -157,54 +195,70 @@ export class Conversation {
 
   async #finish({ id, input, replaces }, { state, error }) {
     if (state === "cancelled") this.note = "Stopped.";
-    if (state === "failed" && !session.site.dev) this.note = sentence(error.detail);
     this.stepsOf({ id })?.load(); // for its warnings
     await this.refresh();
     if (this.#isClosed) return;
     const isRolledBack = state !== "succeeded" && !this.turns.some(turn => turn.id === id);
+    if (isRolledBack && state === "failed") this.note = sentence(error.detail); // a later turn follows it
     const draft = replaces ? this.#edit : this.#message;
     if (isRolledBack && !input.answers && draft.isEmpty) draft.load(input, this.form, replaces);
     this.changed();
   }
 
   async #submit(body) {
-    if (body.replaces && !body.force && this.#hasCutOffTool) {
-      // The server knows only of finished tools. The new turn has another idempotency key.
+    // The server checks only finished tools, and only in the replaced turn, not in a failed attempt to replace it.
+    const hasTools = this.failed?.has_finished_tools;
+    if (body.replaces && !body.force && (hasTools || this.#hasCutOffTool)) {
       this.refused = true;
-      this.note = "A tool was cut off in this turn. It may have had its effect, and may run again.";
+      this.note = hasTools ? TOOLS_HAVE_RUN : "A tool was cut off in this turn. It may have had its effect, and may run again.";
       redraw();
       return false;
     }
     // After a lost response, the same message has the same id, so that it runs once.
     const content = JSON.stringify(body);
     const id = this.#unsent?.content === content ? this.#unsent.id : newId();
+    const response = await this.#change(this.#urlOf({ id }), { method: "PUT", body }, "Not sent");
+    this.#unsent = response.status === 0 ? { id, content } : null;
+    if (response.ok) this.#begin({ id, input: body, replaces: body.replaces });
+    else if (response.body.code === "not-replaceable" && !body.force) await this.#offerForce(body.replaces);
+    redraw();
+    return response.ok;
+  }
+
+  /** A request during which nothing else can be sent. If it fails, the note begins with `failure`. */
+  async #change(url, options, failure) {
     this.isSending = true;
     this.refused = false;
     this.note = "";
     redraw();
-    const response = await request(this.#urlOf({ id }), { method: "PUT", body });
-    this.#unsent = response.status === 0 ? { id, content } : null;
+    const response = await request(url, options);
     this.isSending = false;
-    if (response.ok && !this.#isClosed) {
-      this.#refreshes++; // one that is under way doesn't know this turn
-      this.requests = [];
-      this.#follow({ id, input: body, replaces: body.replaces });
-    } else if (!response.ok) {
-      this.note = `Not sent: ${sentence(response.body.detail)}`;
-      if (response.body.code === "not-replaceable" && !body.force) await this.#offerForce(body.replaces);
-    }
+    if (!response.ok) this.note = `${failure}: ${sentence(response.body.detail)}`;
+    return response;
+  }
+
+  /** The server has accepted this turn. */
+  #begin(turn) {
+    if (this.#isClosed) return;
+    this.#refreshes++; // one that is under way doesn't know this turn
+    this.requests = [];
+    this.failed?.transcript.events.close();
+    this.#setTurns(null);
+    this.#follow(turn);
     redraw();
-    return response.ok;
   }
 
   async #offerForce(replaces) {
     await this.refresh(); // the other reason is a turn that another client has added
     this.refused = this.#replaceable === replaces;
-    if (this.refused) this.note = "Tools have run in this turn, and may run again.";
+    if (this.refused) this.note = TOOLS_HAVE_RUN;
   }
 
-  /** Sends the draft, with the `data` that its form has. It stays a draft until the server has it. */
-  async send(data, { force = false } = {}) {
+  /**
+   * Sends the draft, with the `data` that its form has. It stays a draft until the server has it.
+   * After a failed turn with finished tools, this only asks, unless `keep` says what becomes of that turn.
+   */
+  async send(data, { force = false, keep } = {}) {
     if (!this.isLoaded) {
       // That lasts until the application runs again. A draft that has been edited meanwhile may be half written.
       const entered = this.draft.text;
@@ -214,8 +268,28 @@ export class Conversation {
     const { draft } = this;
     const { text, files } = this.form ? { text: "", files: [] } : draft;
     if (this.#isClosed || !this.canSend || !(text.trim() || files.length || data !== undefined)) return;
+    if (this.failed?.has_finished_tools && !draft.replaces) {
+      this.#askedAbout = keep === undefined ? this.failed.id : null;
+      if (keep === undefined) return redraw();
+      if (keep && !(await this.#keepFailed())) return;
+    }
     const replacing = draft.replaces ? { replaces: draft.replaces, force } : {};
     if (await this.#submit({ text, files, data, ...replacing })) draft.clear(text);
+  }
+
+  async #keepFailed() {
+    const { ok } = await this.#change(`${this.#urlOf(this.failed)}?keep=true`, { method: "DELETE" }, "Not kept");
+    await this.refresh();
+    return ok;
+  }
+
+  /** Continues the failed turn. Its finished tools don't run again. */
+  async retry() {
+    if (!this.canSend) return;
+    const { id, input, replaces } = this.failed;
+    const { ok } = await this.#change(`${this.#urlOf({ id })}/retry`, { method: "POST" }, "Not retried");
+    if (ok) this.#begin({ id, input, replaces });
+    else await this.refresh();
   }
 
   async answer(id, value) {
@@ -300,15 +374,10 @@ export class Conversation {
 
 export const partsOf = turn => turn.response?.messages ?? turn.transcript.parts;
 
-function turnsOf(history, failed) {
-  // The job of a turn that was kept may have failed, before that or in a later retry. The history has its outcome.
-  const turns = failed.filter(turn => !history.some(entry => entry.turn_id === turn.id));
-  for (let index = 0; index < history.length; index += 2) {
-    const [input, response] = history.slice(index, index + 2);
-    if (!response.cancelled) turns.push({ id: input.turn_id, input, response, finished: response.finished });
-  }
-  return turns.sort((one, other) => Date.parse(one.finished) - Date.parse(other.finished));
-}
+const isOverdue = ({ expires }) => Date.parse(expires) <= Date.now();
+
+/** Whatever happens to a conversation that waits for answers changes this. */
+const statusOf = stored => JSON.stringify([stored.requests, stored.active_turn?.id, stored.failed_turn?.id]);
 
 /** Null for an agent that takes text; undefined if the worker can't be asked. */
 async function formOf(name) {

@@ -1,5 +1,5 @@
 // The page's frame: what is served, the list of conversations, and the state of the worker.
-// The address says what is shown: #chat=NAME&id=ID, or #agent=TYPE.
+// The address says what is shown: #chat=NAME&id=ID, #agent=TYPE, or #approval=ID.
 
 import { AgentPanel } from "./agent.js";
 import { RETRY_MS, newId, path, read, session } from "./api.js";
@@ -27,9 +27,10 @@ const link = parameters => `#${new URLSearchParams(parameters)}`;
 function navigate() {
   const { conversations, agents } = session.site;
   const asked = new URLSearchParams(location.hash.slice(1));
+  inbox.link(asked.get("approval"));
   const isAgent = agents.includes(asked.get("agent")) || (!conversations.length && agents.length > 0);
   const [kind, names] = isAgent ? ["agent", agents] : ["chat", conversations];
-  const name = names.includes(asked.get(kind)) ? asked.get(kind) : names[0];
+  const name = inbox.linked ? undefined : names.find(one => one === asked.get(kind)) ?? names[0];
   const id = isAgent ? undefined : (asked.get(kind) === name && asked.get("id")) || newId();
   if (shown && shown.name === name && shown.id === id) return;
   if (shown?.name !== name) listing = { conversations: [], next: null };
@@ -59,7 +60,7 @@ async function list() {
   const page = await read(`${path("conversations", chat.name)}?limit=${listed}`);
   if (!page || shown !== chat) return;
   const updated = ({ conversations }) => conversations.find(({ id }) => id === chat.id)?.updated;
-  if (updated(page) !== updated(listing) && !chat.active) chat.refresh(); // another client may have taken a turn
+  if (updated(page) !== updated(listing)) chat.catchUp();
   listing = page;
   redraw();
 }
@@ -114,9 +115,10 @@ function page() {
       ${phase === "failed" ? html`<div class="failure banner" role="alert">
         <b>The application is not running. Saving a file starts it again.</b>${code(dev.error)}
       </div>` : null}
-      ${inbox.viewWithout(shown?.agent)}
+      ${inbox.note ? html`<p class="warning banner" role="alert">${inbox.note}</p>` : null}
+      ${inbox.linked ? inbox.linkedView() : inbox.viewWithout(shown?.agent)}
       ${shown instanceof Conversation ? chatView(shown, inbox) : shown?.view(inbox)}
-      ${!shown && phase === "ready" ? html`<p class="empty">The setup function has registered no agents.</p>` : null}
+      ${!shown && !inbox.linked && phase === "ready" ? html`<p class="empty">The setup function has registered no agents.</p>` : null}
     </main>`;
 }
 

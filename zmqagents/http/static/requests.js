@@ -25,11 +25,19 @@ export function requestCard(key, asked, answer, heading = TITLES[asked.kind]) {
 
   return keyed(key, html`<form class="request" @submit=${submit}>
     <small>${heading}${asked.tool ? html` · <code>${asked.tool}</code>` : null}</small>
+    ${asked.message ? html`<blockquote><small>${asked.user ?? "The user"} wrote</small><p tabindex="0">${asked.message}</p></blockquote>` : null}
     <p>${asked.text || (asked.tool ? `May ${asked.tool} run?` : "The agent waits for an answer.")}</p>
     ${hasArguments ? code(asked.arguments) : null}
     ${asked.failed_decision ? failedDecision(asked.failed_decision, answer) : null}
     ${asked.failed_decision?.binding ? null : view}
+    ${deadline(asked)}
   </form>`);
+}
+
+export function deadline({ expires }) {
+  if (!expires) return null;
+  const text = new Date(expires).toLocaleString([], { dateStyle: "medium", timeStyle: "short" });
+  return html`<time datetime=${expires}>Expires ${text}</time>`;
 }
 
 /** Without this, a refund that has been paid would look like a new request. */
@@ -87,24 +95,39 @@ function decision(asked, { reason, edited }, approved) {
 export class Inbox {
   /** In dev, each has its `agent` and `job` too. */
   approvals = [];
+  /** Why the latest decision was refused. It outlasts the request, which may have expired. */
   note = "";
+  /** The request that the address names: {id, note}. The note stands in for it while it is not listed. */
+  linked = null;
 
   constructor(decided) {
     this.decided = decided;
   }
 
+  /** Takes the id that the address has, or null. */
+  link(id) {
+    if (id !== this.linked?.id) this.linked = id ? { id, note: "" } : null;
+    this.note = "";
+  }
+
   async refresh() {
-    if (!session.site.dev && !sessionStorage.token) return; // only a named user can be an approver
-    const approvals = (await read(path("approvals")))?.approvals;
-    const origins = session.site.dev && approvals?.length ? await read(path("dev", "origins")) : {};
-    if (!approvals || !origins) return;
+    const { linked } = this;
+    // Only a named user can be an approver. One who follows a link may have a cookie instead of a token.
+    if (!session.site.dev && !sessionStorage.token && !linked) return;
+    const { ok, status, body } = await request(linked ? path("approvals", linked.id) : path("approvals"));
+    if (!ok && status !== 404) return;
+    const approvals = ok ? body.approvals ?? [body] : [];
+    const origins = session.site.dev && approvals.length ? await read(path("dev", "origins")) : {};
+    if (!origins || linked !== this.linked) return;
+    if (linked) linked.note ||= "This request has been decided, has expired, or is not for you to decide.";
     this.approvals = approvals.map(asked => ({ ...asked, ...origins[asked.id] }));
     redraw();
   }
 
   async decide(id, answer) {
     const { ok, body } = await request(path("approvals", id), { method: "POST", body: { answer } });
-    this.note = ok ? "" : sentence(body.detail);
+    this.note = ok ? "" : `Not decided: ${sentence(body.detail)}`;
+    if (ok && this.linked) this.linked.note = "Your decision has been sent.";
     await this.refresh();
     this.decided();
   }
@@ -126,10 +149,16 @@ export class Inbox {
     </details>`;
   }
 
+  linkedView() {
+    const found = this.approvals.filter(asked => asked.id === this.linked.id);
+    const content = found.length ? this.#cards(found, asked => [asked.agent]) : html`<p class="empty">${this.linked.note}</p>`;
+    return html`<div class="panel"><div class="column">${content}</div></div>`;
+  }
+
   #cards(approvals, originOf) {
-    return html`${approvals.map(asked => {
+    return approvals.map(asked => {
       const heading = [`For ${asked.group}${asked.user ? `, from ${asked.user}` : ""}`, ...originOf(asked)].filter(Boolean).join(" · ");
       return requestCard(`inbox ${asked.id}`, asked, answer => this.decide(asked.id, answer), heading);
-    })}<output>${this.note}</output>`;
+    });
   }
 }

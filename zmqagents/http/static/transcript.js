@@ -14,6 +14,8 @@ export class Transcript {
   state = "queued";
   /** The latest that the agent has sent, if any. */
   sharedState = null;
+  /** The problem document, once the turn has failed. */
+  error = null;
 
   /** By source, the message that its next delta may continue. */
   #open = new Map();
@@ -35,7 +37,10 @@ export class Transcript {
       tool_call: on(call => this.#add({ kind: "tool", ...call })),
       tool_result: on(result => this.#addResult(result)),
       custom: on(event => this.#addCustom(event)),
-      done,
+      done: on(outcome => {
+        this.error = outcome.error;
+        done(outcome);
+      }),
       lost,
     });
   }

@@ -14,6 +14,7 @@ const ICONS = {
 let page = () => null;
 let isScheduled = false;
 let isInPlace = false;
+let isFromEnd = false;
 let frame = null;
 let drawn = new Map();
 let previous = new Map();
@@ -36,6 +37,12 @@ export function redrawInPlace() {
   redraw();
 }
 
+/** For rows that are added above what the reader sees, which must not move. */
+export function redrawFromEnd() {
+  isFromEnd = true;
+  redraw();
+}
+
 /** For a stream. Drawing forces a layout, and tokens may come much faster than frames. */
 export function redrawNextFrame() {
   frame ??= requestAnimationFrame(() => {
@@ -48,7 +55,8 @@ function draw() {
   isScheduled = false;
   const old = document.querySelector(".log");
   const wasAtEnd = !isInPlace && old && old.scrollHeight - old.scrollTop - old.clientHeight < FOLLOW_PX;
-  isInPlace = false;
+  const fromEndPx = isFromEnd && old ? old.scrollHeight - old.scrollTop : null;
+  isInPlace = isFromEnd = false;
   const focused = document.querySelector(":focus-visible");
   previous = drawn;
   drawn = new Map();
@@ -57,6 +65,7 @@ function draw() {
   if (focused && (!focused.isConnected || focused.hidden)) focusComposer();
   const log = document.querySelector(".log");
   if (log && (wasAtEnd || log !== old)) log.scrollTop = log.scrollHeight;
+  else if (log && fromEndPx !== null) log.scrollTop = log.scrollHeight - fromEndPx;
 }
 
 export const focusComposer = () => document.querySelector(".composer :is(textarea, select, [type=number])")?.focus();

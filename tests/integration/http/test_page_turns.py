@@ -1,0 +1,224 @@
+"""The chat page on a bad day and in a long conversation, as an end user's browser shows it."""
+
+import re
+from datetime import timedelta
+
+import pytest
+from playwright.async_api import async_playwright, expect
+from starlette.applications import Starlette
+from starlette.routing import Mount
+
+from tests.integration.accessibility import contrast_violations
+from tests.integration.clusters import eventually
+from tests.integration.conversations.plain import PlainAdapter
+from tests.integration.http.cashier import Cashier
+from tests.requirements import require_tool
+from tests.timeouts import DEADLINE_S, NEVER_S
+from zmqagents import User
+from zmqagents.conversations import Conversation
+from zmqagents.http import chat_page, user_key
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+
+async def cookie_is_user(request):
+    name = request.cookies["user"]
+    return User(name, groups={"managers"} if name == "bob" else ())
+
+
+@pytest.fixture
+def cashier():
+    return Cashier()
+
+
+@pytest.fixture
+def chat(worker):
+    return Conversation(worker, "cashier", user_key("ann", "c"))
+
+
+@pytest.fixture
+async def visit(worker, serve):
+    """Opens the page in a new profile."""
+    site = Mount("/", chat_page(api="/api", conversations=["cashier"]))
+    client = await serve(
+        worker,
+        conversations=["cashier"],
+        authenticate=cookie_is_user,
+        wrap=lambda api: Starlette(routes=[Mount("/api", api), site]),
+    )
+    expect.set_options(timeout=1_000 * DEADLINE_S)
+    problems = []
+    async with async_playwright() as playwright:
+        browser = await playwright.chromium.launch(executable_path=require_tool("chromium"), args=["--no-sandbox"])
+
+        async def open_page(address="chat=cashier&id=c", user="ann"):
+            page = await browser.new_page()
+            page.set_default_timeout(1_000 * DEADLINE_S)
+            page.on("pageerror", lambda error: problems.append(str(error)))
+            await page.context.add_cookies([{"name": "user", "value": user, "url": str(client.base_url)}])
+            await page.goto(f"{client.base_url}#{address}")
+            return page
+
+        yield open_page
+        await browser.close()
+    assert problems == []
+
+
+def button(page, name):
+    return page.get_by_role("button", name=name, exact=True)
+
+
+async def say(page, text):
+    await page.get_by_label("Message", exact=True).fill(text)
+    await button(page, "Send").click()
+
+
+async def fail(page, cashier, text):
+    cashier.is_down = True
+    await say(page, text)
+    await expect(button(page, "Retry")).to_be_enabled()
+    cashier.is_down = False
+
+
+async def ends_with(page, text):
+    await expect(page.locator("article").last.locator(".message.agent")).to_have_text(text)
+    await expect(button(page, "Regenerate")).to_be_visible()
+
+
+async def test_failed_turn_is_retried_after_a_reload_and_from_another_browser(worker, cashier, visit):
+    await cashier.host(worker)
+    page = await visit()
+    await fail(page, cashier, "pay")
+    await page.reload()
+    cashier.is_down = True
+    async with page.expect_response("**/retry"):
+        await button(page, "Retry").click()
+    await expect(button(page, "Retry")).to_be_enabled()
+    cashier.is_down = False
+
+    other = await visit()
+    await expect(other.locator(".message.user, .tool.done b")).to_have_text(["pay", "pay"])
+    await expect(other.locator(".failure")).to_contain_text("the operator can see why")
+    await button(other, "Retry").click()
+    await ends_with(other, "pay")
+    await ends_with(page, "pay")
+    assert cashier.payments == 1
+
+
+async def test_other_message_asks_whether_to_keep_a_failed_turn_only_if_a_tool_has_finished(worker, cashier, visit):
+    await cashier.host(worker)
+    page = await visit()
+    await fail(page, cashier, "Hello")
+    await say(page, "one")
+    await ends_with(page, "one")
+
+    await fail(page, cashier, "pay little")
+    await say(page, "two")
+    await button(page, "Discard and send").click()
+    await ends_with(page, "one, two")
+
+    await fail(page, cashier, "pay much")
+    await say(page, "three")
+    await expect(button(page, "Keep and send")).to_be_visible()
+    assert await contrast_violations(page) == []
+    await button(page, "Keep and send").click()
+    await ends_with(page, "one, two, pay much, three")
+    await expect(page.locator(".message.user, .tool.done b")).to_have_text(["one", "two", "pay much", "pay", "three"])
+
+
+async def test_page_warns_of_finished_tools_without_their_events_and_offers_no_keeping_that_would_fail(
+    worker, cashier, visit
+):
+    await cashier.host(worker, PlainAdapter)
+    page = await visit()
+    await say(page, "one")
+    await ends_with(page, "one")
+    await button(page, "Edit").click()
+    await fail(page, cashier, "pay")
+    await page.route("**/events", lambda route: route.fulfill(status=204))  # as if their worker had been replaced
+    await page.reload()
+    await button(page, "Start over").click()
+    await expect(button(page, "Start over anyway")).to_be_visible()
+    await page.unroute("**/events")
+    await say(page, "two")
+    await expect(page.get_by_role("alert").get_by_role("button")).to_have_text(["Discard and send"])
+    await button(page, "Discard and send").click()
+    await ends_with(page, "one, two")
+
+
+async def test_page_fetches_the_newest_turns_and_earlier_ones_on_demand(worker, cashier, chat, visit):
+    await cashier.host(worker)
+    texts = [f"m{number}" for number in range(65)]
+    for text in texts:
+        await chat.send(text, turn_id=text)
+    page = await visit()
+    sent = page.locator(".message.user")
+    await expect(sent).to_have_text(texts[-30:])
+    for shown in (texts[-60:], texts):
+        await button(page, "Show earlier turns").scroll_into_view_if_needed()
+        top = page.get_by_text(await sent.first.inner_text(), exact=True).first
+        position = await top.bounding_box()
+        await button(page, "Show earlier turns").click()
+        await expect(sent).to_have_text(shown)
+        assert await top.bounding_box() == pytest.approx(position, abs=1)
+    await expect(button(page, "Show earlier turns")).to_have_count(0)
+
+    queries = []
+    page.on("request", lambda request: queries.extend(re.findall(r"/cashier/c(?:\?|$)(.*)", request.url)))
+    await say(page, "ask")
+    await eventually(lambda: queries.count("last=0") >= 2)
+    assert set(queries) == {"last=2", "last=0"}
+    await chat.send("other", replaces=(await chat.history(1))[0].turn_id)
+    await expect(sent).to_have_text([*texts, "other"])
+
+
+async def test_open_page_shows_that_an_approval_has_expired(worker, cashier, visit):
+    await cashier.host(worker, answer_timeout_s=1)
+    page = await visit()
+    await say(page, "ask")
+    await ends_with(page, "Not paid.")
+    await expect(page.locator(".message.user")).to_have_text(["ask", "Declined: expired"])
+
+
+async def test_page_explains_a_question_that_is_dismissed_after_its_deadline(worker, cashier, chat, visit):
+    await cashier.host(worker, answer_timeout_s=NEVER_S)
+    [request] = (await chat.send("question")).requests
+    page = await visit()
+    await expect(page.locator(".request time")).to_contain_text("Expires")
+    await page.clock.set_fixed_time(request.expires + timedelta(seconds=1))
+    await chat.dismiss(keep=True)  # as the host does then
+    await expect(page.locator(".composer output")).to_have_text("The request has expired.")
+    await expect(page.locator(".request")).to_have_count(0)
+
+
+async def test_link_shows_an_approver_one_request_with_its_message(worker, cashier, chat, visit):
+    await cashier.host(worker, answer_timeout_s=NEVER_S, approvers_see_message=True)
+    await Conversation(worker, "cashier", "earlier").send("claim little", user="eve")
+    [request] = (await chat.send("claim <b>much</b>", user="ann")).requests
+    own = await visit()
+    await expect(own.locator(".request time")).to_contain_text("Expires")
+
+    page = await visit(f"approval={request.approval_id}", user="bob")
+    await expect(page.locator(".request blockquote p")).to_have_text(["claim <b>much</b>"])
+    await expect(page.locator(".request time")).to_contain_text("Expires")
+    await button(page, "Decline").click()
+    await expect(page.locator("main")).to_have_text("Your decision has been sent.")
+    await ends_with(own, "Not paid.")
+    await page.reload()
+    await expect(page.locator("main")).to_contain_text("This request has been decided")
+
+
+async def test_approver_learns_that_a_decision_came_too_late(worker, cashier, chat, visit):
+    await cashier.host(worker)
+    [request] = (await chat.send("claim", user="ann")).requests
+    page = await visit(f"approval={request.approval_id}", user="bob")
+
+    async def dismiss_first(route):
+        if route.request.method == "POST":
+            await chat.dismiss()
+        await route.continue_()
+
+    await page.route("**/approvals/*", dismiss_first)
+    await button(page, "Approve").click()
+    await expect(page.locator(".request")).to_have_count(0)
+    await expect(page.get_by_role("alert")).to_contain_text("Not decided")
