@@ -21,7 +21,7 @@ def message(*parts, **fields):
 
 class TaskTracker:
     def __init__(self):
-        self.states, self.chunks, self.artifacts = [], [], {}
+        self.states, self.chunks, self.messages, self.artifacts = [], [], [], {}
 
     @property
     def text(self):
@@ -39,6 +39,8 @@ class TaskTracker:
             self.id, self.context_id = event.task.id, event.task.context_id
             self.artifacts.update({one.artifact_id: one.parts[0].text for one in event.task.artifacts})
         self.status = getattr(event, kind).status
+        if self.status.HasField("message"):
+            self.messages.append(self.status.message)
         self.states.append(pb.TaskState.Name(self.status.state).removeprefix("TASK_STATE_"))
 
     async def read(self, events, until=None):

@@ -9,6 +9,8 @@ from a2a.types import a2a_pb2 as pb
 from a2a.utils import errors
 from google.protobuf import json_format
 from google.protobuf.json_format import MessageToDict, ParseDict
+from langchain_core.messages import HumanMessage
+from langgraph.graph import START, MessagesState, StateGraph
 
 from tests.integration.conversations.plain import KeepingAdapter, PlainAgent
 from tests.integration.http import shop
@@ -17,10 +19,13 @@ from tests.integration.http.servers import BOB, all_events
 from tests.integration.http.shop import SECRET
 from tests.integration.http.test_leaks import assistant
 from zmqagents import ConfigError
-from zmqagents.conversations import host
+from zmqagents.conversations import TextDelta, ToolCall, ToolResult, host
+from zmqagents.conversations.messages import TextEdit
+from zmqagents.conversations.tool_errors import MASK
 from zmqagents.http import turns
 
 VERSION = {"a2a-version": "1.0"}
+USER, AGENT = pb.Role.ROLE_USER, pb.Role.ROLE_AGENT
 
 
 @pytest.fixture(params=["JSONRPC", "HTTP+JSON"])
@@ -81,7 +86,66 @@ async def test_open_request_is_input_required_and_its_answer_continues_the_task(
         "Refunded.",
     )
     history = (await rpc.get_task(pb.GetTaskRequest(id=task.id))).history
-    assert [one.role for one in history] == [pb.Role.ROLE_USER, pb.Role.ROLE_AGENT, pb.Role.ROLE_USER]
+    assert [one.role for one in history] == [USER, AGENT, AGENT, USER, AGENT, AGENT]
+    call, asked, answer, result, response = contents(history[1:])
+    assert (call["has_result"], asked, answer) == (False, "Refund order 7?", {"answers": {request["id"]: True}})
+    assert (result["result"], response) == ("Refunded.", "Refunded.")
+    assert (task.messages, subscriber.messages) == ([history[1], history[2]], [history[2], history[4]])
+
+
+async def test_request_tells_when_it_expires(serve, worker):
+    await host(worker, PlainAgent(shop.respond, "till"), adapter=KeepingAdapter, answer_timeout_s=3_600)
+    client = await serve(worker, conversations=["till"])
+    task = (await post(client, {"text": "refund"}, name="till", contextId="c")).json()["task"]
+    [request] = task["status"]["message"]["parts"][1]["data"]["requests"]
+    assert request["expires"] == (await client.get("/conversations/till/c")).json()["requests"][0]["expires"]
+
+
+def contents(messages):
+    """Of the first part of each."""
+    return [one.parts[0].text or MessageToDict(one.parts[0].data) for one in messages]
+
+
+async def test_history_has_the_whole_turn_for_each_way_of_asking_but_nothing_private(serve, worker):
+    async def respond(turn):
+        await turn.emit(TextDelta("At 9:40.", "planner"))
+        await turn.emit(TextEdit("They look poor.", "critic", is_internal=True))
+        await turn.emit(ToolCall("c1", "note", {"time": "9:40"}))
+        await turn.emit(ToolResult("c1", "note", SECRET, is_error=True))
+        return "Noted."
+
+    await host(worker, PlainAgent(respond, "travel"), adapter=KeepingAdapter)
+    client = await serve(worker, conversations=["travel"])
+    agent = await connect(client, name="travel")
+    streamed = await send(agent, "When?", context_id="c", message_id="m1")
+    task = await agent.get_task(pb.GetTaskRequest(id=streamed.id))
+    question, answer, call, response = contents(task.history)
+    assert (question, answer, response, streamed.text) == ("When?", "At 9:40.", "Noted.", "Noted.")
+    assert (call["name"], call["arguments"], call["result"]) == ("note", {"time": "9:40"}, MASK)
+    assert (task.history[1].metadata["source"], streamed.messages) == ("planner", task.history[1:3])
+    blocking = (await post(client, {"text": "When?"}, name="travel", contextId="d")).json()["task"]
+    assert contents(ParseDict(blocking, pb.Task()).history) == contents(task.history)
+    assert blocking == (await client.get(f"/a2a/travel/tasks/{blocking['id']}", headers=VERSION)).json()
+    assert (await agent.get_task(pb.GetTaskRequest(id=task.id, history_length=2))).history == task.history[2:]
+
+
+@pytest.mark.parametrize(("output_keys", "state"), [(None, [{"data": {"next": "END"}}]), ([], [])])
+async def test_supervisors_artifact_has_its_workers_answer(serve, worker, output_keys, state):
+    class State(MessagesState):
+        next: str
+
+    nodes = [
+        ("researcher", lambda _: {"messages": [HumanMessage("Tea is a leaf.", name="researcher")]}),
+        ("supervisor", lambda _: {"next": "END"}),
+    ]
+    graph = StateGraph(State).add_sequence(nodes).add_edge(START, "researcher").compile()
+    await host(worker, graph, name="team", output_keys=output_keys)
+    client = await serve(worker, conversations=["team"])
+    [artifact] = (await post(client, {"text": "Tea?"}, name="team")).json()["task"]["artifacts"]
+    data = [{**one, "mediaType": "application/json"} for one in state]
+    assert artifact["parts"] == [*data, {"text": "Tea is a leaf."}]
+    events = [one async for one in (await connect(client, name="team")).send_message(message("Tea?"))]
+    assert MessageToDict(events[-2].artifact_update.artifact)["parts"] == artifact["parts"]
 
 
 async def test_cancelling_ends_a_running_task_and_one_that_needs_input(rpc, gate):

@@ -37,7 +37,7 @@ from zmqagents.http.a2a.tasks import TaskId, TaskView, UnrecordedTurn, read_task
 from zmqagents.http.access import MAX_ID_CHARS, USER, check_id, user_key
 from zmqagents.http.jobs import UNFINISHED, follow
 from zmqagents.http.problems import ProblemError, problem_of
-from zmqagents.http.turns import ConversationService, TextDigest, input_of, part_of
+from zmqagents.http.turns import ConversationService, TextDigest, history_since, input_of, part_of
 from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
 
 logger = get_logger("zmqagents.http")
@@ -277,12 +277,16 @@ class ConversationHandler(RequestHandler):
         return view
 
     async def _after_turn(self, chat: Conversation, view: TaskView) -> TaskView:
-        """The task once its current turn should have ended. Most tasks are one turn, which needs no history."""
+        """Return the task once its current turn should have ended."""
         if view.current is None:
             return view
         turn = await read_turn(view.current.job, view.current.given)
-        if turn.state in UNFINISHED or not (view.entries or (turn.response and turn.response.requests)):
+        if turn.state in UNFINISHED or not (view.entries or turn.response):
             return TaskView(view.id, view.entries, turn)
+        if not view.entries and turn.response and not turn.response.requests:  # most tasks, which no answer can follow
+            entries = (await history_since(chat, view.id.turn))[:2]
+            # A resent message may be so old that only its job has the whole response.
+            return TaskView(view.id, entries) if entries and not entries[0].truncated else TaskView(view.id, [], turn)
         latest = await read_task(self._service, chat, view.id)
         # A failed answer has left no trace in the history, but the client has to learn why the task still waits.
         if turn.state == "failed" and latest.requests and latest.current is None:
@@ -308,12 +312,16 @@ class ConversationHandler(RequestHandler):
                         yield event
                 pause_s = FIRST_POLL_S
                 view = await self._after_turn(chat, view)
-            responses = view.responses()
+            artifacts = view.artifacts()
             # A turn may also have begun and ended between two polls, without being streamed.
-            for turn_id in streamed | {one: None for one in responses if one not in earlier.responses()}:
-                for event in (streamed.get(turn_id) or ArtifactStream(view.id, turn_id)).finish(responses.get(turn_id)):
+            for turn_id in streamed | {one: None for one in artifacts if one not in earlier.responses()}:
+                # A client's task moves the message of a status into its history, with the next status.
+                for message in view.messages_beside_artifact(turn_id):
+                    yield _status_update(view.id, _working(message))
+                artifact = streamed.get(turn_id) or ArtifactStream(view.id, turn_id)
+                for event in artifact.finish(artifacts.get(turn_id, [])):
                     yield event
-            yield pb.TaskStatusUpdateEvent(task_id=str(view.id), context_id=view.id.context, status=view.status())
+            yield _status_update(view.id, view.status())
 
     async def _without_push(self, params: Any, context: ServerCallContext) -> NoReturn:  # noqa: ARG002
         raise a2a_errors.PushNotificationNotSupportedError
@@ -324,6 +332,16 @@ class ConversationHandler(RequestHandler):
     async def on_get_extended_agent_card(self, params: Any, context: ServerCallContext) -> NoReturn:  # noqa: ARG002
         """There is none."""
         raise a2a_errors.UnsupportedOperationError("the agent has no extended card")
+
+
+def _status_update(task_id: TaskId, status: pb.TaskStatus) -> Event:
+    return pb.TaskStatusUpdateEvent(task_id=str(task_id), context_id=task_id.context, status=status)
+
+
+def _working(message: pb.Message | None = None) -> pb.TaskStatus:
+    status = pb.TaskStatus(state=pb.TaskState.TASK_STATE_WORKING, message=message)
+    status.timestamp.FromDatetime(datetime.now(timezone.utc))
+    return status
 
 
 class ArtifactStream:
@@ -344,9 +362,7 @@ class ArtifactStream:
                     continue
                 if not is_working:
                     is_working = True
-                    status = pb.TaskStatus(state=pb.TaskState.TASK_STATE_WORKING)
-                    status.timestamp.FromDatetime(datetime.now(timezone.utc))
-                    yield pb.TaskStatusUpdateEvent(status=status, **self._ids)
+                    yield pb.TaskStatusUpdateEvent(status=_working(), **self._ids)
                 for update in filter(None, map(self._update_for, item)):
                     yield update
 
@@ -361,11 +377,9 @@ class ArtifactStream:
         self._text.add(text)
         return self._update([pb.Part(text=text)], append=self._exists and not is_retracted)
 
-    def finish(self, response: TurnResponse | None) -> Iterator[Event]:
-        """Makes the artifact equal to the response; None retracts the text of a turn that was rolled back."""
-        response = response or TurnResponse()
-        parts = response_parts(response)
-        is_continued = bool(response.text) and self._text.matches(response.text)
+    def finish(self, parts: list[pb.Part]) -> Iterator[Event]:
+        """Give the artifact these parts. Without any, it retracts the text, as of a turn that was rolled back."""
+        is_continued = bool(parts and parts[0].text) and self._text.matches(parts[0].text)
         if parts or self._exists:
             remaining = parts[1:] if is_continued else parts
             yield self._update(remaining or [pb.Part(text="")], append=is_continued, last_chunk=True)

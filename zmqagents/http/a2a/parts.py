@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Sequence
+from dataclasses import asdict
 from fnmatch import fnmatchcase
 from typing import Any
 
 from a2a.types.a2a_pb2 import Part
 from a2a.utils.errors import ContentTypeNotSupportedError, InvalidParamsError
 
-from zmqagents.conversations import File, HistoryEntry, InputRequest, TurnInput, TurnResponse
+from zmqagents.conversations import File, HistoryEntry, InputRequest, TurnInput, TurnMessage, TurnResponse
 from zmqagents.conversations.messages import dump
 from zmqagents.http.a2a.content import packed
 from zmqagents.http.turns import prompt_of
@@ -92,6 +93,11 @@ def input_parts(given: TurnInput | HistoryEntry) -> list[Part]:
 def response_parts(response: TurnResponse) -> list[Part]:
     """Its text, files and output; empty if it has none."""
     return _parts(response.text, response.files, response.output)
+
+
+def message_parts(message: TurnMessage) -> list[Part]:
+    """Return a text as such. A tool call or a reasoning is data, so that no client takes it for an answer."""
+    return _parts(message.text, (), None) if message.kind == "text" else [_data(asdict(message))]
 
 
 def request_parts(requests: Sequence[InputRequest]) -> list[Part]:

@@ -4,6 +4,8 @@ A context is a conversation. A task is a turn with a message, together with the 
 follow it directly in the history, since a conversation with open requests takes nothing else. The task's id encodes the
 context and the first turn's id, so any replica can find it.
 
+Each turn's response is an artifact. The task's history also has all else that the turn has said and done.
+
 *Rejected:* the SDK's task store, which would write each token, and could disagree with the conversation after a crash.
 """
 
@@ -13,15 +15,15 @@ import base64
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timezone
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from a2a.types.a2a_pb2 import Artifact, Message, Part, Role, Task, TaskState, TaskStatus
 from a2a.utils.errors import TaskNotFoundError
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from zmqagents.conversations import Conversation, HistoryEntry, InputRequest, TurnInput, TurnResponse
+from zmqagents.conversations import Conversation, HistoryEntry, InputRequest, TurnInput, TurnMessage, TurnResponse
 from zmqagents.errors import JobNotFoundError
-from zmqagents.http.a2a.parts import input_parts, request_parts, response_parts
+from zmqagents.http.a2a.parts import input_parts, message_parts, request_parts, response_parts
 from zmqagents.http.access import check_id
 from zmqagents.http.jobs import UNFINISHED, document_of
 from zmqagents.http.problems import ProblemError
@@ -108,6 +110,26 @@ class TaskView:
             found[self.current.job.id] = self.current.response
         return found
 
+    def artifacts(self) -> dict[str, list[Part]]:
+        """Return the parts of each finished turn's artifact, by turn id; empty for a turn that has none."""
+        artifacts = {turn_id: response_parts(response) for turn_id, response in self.responses().items()}
+        for entry in self.entries[1::2]:
+            if not entry.text and (answer := _answer_in(entry)) is not None:
+                artifacts[entry.turn_id] += message_parts(answer)
+        return artifacts
+
+    def messages_beside_artifact(self, turn_id: str) -> list[Message]:
+        """Return what a finished turn has added to the history, without its requests and the text of its artifact."""
+        entry = next((one for one in self.entries[1::2] if one.turn_id == turn_id), None)
+        return [] if entry is None else self._messages_of(entry, without=_answer_in(entry))
+
+    def _messages_of(self, entry: HistoryEntry, without: TurnMessage | None = None) -> list[Message]:
+        return [
+            self.message(f"{entry.turn_id}:message:{number}", Role.ROLE_AGENT, message_parts(one), one.source)
+            for number, one in enumerate(entry.messages, 1)
+            if one is not without
+        ]
+
     def status(self) -> TaskStatus:
         """A failed answer is rolled back, so the task needs input again."""
         current = self.current
@@ -131,27 +153,33 @@ class TaskView:
 
     def task(self) -> Task:
         """Each turn's response is an artifact, with the turn's id."""
-        history = [
-            self.message(one.turn_id, Role.ROLE_USER, input_parts(one))
-            if one.role == "user"
-            else self.message(f"{one.turn_id}:requests", Role.ROLE_AGENT, request_parts(one.requests))
-            for one in self.entries
-            if one.role == "user" or one.requests
-        ]
+        history = []
+        for given, response in zip(self.entries[::2], self.entries[1::2], strict=True):
+            history += [self.message(given.turn_id, Role.ROLE_USER, input_parts(given)), *self._messages_of(response)]
+            if response.requests:
+                parts = request_parts(response.requests)
+                history.append(self.message(f"{response.turn_id}:requests", Role.ROLE_AGENT, parts))
         if self.current is not None:
             history.append(self.message(self.current.job.id, Role.ROLE_USER, input_parts(self.current.given)))
-        artifacts = [
-            Artifact(artifact_id=turn_id, parts=parts)
-            for turn_id, response in self.responses().items()
-            if (parts := response_parts(response))
-        ]
+        artifacts = [Artifact(artifact_id=turn_id, parts=parts) for turn_id, parts in self.artifacts().items() if parts]
         return Task(
             id=str(self.id), context_id=self.id.context, status=self.status(), artifacts=artifacts, history=history
         )
 
-    def message(self, message_id: str, role: Role, parts: Iterable[Part]) -> Message:
-        """One that belongs to this task."""
-        return Message(message_id=message_id, role=role, parts=parts, task_id=str(self.id), context_id=self.id.context)
+    def message(self, message_id: str, role: Role, parts: Iterable[Part], source: str = "") -> Message:
+        """Return one that belongs to this task. ``source`` is the node, subagent or team member that has said it."""
+        ids: dict[str, Any] = {"message_id": message_id, "task_id": str(self.id), "context_id": self.id.context}
+        return Message(role=role, parts=parts, metadata={"source": source} if source else None, **ids)
+
+
+def _answer_in(entry: HistoryEntry) -> TurnMessage | None:
+    """Return the message whose text the turn's artifact has."""
+    texts = [one for one in reversed(entry.messages) if one.kind == "text"]
+    if entry.text:
+        return next((one for one in texts if one.text == entry.text), None)
+    # A supervisor ends without a text of its own, after a worker's. A dict is the rest of its graph's state.
+    has_other_result = entry.requests or entry.output_type not in ("", "dict")
+    return None if has_other_result else next(iter(texts), None)
 
 
 async def read_task(service: ConversationService, chat: Conversation, task_id: TaskId) -> TaskView:
