@@ -15,6 +15,8 @@ Limits of A2A:
 - A resent message without ``contextId`` and ``taskId`` starts a new task once the client, not an approver, has answered
   or cancelled the first. Later resends refer to the new task.
 - ``ListTasks`` without a ``contextId`` covers the user's 100 latest contexts, within ``retention_s``.
+- If a response has no text, no requests and no typed output, its artifact ends with the turn's last text, such as the
+  answer of a supervisor's worker.
 - Binary files must have one of the card's ``media_types``, which come from the adapter or ``host``.
 
 Limits of AG-UI:
@@ -24,7 +26,14 @@ Limits of AG-UI:
   drops undeclared fields.
 - There are no predictive state updates: tool arguments arrive whole, and tools can return only state events.
 - Clients send the whole thread each time. So a snapshot embeds files up to an eighth of ``max_body_bytes``, and links
-  to the others. The newest tool calls and reasoning may take another eighth.
+  to the others. It adds the newest tool calls and reasoning up to another eighth.
+- Once a page is over half of that size, a snapshot drops its oldest calls and turns, down to a quarter without files.
+  It shortens a call that is over an eighth. A turn that is over half by itself loses its first messages, and its last
+  text is cut if it must be. A call that waits for the page's answer is never cut to fit.
+- Resuming an approval costs a snapshot, as does an unstreamed message before a streamed one. So does each run of a
+  client that rewrites messages, as assistant-ui does with the spaces in JSON results.
+- Each run reads the whole history from the worker.
+- A LangGraph node's or a team member's streamed message ends only with that speaker's next one, or with the turn.
 - A stopping server ends a run after 15 seconds, with the code ``unavailable``.
 """
 

@@ -12,13 +12,14 @@ async function run(agent, {url, state, messages, add, until, ignore, resume, too
   if (until) agent.setMessages(agent.messages.slice(0, agent.messages.findIndex(({id}) => id === until) + 1));
   if (ignore) agent.pendingInterrupts = [];
   if (add) agent.addMessage({role: "user", ...add});
-  let outcome, pending;
+  let outcome, pending, snapshots = 0;
   await agent.runAgent({resume, tools, context, forwardedProps}, {
     onMessagesChanged: ({messages}) => report("changed", {messages}),
+    onMessagesSnapshotEvent: ({event}) => { if (event.messages.length) snapshots++; },
     onRunFinishedEvent: ({outcome: kind, event}) => { outcome = kind; pending = event.outcome?.pendingToolCallIds; },
     onRunErrorEvent: ({event}) => { outcome = event.code; },
   }).catch(error => { outcome = `threw ${error.message}`; });
-  report("run", {value: {outcome, pending, state: agent.state, messages: agent.messages, interrupts: agent.pendingInterrupts}});
+  report("run", {value: {outcome, pending, snapshots, state: agent.state, messages: agent.messages, interrupts: agent.pendingInterrupts}});
 }
 
 (async () => {

@@ -83,7 +83,7 @@ async def test_reasoning_streams_as_its_own_message_and_a_failure_retracts_it(wo
     assert (await run("poet", open="c"))["messages"] == messages
     body = {"threadId": "d", "runId": "r", "messages": messages[:1]}
     kinds = [one.data["type"] for one in await all_events(client, "/ag-ui/poet", "POST", json=body)]
-    assert (kinds.count("REASONING_MESSAGE_CONTENT"), kinds.count("MESSAGES_SNAPSHOT")) == (2, 1)
+    assert (kinds.count("REASONING_MESSAGE_CONTENT"), kinds.count("MESSAGES_SNAPSHOT")) == (2, 0)
 
 
 async def test_page_gets_unstreamed_messages_but_no_internal_one_and_no_quoted_tool_error(worker, run, client):
@@ -150,8 +150,9 @@ async def test_files_reach_the_agent_and_invalid_runs_are_refused(client):
 
     image = {"type": "image", "source": {"type": "data", "value": "/w==", "mimeType": "image/png"}}
     content = [{"type": "text", "text": "attachments"}, image]
-    events = await all_events(client, "/ag-ui/support", "POST", json=body(content))
-    assert events[1].data["messages"] == body(content)["messages"]
+    await all_events(client, "/ag-ui/support", "POST", json=body(content))
+    reloaded = await all_events(client, "/ag-ui/support", "POST", json={**body(content), "messages": []})
+    assert reloaded[1].data["messages"][:1] == body(content)["messages"]
     assert (await client.get("/conversations/support/c/turns/m1")).json()["response"]["files"][0]["content"] == "/w=="
     assert problem(await client.post("/ag-ui/support", json=body("Other"))) == (409, "id-reused")
     for invalid, field in [({}, "threadId"), (body(5), "messages[-1].content"), (body("Hi", ""), "messages[-1].id")]:

@@ -9,9 +9,10 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from zmqagents.http.access import REVOKED_EVENT, check_id
+from zmqagents.http.ag_ui.page import Page, PageLimits
 from zmqagents.http.ag_ui.runs import RunInput, RunStarter, files_of, stored_file
 from zmqagents.http.ag_ui.stream import RunStream, encode_event
-from zmqagents.http.ag_ui.thread import FileLinks, Thread
+from zmqagents.http.ag_ui.thread import Thread
 from zmqagents.http.bodies import read_struct
 from zmqagents.http.event_stream import EventStream
 from zmqagents.http.problems import ProblemError
@@ -21,7 +22,6 @@ from zmqagents.http.turns import (
     open_requests,
 )
 
-INLINE_SHARE = 8  # of the largest body, for the thread's files; the rest is for the next message
 _SHOWN_MEDIA_TYPE = re.compile(r"(image|audio|video)/[\w.-]+", re.ASCII)  # no +xml, which can have scripts
 _FILE_HEADERS = {
     "content-security-policy": "sandbox",
@@ -52,7 +52,8 @@ class AgUiRoutes:
             path = app_path(request, "ag-ui", name, "threads", run.thread_id, "files", turn_id, str(number))
             return f"{request.url.scheme}://{request.url.netloc}{path}"
 
-        links = FileLinks(file_url, self._service.settings.max_body_bytes // INLINE_SHARE)
+        limits = PageLimits.of(self._service.settings.max_body_bytes)
+        page = Page(run.messages, len(await request.body()), limits, file_url)
         listed = await self._service.jobs_of(chat)  # first, so that a turn which ends now is not missed
         history = await chat.history()
         starter = RunStarter(self._service, chat, run, listed, history)
@@ -60,7 +61,7 @@ class AgUiRoutes:
         jobs = starter.unfinished
         if job is not None and job.id not in [one.id for one in jobs]:
             jobs.append(job)
-        events = RunStream(run, chat, links).events(jobs, None if job is None else job.id)
+        events = RunStream(run, chat, page).events(jobs, None if job is None else job.id)
         # The client doesn't reconnect, and would take a stream that just ends for a complete answer.
         cut_off = encode_event("RUN_ERROR", message="the server is stopping: run again to continue", code="unavailable")
         request.scope[REVOKED_EVENT] = encode_event(

@@ -63,6 +63,7 @@ class ThreadMessage(Struct, rename="camel"):
     content: Any = None
     tool_call_id: Any = None
     error: Any = None
+    tool_calls: Any = None
 
 
 class ResumeEntry(Struct, rename="camel"):

@@ -14,12 +14,14 @@ from zmqagents.conversations import (
     InputRequest,
     TextDelta,
     ToolCall,
+    TurnMessage,
     TurnResponse,
     Usage,
 )
 from zmqagents.conversations.messages import SHARED_STATE, CustomEvent, ReasoningDelta, TurnPart
+from zmqagents.http.ag_ui.page import Page
 from zmqagents.http.ag_ui.runs import RunInput, is_frontend_call
-from zmqagents.http.ag_ui.thread import Card, FileLinks, Message, Thread
+from zmqagents.http.ag_ui.thread import Card, Message, Thread
 from zmqagents.http.bodies import encode_json
 from zmqagents.http.jobs import document_of, follow
 from zmqagents.http.problems import problem_of
@@ -35,7 +37,7 @@ from zmqagents.runtime.durable.jobs.handle import Job, JobPart, JobStatus
 
 
 class _OpenMessage(NamedTuple):
-    """The text or the reasoning that is being streamed."""
+    """A text or a reasoning that is being streamed."""
 
     kind: str
     source: str
@@ -49,20 +51,21 @@ class _OpenMessage(NamedTuple):
 class RunStream:
     """The events of one run. It also follows the unfinished turns before the run's own, as after a reload."""
 
-    def __init__(self, run: RunInput, chat: MaskedConversation, links: FileLinks) -> None:
+    def __init__(self, run: RunInput, chat: MaskedConversation, page: Page) -> None:
         self._ids = {"threadId": run.thread_id, "runId": run.run_id}
         self._chat = chat
-        self._links = links
+        self._page = page
         self._thread = Thread([])
-        self._client_roles = {message.id: message.role for message in run.messages}
-        """The messages that the client has, by id, in its order."""
         self._earlier: list[HistoryEntry] = []
         """The history on which the present turn builds."""
         self._announced: set[str] = set()
         """The ids of the tool calls that this run has started."""
         self._streamed: list[Message] = []
         """The texts of the present attempt."""
-        self._open: _OpenMessage | None = None
+        self._open: dict[str, _OpenMessage] = {}
+        """By speaker."""
+        self._marking_sources: set[str] = set()
+        """Those that mark where their messages begin, and so can speak at the same time."""
         self._state: dict[str, Any] | None = None if run.resume else {}
         """The shared state that was sent last. An empty one spares a new page's own, but must undo a dismissed turn."""
 
@@ -100,14 +103,23 @@ class RunStream:
     def _finish(self, response: TurnResponse) -> bytes:
         requests = self._thread.requests
         cards = [card for _, card in requests if card is not None]
-        calls = [self._call_events(card) for card in cards if card.call_id not in self._announced]
         outcome: dict[str, Any] | None = None
         if requests and all(is_frontend_call(request) for request, _ in requests):
             outcome = {"type": "success", "pendingToolCallIds": [card.call_id for card in cards]}
         elif requests:
             outcome = {"type": "interrupt", "interrupts": [_interrupt(*one) for one in requests]}
         members = {"result": response.output, "outcome": outcome, "usage": _usage(response.usage)}
-        return b"".join(calls) + encode_event("RUN_FINISHED", **self._ids, **members)
+        return self._requested_calls() + encode_event("RUN_FINISHED", **self._ids, **members)
+
+    def _requested_calls(self) -> bytes:
+        """Start the calls of the open requests that the client lacks. It runs a tool of its own only after a start."""
+        return b"".join(
+            self._call_events(card)
+            for request, card in self._thread.requests
+            if card is not None
+            and card.call_id not in self._announced
+            and (is_frontend_call(request) or not self._page.has_call(card))
+        )
 
     async def _turn_events(self, job: Job) -> AsyncGenerator[bytes, None]:
         yield await self._begin_turn(job)
@@ -148,41 +160,55 @@ class RunStream:
         elif isinstance(part, TextDelta | ReasoningDelta):
             yield from self._text_events(part)
         elif isinstance(part, ToolCall):
-            yield self._end_text() + self._call_events(self._thread.add_call(part))
-        elif (result := self._thread.add_result(part)) is not None:
-            yield self._end_text() + self._result_event(result)
+            yield self._end_text(self._speaker_of(part)) + self._call_events(self._thread.add_call(part))
+        elif (card := self._thread.add_result(part)) is not None:
+            yield self._end_text(self._speaker_of(part)) + self._result_event(card)
+
+    def _speaker_of(self, part: TurnPart) -> str:
+        """As in the history, the sources that don't mark their messages take turns: they are one speaker."""
+        return part.source if part.source in self._marking_sources else ""
 
     def _text_events(self, part: TextDelta | ReasoningDelta) -> Iterator[bytes]:
-        kind = "text" if isinstance(part, TextDelta) else "reasoning"
-        begins_message = not part.text and part.source
-        if self._open is not None and (begins_message or (self._open.kind, self._open.source) != (kind, part.source)):
-            yield self._end_text()
         if not part.text:
+            if part.source:
+                self._marking_sources.add(part.source)
+                yield self._end_text(part.source)
             return
-        if self._open is None:
+        kind = "text" if isinstance(part, TextDelta) else "reasoning"
+        speaker = self._speaker_of(part)
+        current = self._open.get(speaker)
+        if current is None or (current.kind, current.source) != (kind, part.source):
+            yield self._end_text(speaker)
             message = self._thread.add_text(kind, part.source)
-            self._open = _OpenMessage(kind, part.source, message, [])
-            self._streamed.append(message)
-            self._client_roles[message["id"]] = message["role"]
+            current = self._open[speaker] = _OpenMessage(kind, part.source, message, [])
+            self._page.add(message)
             if kind == "reasoning":
                 yield encode_event("REASONING_START", messageId=message["id"])
-            yield self._open.event("START", role=message["role"], name=message.get("name"))
-        self._open.pieces.append(part.text)
-        yield self._open.event("CONTENT", delta=part.text)
+            else:
+                self._streamed.append(message)
+            yield current.event("START", role=message["role"], name=message.get("name"))
+        current.pieces.append(part.text)
+        yield current.event("CONTENT", delta=part.text)
 
-    def _end_text(self) -> bytes:
-        ended, self._open = self._open, None
-        if ended is None:
-            return b""
-        ended.message["content"] = "".join(ended.pieces)
-        span = encode_event("REASONING_END", messageId=ended.message["id"]) if ended.kind == "reasoning" else b""
-        return ended.event("END") + span
+    def _end_text(self, speaker: str) -> bytes:
+        """End this speaker's message, and that of the sources which take turns."""
+        events = []
+        for ended in filter(None, [self._open.pop("", None), self._open.pop(speaker, None)]):
+            ended.message["content"] = "".join(ended.pieces)
+            self._page.add(ended.message)
+            events.append(ended.event("END"))
+            if ended.kind == "reasoning":
+                events.append(encode_event("REASONING_END", messageId=ended.message["id"]))
+        return b"".join(events)
+
+    def _end_texts(self) -> bytes:
+        return b"".join(map(self._end_text, list(self._open)))
 
     def _call_events(self, card: Card) -> bytes:
         """For a call that the client has already, they update its arguments."""
-        is_known = card.message_id in self._client_roles
+        is_known = self._page.has_call(card)
         self._announced.add(card.call_id)
-        self._client_roles[card.message_id] = "assistant"
+        self._page.add(card.messages()[0])
         return (
             encode_event(
                 "TOOL_CALL_START", toolCallId=card.call_id, toolCallName=card.name, parentMessageId=card.message_id
@@ -190,43 +216,37 @@ class RunStream:
             + encode_event("TOOL_CALL_ARGS", toolCallId=card.call_id, delta=card.arguments)
             + encode_event("TOOL_CALL_END", toolCallId=card.call_id)
             # @ag-ui/client 1.0.2, which CopilotKit uses, appends the arguments to those that it has.
-            + (self._show(self._thread) if is_known else b"")
+            + (self._show(self._thread, is_forced=True) if is_known else b"")
         )
 
-    def _result_event(self, result: Message) -> bytes:
-        self._client_roles[result["id"]] = "tool"
-        ids = {"messageId": result["id"], "toolCallId": result["toolCallId"]}
-        return encode_event("TOOL_CALL_RESULT", **ids, content=result["content"])
+    def _result_event(self, card: Card) -> bytes:
+        self._page.add(card.messages()[-1])
+        return encode_event("TOOL_CALL_RESULT", messageId=card.result_id, toolCallId=card.call_id, content=card.result)
 
     async def _reconcile(self, turn_id: str, response: TurnResponse) -> bytes:
         """Bring the client to what the history has. Parts die with their worker, and not all that is said streams."""
         own = (await history_since(self._chat, turn_id))[:2]
-        texts = [one for entry in own for one in entry.messages if one.kind == "text"]
-        ends_with_text = self._open is not None and self._open.kind == "text"
-        events = [self._end_text()]
-        if texts and not ends_with_text and all(one["content"] != texts[-1].text for one in self._streamed):
-            # For clients that read only the events, and no snapshots.
-            events += [*self._text_events(TextDelta(texts[-1].text, texts[-1].source)), self._end_text()]
+        ends_with_text = any(one.kind == "text" for one in self._open.values())
+        events = [self._end_texts()]
+        for text in self._unstreamed(own, ends_with_text=ends_with_text):
+            events += [*self._text_events(TextDelta(text.text, text.source)), self._end_texts()]
         events += map(self._result_event, self._thread.end_turn(response.requests))
-        recorded = Thread([*self._earlier, *own])
-        if _outline(recorded.messages(self._links)) != _outline(self._thread.messages(self._links)):
-            events.append(self._show(recorded))
-        return b"".join(events)
+        return b"".join(events) + self._requested_calls() + self._show(Thread([*self._earlier, *own]))
 
-    def _show(self, thread: Thread) -> bytes:
-        """Replace the client's messages with those of this thread."""
-        ended = self._end_text()
+    def _unstreamed(self, entries: list[HistoryEntry], *, ends_with_text: bool) -> list[TurnMessage]:
+        """Return the texts of a finished turn that events can add."""
+        texts = [one for entry in entries for one in entry.messages if one.kind == "text"]
+        streamed = [one["content"] for one in self._streamed]
+        if streamed == [one.text for one in texts[: len(streamed)]]:
+            return texts[len(streamed) :]
+        # A snapshot follows, but a client that reads only the events must get the response too.
+        return [] if ends_with_text else [one for one in texts[-1:] if one.text not in streamed]
+
+    def _show(self, thread: Thread, *, is_forced: bool = False) -> bytes:
+        """Replace the client's messages with those of this thread, unless it has them."""
+        ended = self._end_texts()
         self._thread = thread
-        snapshots = [thread.messages(self._links)]
-        old, new = self._client_roles, {message["id"]: message["role"] for message in snapshots[0]}
-        self._client_roles = new
-        retained = [one for one in old if one in new]
-        reasoning = [one for one in old if old[one] == "reasoning"]
-        # Clients append the messages that are new to them. If that gives another order, they start from nothing.
-        if retained != list(new)[: len(retained)] or not new.keys() >= set(reasoning):
-            # They retain reasoning through a snapshot without any, unless it has got another role first.
-            disguised = [{"id": one, "role": "assistant", "content": ""} for one in reasoning]
-            snapshots[:0] = [disguised, []] if disguised else [[]]
+        snapshots = self._page.update(thread, is_forced=is_forced)
         return ended + b"".join(encode_event("MESSAGES_SNAPSHOT", messages=one) for one in snapshots)
 
     async def _stored_state(self, sent: Any = None) -> bytes:
@@ -241,11 +261,6 @@ class RunStream:
 
 def _state_in(message: object) -> Any:
     return getattr(message, "context", {}).get("state")
-
-
-def _outline(messages: list[Message]) -> list[Any]:
-    """What must be equal for a client to need no snapshot. It may retain a result that the history has abridged."""
-    return [(one["id"], one.get("toolCallId") or one.get("content")) for one in messages]
 
 
 def encode_event(kind: str, **members: Any) -> bytes:
@@ -264,6 +279,8 @@ def _interrupt(request: InputRequest, card: Card | None) -> dict[str, Any]:
     interrupt: dict[str, Any] = {"id": request.id, "reason": request.kind, "message": prompt_of(request)}
     if card is not None:
         interrupt["toolCallId"] = card.call_id
+    if request.expires is not None:
+        interrupt["expiresAt"] = request.expires
     if request.kind == "approval":
         interrupt["responseSchema"] = {"type": "boolean"}
     if request.tool is not None or request.arguments is not None:

@@ -5,14 +5,13 @@ Both get their ids by counting within the turn, so a message has the same id in 
 
 from __future__ import annotations
 
-import base64
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeAlias
 
-from zmqagents.conversations import File, HistoryEntry, InputRequest, ToolCall, ToolResult, TurnInput, TurnMessage
-from zmqagents.http.ag_ui.runs import PartSource, ThreadMessage, is_frontend_call, message_id_of
+from zmqagents.conversations import HistoryEntry, InputRequest, ToolCall, ToolResult, TurnInput, TurnMessage
+from zmqagents.http.ag_ui.runs import ThreadMessage, is_frontend_call
 from zmqagents.http.bodies import encode_json
 
 Message = dict[str, Any]
@@ -30,26 +29,38 @@ class Card:
     arguments: str = "{}"
     own_id: str | None = None
     """The agent's id for the call; None while only a request has described it."""
-    result: Message | None = None
+    result: str | None = None
+    is_abridged: bool = False
+    """Whether the history has only the start of an argument, or of the result."""
+    is_edited: bool = False
+    """Whether it was approved with other arguments."""
+
+    @property
+    def unique_id(self) -> str:
+        """The id for a call whose own is taken."""
+        return f"{self.call_id}~{self.message_id}"
+
+    @property
+    def result_id(self) -> str:
+        """The id of the message with its result."""
+        return f"{self.message_id}:result"
 
     def messages(self) -> list[Message]:
-        """As a snapshot has it."""
+        """Return the message with the call, and that with its result if it has one."""
         call = {"id": self.call_id, "function": {"name": self.name, "arguments": self.arguments}, "type": "function"}
-        return [{"id": self.message_id, "role": "assistant", "toolCalls": [call]}, *filter(None, [self.result])]
+        result = {"id": self.result_id, "toolCallId": self.call_id, "role": "tool", "content": self.result}
+        calling = {"id": self.message_id, "role": "assistant", "toolCalls": [call]}
+        return [calling] if self.result is None else [calling, result]
 
 
-class FileLinks(NamedTuple):
-    """How a snapshot presents attachments."""
+class UserMessage(NamedTuple):
+    """The message of a turn, with its files."""
 
-    url_of: Callable[[str, int], str]
-    """Returns the link to a turn's attachment, by its number."""
-    max_inline_bytes: int
-    """How much a snapshot contains of the newest files, and again of the newest calls and reasoning."""
-
-
-class _UserMessage(NamedTuple):
     turn_id: str
     given: TurnInput | HistoryEntry
+
+
+Item: TypeAlias = UserMessage | Message | Card
 
 
 class Thread:
@@ -58,7 +69,7 @@ class Thread:
     def __init__(self, history: Sequence[HistoryEntry]) -> None:
         self.requests: list[tuple[InputRequest, Card | None]] = []
         """Those of the last finished turn, with their calls."""
-        self._items: list[_UserMessage | Message | Card] = []
+        self._exchanges: list[list[Item]] = [[]]  # the first is for answers whose message has left the history
         self._call_ids: set[str] = set()
         self._waiting: list[Card] = []
         """The calls of the present exchange that have no result."""
@@ -77,12 +88,12 @@ class Thread:
         if message.kind != "tool":
             self.add_text(message.kind, message.source)["content"] = message.text
             return
-        result = ToolResult(message.id, message.name, message.result)
         may_end_earlier_call = message.has_result and message.arguments is None
-        if not (may_end_earlier_call and self.add_result(result)):
-            card = self.add_call(ToolCall(message.id, message.name, message.arguments))
-            if message.has_result:
-                self._close(card, message.result)
+        earlier = _best_match(self._waiting, message.id, message.name, None) if may_end_earlier_call else None
+        card = earlier or self.add_call(ToolCall(message.id, message.name, message.arguments))
+        card.is_abridged |= message.abridged
+        if message.has_result:
+            self._close(card, message.result)
 
     # -- one turn ----------------------------------------------------------------------------------------------
 
@@ -91,13 +102,14 @@ class Thread:
         self._turn_id = turn_id
         self._counts.clear()
         if given.answers is None:
-            self._items.append(_UserMessage(turn_id, given))
+            self._exchanges.append([UserMessage(turn_id, given)])
             self._waiting = []
             return
         for request, card in self.requests:
             if card is None or request.id not in given.answers:
                 continue
             answer = given.answers[request.id]
+            card.is_edited |= request.id in given.decisions and given.decisions[request.id].arguments is not None
             if is_frontend_call(request):
                 self._close(card, answer)
             elif request.kind == "question":
@@ -110,7 +122,7 @@ class Thread:
         message = {"id": self._next_id("response" if kind == "text" else kind), "role": "reasoning", "content": ""}
         if kind == "text":
             message.update({"name": source} if source else {}, role="assistant")
-        self._items.append(message)
+        self._exchanges[-1].append(message)
         return message
 
     def add_call(self, call: ToolCall) -> Card:
@@ -123,13 +135,13 @@ class Thread:
         card.arguments = arguments or card.arguments
         return card
 
-    def add_result(self, result: ToolResult) -> Message | None:
-        """Return its message; None if the thread lacks its call."""
+    def add_result(self, result: ToolResult) -> Card | None:
+        """Return its card; None if the thread lacks its call."""
         card = _best_match(self._waiting, result.id, result.name, None)
         return None if card is None else self._close(card, result.result)
 
-    def end_turn(self, requests: Sequence[InputRequest]) -> list[Message]:
-        """Give each request its call. Returns the results of the calls for which the answer is all there is."""
+    def end_turn(self, requests: Sequence[InputRequest]) -> list[Card]:
+        """Give each request its call. Returns the calls for which the answer is all there is."""
         answered = [(card, self._answered[card]) for card in self._waiting if card in self._answered]
         # A tool that has got the answer to a question may be the one that asks again.
         results = [self._close(card, answer) for card, answer in answered if answer is REJECTED or not requests]
@@ -155,21 +167,19 @@ class Thread:
         return f"{self._turn_id}:{kind}" + ("" if self._counts[kind] == 1 else f":{self._counts[kind]}")
 
     def _new_card(self, call_id: str, name: str) -> Card:
-        message_id = self._next_id("call")
+        card = Card(self._next_id("call"), call_id, name)
         # Some providers reuse ids in each turn, and the client would take the call for the earlier one.
-        card = Card(
-            message_id, f"{call_id}~{message_id}" if not call_id or call_id in self._call_ids else call_id, name
-        )
+        if not call_id or call_id in self._call_ids:
+            card.call_id = card.unique_id
         self._call_ids.add(card.call_id)
         self._waiting.append(card)
-        self._items.append(card)
+        self._exchanges[-1].append(card)
         return card
 
-    def _close(self, card: Card, content: Any) -> Message:
+    def _close(self, card: Card, content: Any) -> Card:
         self._waiting.remove(card)
-        ids = {"id": f"{card.message_id}:result", "toolCallId": card.call_id}
-        card.result = {**ids, "role": "tool", "content": as_text(content)}
-        return card.result
+        card.result = as_text(content)
+        return card
 
     # -- the page ----------------------------------------------------------------------------------------------
 
@@ -179,36 +189,12 @@ class Thread:
         calls = ((request, card) for request, card in self.requests if card is not None and is_frontend_call(request))
         return {request.id: results[card.call_id] for request, card in calls if card.call_id in results}
 
-    def messages(self, links: FileLinks) -> list[Message]:
-        """Return a snapshot. The page sends it back, so the oldest calls and reasoning are left out of a large one."""
-        newest_first: list[Message] = []
-        left_bytes = left_detail_bytes = links.max_inline_bytes
-        for item in reversed(self._items):
-            if isinstance(item, _UserMessage):
-                message, left_bytes = _user_message(item, links, left_bytes)
-                newest_first.append(message)
-            elif isinstance(item, Card) and item.result is None:
-                newest_first += item.messages() if item in self._waiting else []
-            elif not isinstance(item, Card) and item["role"] == "assistant":
-                newest_first.append(item)
-            elif left_detail_bytes > 0:
-                details = item.messages() if isinstance(item, Card) else [item]
-                left_detail_bytes -= len(encode_json(details))
-                newest_first += reversed(details)
-        return newest_first[::-1]
+    def exchanges(self) -> list[list[Item]]:
+        """Return each of the user's messages with all that has followed it, except calls that were cut off."""
+        return [[item for item in items if not self._is_cut_off(item)] for items in self._exchanges]
 
-
-def _user_message(message: _UserMessage, links: FileLinks, left_bytes: int) -> tuple[Message, int]:
-    """Return it with the files that fit and links to the others, and the bytes that are left then."""
-    turn_id, given = message
-    parts = [{"type": "text", "text": given.text}] if given.text else []
-    for number, file in enumerate(given.files):
-        if len(file.content or b"") <= left_bytes:
-            left_bytes -= len(file.content or b"")
-            parts.append(_file_part(file))
-        else:
-            parts.append(_file_part(File(file.media_type, url=links.url_of(turn_id, number))))
-    return {"id": message_id_of(turn_id), "role": "user", "content": parts if given.files else given.text}, left_bytes
+    def _is_cut_off(self, item: Item) -> bool:
+        return isinstance(item, Card) and item.result is None and item not in self._waiting
 
 
 def as_text(value: Any) -> str:
@@ -224,11 +210,3 @@ def _best_match(cards: Sequence[Card], call_id: str, name: str | None, arguments
     by_id = [card for card in named if card.own_id == call_id]
     by_arguments = [card for card in named if card.arguments == arguments]
     return next(iter(by_id or by_arguments or named), None)
-
-
-def _file_part(file: File) -> dict[str, Any]:
-    kind = file.media_type.partition("/")[0]
-    source = PartSource("url", file.url or "", file.media_type)
-    if file.content is not None:
-        source = PartSource("data", base64.b64encode(file.content).decode(), file.media_type)
-    return {"type": kind if kind in ("image", "audio", "video") else "document", "source": source}
