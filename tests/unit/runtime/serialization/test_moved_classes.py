@@ -10,6 +10,7 @@ from tests.twins.records import MemoryRecordStore, RecordData
 from zmqagents import RemoteCallError, Retry, SerializationError
 from zmqagents.protocol.wire.frames import ErrorCode
 from zmqagents.runtime.serialization.exceptions import ExceptionRegistry, ancestry_of
+from zmqagents.runtime.serialization.names import subclasses
 from zmqagents.runtime.serialization.registry import PayloadRegistry
 from zmqagents.runtime.serialization.state import decode_state, encode_state, join_state
 
@@ -176,3 +177,9 @@ async def test_job_submitted_before_the_move_is_retried(wired, orders):
     host = await wired.host(Cashier, state=MemoryRecordStore(RecordData()))
     retry = Retry(on=type("DeclinedError", (ValueError,), {"__module__": "former_shop"}), backoff_s=0.001)
     assert await (await host.submit("tea", AgentId("cashier", "1"), retry=retry)).result() == "paid"
+
+
+def test_search_for_a_moved_class_passes_one_that_cannot_be_hashed():
+    base = type("Base", (), {})
+    unhashable = type("Meta", (type,), {"__hash__": None})("Odd", (base,), {})
+    assert list(subclasses(base)) == [base, unhashable]
