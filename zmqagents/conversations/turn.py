@@ -177,9 +177,14 @@ class TurnToken(CancellationToken):
         tasks = self._tasks  # noqa: F841 - `zmqagents inspect` follows this to the newest, such as a tool's
         self._turn = turn
         self.user = turn.user
-        self._outcome = caller.link_future(self._start(work))
+        results: list[T] = []  # not the task's own result, since a framework's cycles retain the task and this token
+
+        async def deliver() -> None:
+            results.append(await work())
+
+        self._outcome = caller.link_future(self._start(deliver))
         try:
-            result: T = result_or_exit(await self._outcome)
+            result_or_exit(await self._outcome)
         except (Exception, asyncio.CancelledError):
             self.cancel()
             await self.wait_stopped()
@@ -188,7 +193,7 @@ class TurnToken(CancellationToken):
             self.user = None
             if not self._tasks:  # a model client may retain the token, which must not retain the agent
                 self._shared = {}
-        return result
+        return results.pop()
 
     async def run_apart(self, work: Callable[[], Awaitable[T]]) -> T:
         """Run a part of the turn that may ignore its cancellation, while the caller holds a lock."""

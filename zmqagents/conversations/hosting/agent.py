@@ -471,7 +471,7 @@ class ConversationAgent(LoadedConversation):
             notes=notes,
             is_streaming=self.hosting.stream and has_reader(),
             reported=self.hosting.reported,
-            on_usage=self._count_tokens,
+            on_usage=partial(_count_tokens, self.runtime, self.id.type),
             approvers=self.hosting.approvers,
             tool_errors=tool_errors,
             is_trusted=start.is_trusted(request),
@@ -481,10 +481,6 @@ class ConversationAgent(LoadedConversation):
             client_state=self._shared(start.state, start.transcript).to_write(sent_state),
             persisted_fields=self.hosting.persisted_fields,
         )
-
-    def _count_tokens(self, usage: Usage) -> None:
-        if isinstance(self.runtime, ZmqAgentRuntime):
-            internals_of(self.runtime).count_tokens(self.id.type, usage.input_tokens, usage.output_tokens)
 
     async def _work(
         self, adapter: Adapter[Any], turn: TurnContext, request: TurnRequest, start: TurnStart
@@ -656,6 +652,12 @@ class ConversationAgent(LoadedConversation):
             return await steps.run(adapter, turn, ctx.cancellation_token)
         finally:
             await self._after_abort(adapter, turn.token)
+
+
+def _count_tokens(runtime: object, agent_type: str, usage: Usage) -> None:
+    """Add a model call to the metrics. As a method, it would let a framework's cycles retain the conversation."""
+    if isinstance(runtime, ZmqAgentRuntime):
+        internals_of(runtime).count_tokens(agent_type, usage.input_tokens, usage.output_tokens)
 
 
 def _stored_turn(
