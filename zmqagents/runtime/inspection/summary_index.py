@@ -25,13 +25,14 @@ from zmqagents.runtime.durable.store.schema import (
 )
 from zmqagents.runtime.durable.store.storage import PAGE, Position, by_due_time
 from zmqagents.runtime.tasks import Tasks
+from zmqagents.state.chunks import digests_in
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import ABSENT, MAX_NUMBER, StoredRecord, Transaction, Write
 
 MAX_LATEST = 4_096  # summaries in one response, about 2 MiB
 USUAL_TIES = 8  # summaries that are read in addition, for the first and the last millisecond of a page
 MIN_COUNTED = 8  # summaries that move together. As many stay: the latest are likely to change again
-BACKFILL_PAGE = 32  # their states are in memory together
+BACKFILL_PAGE = 32  # their states are in memory together, except those in chunks
 
 _decode = msgspec.msgpack.Decoder(StateSummary).decode
 
@@ -112,7 +113,10 @@ class SummaryIndex:
     async def _scan_rows(self, scope: str, summarize: Summarize, after: Position) -> Position | None:
         """A ``Scan`` for the states that an earlier release has written."""
         rows = await self._store.raw_rows(scope, after[1], BACKFILL_PAGE)
-        await gather_all(self._repair(row.key, summarize) for row in rows)
+        await gather_all(self._repair(row.key, summarize) for row in rows if not digests_in(row.value))
+        for row in rows:
+            if digests_in(row.value):  # one at a time: a page of conversations with photos would fill the memory
+                await self._repair(row.key, summarize)
         return (0, rows[-1].key) if len(rows) == BACKFILL_PAGE else None
 
     async def _scan_summaries(self, queue: str, summarize: Summarize, after: Position) -> Position | None:
