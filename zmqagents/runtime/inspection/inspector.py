@@ -91,10 +91,11 @@ def _pending_task(values: Iterable[object]) -> asyncio.Task[Any] | None:
 
 
 def _shielded(future: asyncio.Future[Any]) -> list[object]:
-    """The variables of asyncio's own callbacks, which alone link a ``shield`` to its task."""
+    """The task behind a ``shield``. Only asyncio's own callbacks refer to it, since Python 3.14 also to its waiter."""
     callbacks = [callback for callback, _ in getattr(future, "_callbacks", None) or ()]
     functions = [one for one in callbacks if inspect.isfunction(one) and one.__module__ == "asyncio.tasks"]
-    return [value for function in functions for cell in function.__closure__ or () for value in gc.get_referents(cell)]
+    cells = [pair for one in functions for pair in zip(one.__code__.co_freevars, one.__closure__ or (), strict=True)]
+    return [cell.cell_contents for name, cell in cells if name == "inner"]
 
 
 def _is_asyncio(frame: FrameType) -> bool:
