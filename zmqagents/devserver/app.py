@@ -6,7 +6,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from datetime import datetime
-from itertools import pairwise
 from time import monotonic
 from typing import Any, cast
 from uuid import uuid4
@@ -21,7 +20,6 @@ from zmqagents.admin.inspection import InspectingRuntime
 from zmqagents.conversations import Conversation
 from zmqagents.conversations.client.handles import query
 from zmqagents.conversations.messages import ConversationQuery
-from zmqagents.conversations.order import is_turn
 from zmqagents.conversations.turn import agent_type
 from zmqagents.dashboard.server import Dashboard
 from zmqagents.devserver.project import APPROVER
@@ -34,7 +32,6 @@ from zmqagents.http.page import page_routes
 from zmqagents.http.problems import ProblemError
 from zmqagents.http.routing import route
 from zmqagents.http.settings import AppSettings
-from zmqagents.http.turns import input_of, replaced_by
 from zmqagents.runner.reloading import ReloadingSupervisor
 from zmqagents.runtime.context import User
 from zmqagents.runtime.durable.core.message import Kind
@@ -117,7 +114,7 @@ class DevApp:
         if self._user is not None:
             settings = replace(settings, authenticate=self._authenticate)
         routes = [
-            Route("/dev/failed/{name}/{id}", self._failed_turns),
+            Route("/dev/agent/{name}/{id}", self._agent),
             Route("/dev/origins", self._origins),
             Route("/dev/input/{name}", self._input),
         ]
@@ -178,21 +175,11 @@ class DevApp:
         requests = map(request_summary_of, await self._runtime.open_requests())
         return json_response({one.id: {"agent": one.agent, "job": one.job} for one in requests})
 
-    async def _failed_turns(self, request: Request) -> Response:
-        """What the history lacks: the turns that have failed, and the agent under which the dashboard finds steps."""
+    async def _agent(self, request: Request) -> Response:
+        """The agent under which the dashboard finds a conversation's steps."""
         key = user_key(self._user, request.path_params["id"])
         agent = await Conversation(self._runtime, request.path_params["name"], key).agent_id()
-        jobs = [job async for job in self._runtime.jobs(agent) if is_turn(job)]  # newest first
-        turns = []
-        for later, job in pairwise([None, *jobs]):
-            if job is None or job.listed_status is None or job.listed_status.state != "failed":
-                continue
-            # If a regeneration has failed, the turn that it was to replace still stands, and the next try names that.
-            replaces = await replaced_by(job) or job.id
-            if later is None or await replaced_by(later) not in (job.id, replaces):
-                finished = job.listed_status.finished
-                turns.append({"id": job.id, "input": await input_of(job), "finished": finished, "replaces": replaces})
-        return json_response({"agent": str(agent), "turns": turns})
+        return json_response({"agent": str(agent)})
 
     async def _input(self, request: Request) -> Response:
         """The schema of an agent that takes data instead of text. Only a conversation can be asked, so it makes one."""

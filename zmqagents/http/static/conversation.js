@@ -146,7 +146,7 @@ export class Conversation {
     const number = ++this.#refreshes;
     this.#isStale = false;
     const [{ ok, status, body: stored }, form] = await Promise.all([this.#history.fetchNewest(), formOf(this.name)]);
-    const revealed = session.site.dev ? await read(path("dev", "failed", this.name, this.id)) : { agent: null };
+    const revealed = session.site.dev ? await read(path("dev", "agent", this.name, this.id)) : { agent: null };
     if (number !== this.#refreshes || this.#isClosed) return;
     this.loadError = ok ? "" : `The conversation can't be read: ${stored.detail}.`;
     if (!ok || !revealed) {
