@@ -207,12 +207,6 @@ class OpenApiDocument:
                 _parameter("query", "limit", limit, f"{DEFAULT_APPROVALS} by default."),
             ],
         )
-        self._operation(
-            "GET /approvals/{approval}",
-            "approvals.get",
-            "Read a request that the user may decide.",
-            {"200": _json("The request.", _ref("ApprovalDocument"))},
-        )
         found = {"200": _json("The request.", _ref("ApprovalDocument"))}
         self._operation("GET /approvals/{approval}", "approvals.get", "Read a request that the user may decide.", found)
         self._operation(
