@@ -7,9 +7,16 @@ in-place edit of the state is persisted, as with ``durability="exit"``, but a re
 ``Send``, or ``model #2`` for a node's second model. The event of ``dispatch_custom_event`` has ``name`` and ``data`` in
 its ``data``. If a streaming model reports no tokens, the host warns; ``host(..., stream=False)`` avoids that.
 
-**History.** Hidden text is omitted, unless it is the response. A message that a node writes replaces the text that the
-node's models have streamed since its last tool call. Any other model's text stays. Text from a failed attempt under a
-``RetryPolicy`` stays in the stream, but not in the history.
+**History.** A turn's texts are the agent messages that the root graph's ``messages`` has gained, by id.
+
+- A removed message is withdrawn, unless a later one stays (trimming), or the step leaves no earlier message and adds no
+  agent message (clearing). So a guardrail that empties ``messages`` must add its refusal.
+- A turn that pauses or is stopped also has the messages of its unfinished subgraphs, and what its unfinished nodes have
+  streamed themselves. A node that runs again after ``ask`` streams, and records, its text again.
+- The response's text is recorded even if it is no new message, such as the result of a ``return_direct`` tool, or a
+  draft that was just approved.
+- Without ``add_messages``, a message may lack an id. It then counts as the nth with its content.
+- Text from a failed attempt under a ``RetryPolicy`` stays in the stream, but never in the history.
 
 **Retries.** A retry restores the recursion count, serializable ``UntrackedValue`` channels and changes to the data in
 ``runtime.context``, and skips no breakpoint. It repeats the following finished calls. The host logs them, and a
@@ -20,8 +27,8 @@ repeated tool gives a warning.
 - The nodes of a graph with ``checkpointer=False``, ``durability="exit"`` or its own ``thread_id``.
 - The nodes after a write that can't be serialized, or exceeds half of ``max_message_bytes``. Keep such values in the
   ``context`` or the ``store``.
-- The last node that called a model and no tool, if the next node rejects the model's answer. A rejection is a parsing
-  or validation error, or a ``ValueError`` or ``KeyError`` whose message contains the answer.
+- The last node that called a model and no tool, if the next node rejects the model's answer. A rejection is a JSON,
+  validation or ``OutputParserException`` error, or a ``ValueError`` or ``KeyError`` whose message contains the answer.
 
 **Removed nodes.** Answering a request of a renamed or removed node raises ``InvalidAnswerError``, and a retry that
 would resume there fails. In a subgraph that wasn't added as a node, the run ends silently, as it does unhosted.
