@@ -6,6 +6,7 @@ allocation, so that ``list(d.items())`` is no longer atomic.
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import os
 import sys
@@ -19,6 +20,12 @@ _DEFAULT_THRESHOLDS = {(700, 10, 10), (2_000, 10, 10), (2_000, 10, 0)}  # until 
 def has_default_collector() -> bool:
     """False if the application has configured the collector itself."""
     return gc.isenabled() and gc.get_threshold() in _DEFAULT_THRESHOLDS
+
+
+def release_free_memory() -> None:
+    """Return the free pages of glibc's heaps to the kernel. By itself, glibc returns only those at a heap's end."""
+    if sys.platform == "linux" and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+        trim(ctypes.c_size_t(0))
 
 
 @contextmanager

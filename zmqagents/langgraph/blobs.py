@@ -16,9 +16,11 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
+from weakref import WeakKeyDictionary
 
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
+from zmqagents.conversations import File
 from zmqagents.langgraph import lists
 
 HEADER_BYTES = 5  # the longest header of a MessagePack array, map or string
@@ -31,6 +33,15 @@ Stored: TypeAlias = str | list[Any]
 The pieces are concatenated to get the bytes. Each piece is either Base64 text or a reference ``[key, offset]``, which
 stands for ``content[offset:]`` of the blob with that key.
 """
+
+_base64: WeakKeyDictionary[File, str] = WeakKeyDictionary()
+
+
+def base64_of(file: File) -> str:
+    """Return an attached file's content as Base64. The graph's message and the state get one and the same string."""
+    if (encoded := _base64.get(file)) is None:
+        encoded = _base64[file] = _encoded(file.content or b"")
+    return encoded
 
 
 @dataclass(eq=False)
@@ -46,7 +57,8 @@ class Blob:
     """
     error: Exception | None = None
     """The exception that the serializer raised for this value, or None. ``stored()`` re-raises the exception."""
-    value: Any = None
+    value: Any = field(default=None, repr=False)
+    """The value that could not be serialized, or a file's Base64 text."""
     blocks: lists.Blocks = field(default=(), repr=False)
     """The value split into slices, each with its serialized bytes. Empty unless the value is a long list.
 
@@ -86,7 +98,7 @@ class Blob:
         The blob's key is a hash of the text. A stored message can use that key instead of repeating the file.
         """
         content = encoded.encode()
-        return cls("file", content, hashlib.sha256(content).hexdigest()[:32])
+        return cls("file", content, hashlib.sha256(content).hexdigest()[:32], value=encoded)
 
     @classmethod
     def restored(cls, stored: Stored, known: Mapping[str, Blob]) -> Blob:

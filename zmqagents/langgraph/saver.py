@@ -151,6 +151,15 @@ class TurnSaver(BaseCheckpointSaver[int]):
         saver._lock = self._lock
         return saver
 
+    def clear(self) -> None:
+        """Forget all checkpoints and files, after the run has ended.
+
+        LangGraph's loop is a reference cycle, which retains its checkpointer until a full garbage collection.
+        """
+        with self._lock:
+            self._places.clear()
+            self.files.clear()
+
     def add_file(self, encoded: str) -> None:
         """Register an attached file's Base64 text, so that it is stored once however many messages contain it."""
         blob = Blob.of_file(encoded)
@@ -163,7 +172,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
         """
         self.memos.restore(state.get("memos", {}))
         for key, encoded in state.get("files", {}).items():
-            self.files[key] = Blob("file", encoded.encode(), key)
+            self.files[key] = Blob("file", encoded.encode(), key, value=encoded)
         for namespace, stored in state.get("checkpoints", {}).items():
             records = [CheckpointRecord.restored(record, self.files) for record in stored]
             self._places[Place(thread_id, namespace)] = {record.id: record for record in records}
@@ -202,7 +211,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
             return stored
 
         snapshot = {place.namespace: [record.stored(store) for record in self.needed(place)] for place in places}
-        files = {key: self.files[key].content.decode() for key in used}
+        files = {key: self.files[key].value for key in used}
         optional = {"files": files, "memos": self.memos.stored()}
         return {"checkpoints": snapshot, **{name: value for name, value in optional.items() if value}}
 

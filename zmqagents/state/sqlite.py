@@ -83,6 +83,7 @@ _COUNT_QUEUED = f"SELECT count(*), min(due_ms) FROM (SELECT due_ms {_QUEUED} AND
 _NTH_QUEUED = f"SELECT queue, due_ms, key {_QUEUED} ORDER BY due_ms, key LIMIT 1 OFFSET ?"
 
 _STATEMENT_ROWS = 64
+_MAX_BATCHED_BYTES = 256 << 10  # writing a larger body takes longer than a statement of its own adds
 
 
 class SqliteStore(Engine):
@@ -265,7 +266,12 @@ def _write_records(db: sqlite3.Connection, writes: list[Write]) -> None:
     _delete(db, _RECORDS, [write.key for write in writes if write.record is None])
     _for_all(db, _PUT_RECORD, [record[:5] for record in records])
     put = "INSERT OR REPLACE INTO bodies SELECT (SELECT id FROM records WHERE key = column1), column2 FROM (VALUES {})"
-    _for_all(db, put, [(record.key, record.body) for record in records if record.body is not None])
+    bodies = [(record.key, record.body) for record in records if record.body is not None]
+    _for_all(db, put, [row for row in bodies if len(row[1]) <= _MAX_BATCHED_BYTES])
+    # A cached statement retains a copy of its last arguments, and there is one statement for each number of rows.
+    for row in bodies:
+        if len(row[1]) > _MAX_BATCHED_BYTES:
+            _for_all(db, put, [row])
 
 
 def _delete(db: sqlite3.Connection, table: str, keys: list[str]) -> None:

@@ -6,30 +6,25 @@ least recently used ones are also evicted, provided that they can be fully resto
 
 The bound on bytes has no grace period, and growth brings the next scan forward. Otherwise a worker's peak memory would
 depend on how many photos it can receive in a second.
-
-Eviction alone doesn't free a conversation. The runs of Pydantic AI and LangGraph are reference cycles that hold their
-messages, and Python schedules full collections by the number of objects, whatever their size. So a full collection
-follows once enough bytes were evicted.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextvars
-import gc
 import math
 from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate
 from operator import attrgetter
 from typing import cast
 
-from zmqagents._platform import environment
 from zmqagents.config import DEFAULT_IDLE_BYTES
 from zmqagents.driver import Driver
 from zmqagents.protocol.wire.ids import AgentKey
 from zmqagents.protocol.wire.records import Phase
 from zmqagents.runtime.activations.activation import Activation
 from zmqagents.runtime.activations.catalog import Catalog, Evictable
+from zmqagents.runtime.activations.reclaiming import reclaimer
 from zmqagents.runtime.activations.state_manager import SAVES
 from zmqagents.runtime.tasks import Tasks
 
@@ -38,33 +33,9 @@ MIN_IDLE_S = 1.0  # before that bound evicts an agent, so that a busy set of mor
 SCAN_S = 1.0
 SCAN_S_PER_AGENT = 0.0002  # with very many agents that have to stay, scans take about 1 % of the time
 SCAN_BYTES = 4 << 20  # states may grow by this much before a scan is due; storing it takes far longer than a scan
+QUICK_SCANS = 20  # that follow such growth
+QUICK_SCAN_S = 0.02
 PAUSE_S = 0.01  # between two batches
-COLLECTION_BYTES = 16 << 20  # of evicted states; it takes thousands of conversations with short texts to reach that
-COLLECTION_SHARE = 0.05  # of the time, at most
-
-
-class Collector:
-    """Runs a full garbage collection after large states were evicted, unless the application has disabled them."""
-
-    def __init__(self) -> None:
-        self.evicted_bytes = 0
-        """Since the last collection."""
-        self._allowed_us = 0.0
-        """The uptime from which the next collection is within ``COLLECTION_SHARE``."""
-
-    def collect_if_due(self) -> None:
-        """Collect if enough bytes were evicted, and the last collection was long enough ago."""
-        is_enabled = gc.isenabled() and gc.get_threshold()[0] > 0
-        if self.evicted_bytes < COLLECTION_BYTES or not is_enabled:
-            return
-        begun_us = environment.current.uptime_us()
-        if begun_us >= self._allowed_us:
-            self.evicted_bytes = 0
-            gc.collect()
-            self._allowed_us = begun_us + (environment.current.uptime_us() - begun_us) / COLLECTION_SHARE
-
-
-_collector = Collector()  # a collection pauses the whole process, so its runtimes share the time
 
 
 class Evictor:
@@ -92,7 +63,9 @@ class Evictor:
         self._context = contextvars.copy_context()
         """The context of scans. Growth is reported in a handler's context, which they must not inherit."""
         self._grown_bytes = 0
-        """By how much the loaded states have grown since the last scan."""
+        """By how much the loaded states have grown since that last caused a scan."""
+        self._quick_scans = 0
+        """How many of the next scans come after ``QUICK_SCAN_S``."""
 
     def start(self) -> None:
         """Start the periodic scan for idle agents.
@@ -105,10 +78,10 @@ class Evictor:
 
     def _note_growth(self, added_bytes: int) -> None:
         self._grown_bytes += added_bytes
-        self._scan_if_grown()
-
-    def _scan_if_grown(self) -> None:
         if self._grown_bytes >= SCAN_BYTES:
+            self._grown_bytes = 0
+            # One scan is not enough: the agent that has grown is idle only after its commit.
+            self._quick_scans = QUICK_SCANS
             self._next_scan.cancel()
             self._next_scan = asyncio.get_running_loop().call_soon(self._scan, context=self._context)
 
@@ -116,14 +89,16 @@ class Evictor:
         if self._driver.closed:
             return
         is_evicting = self._eviction is not None and not self._eviction.done()
-        if self._driver.node.record.phase is Phase.ACTIVE and not is_evicting:
-            self._grown_bytes = 0
-            _collector.collect_if_due()
+        is_active = self._driver.node.record.phase is Phase.ACTIVE
+        if is_active and not is_evicting:
+            self._quick_scans = max(self._quick_scans - 1, 0)
+            reclaimer.reclaim()  # not in the eviction's own task, which refers to the agents until it ends
             self._retire_vacated()
             surplus = self._surplus()
             if surplus or next(self._states.idle(self._idle_s), None) is not None:
                 self._eviction = self._tasks.spawn(self._evict_all(surplus))
-        interval_s = max(min(SCAN_S, self._idle_s / 4), SCAN_S_PER_AGENT * len(self._catalog.evictable))
+        usual_s = QUICK_SCAN_S if self._quick_scans and is_active else SCAN_S
+        interval_s = max(min(usual_s, self._idle_s / 4), SCAN_S_PER_AGENT * len(self._catalog.evictable))
         self._next_scan = asyncio.get_running_loop().call_later(interval_s, self._scan)
 
     def _retire_vacated(self) -> None:
@@ -177,7 +152,6 @@ class Evictor:
             await self._evict([one for one in batch if self._own_idle_s(one) is None])
             for activation in batch:  # otherwise the agents that stay would fill the next batch too
                 self._states.used(activation)
-        self._scan_if_grown()  # a scan during this eviction has selected nothing
 
     def _is_surplus(self, activation: Activation, used_s: float) -> bool:
         """Return whether an agent that was selected for eviction should still be evicted.
@@ -210,6 +184,6 @@ class Evictor:
             if is_safe_to_drop and self._agents.retire(activation.key):
                 if isinstance(activation.agent, Evictable):
                     activation.agent.before_eviction()
-                    _collector.evicted_bytes += activation.stored_bytes
+                    reclaimer.note_eviction(activation.stored_bytes)
                 self._drop(activation.key)
         await asyncio.sleep(PAUSE_S)

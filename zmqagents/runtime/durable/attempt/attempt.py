@@ -36,7 +36,7 @@ from zmqagents.runtime.durable.core.handler_life import (
     HandlerPhase,
 )
 from zmqagents.runtime.durable.core.life_cycle import apply
-from zmqagents.runtime.durable.core.message import Body, DurableMessage, JobPhase, Kind, decode_body, encode
+from zmqagents.runtime.durable.core.message import Body, DurableMessage, JobPhase, Kind, decode_body, encode_body
 from zmqagents.runtime.durable.core.warnings import Doubt
 from zmqagents.runtime.durable.hosts.absent_types import outage_in, unavailable_in
 from zmqagents.runtime.durable.parts import lifetime_s
@@ -186,11 +186,12 @@ class Attempt:
         if handler.is_interrupted():
             return record.message
         delivery = handler.delivery = self._delivery_of(queued, body)
+        del body  # it is a copy of the payload, which may be a photo, and the handler may run for hours
         handler.advance(HandlerEvent.DISPATCH)
         outcome = await self._dispatch(handler.running, delivery)
         if not self.has_started:
             handler.advance(HandlerEvent.END)
-            return await self._not_started(queued, body, outcome)
+            return await self._not_started(queued, decode_body(queued.body or b""), outcome)
         activation = delivery.activation
         # Until the outcome is known, no snapshot may include the changes of the handler.
         is_extended = handler.running.is_exclusive and activation is not None
@@ -202,7 +203,7 @@ class Attempt:
                 return await self._pause(handler.steps, activation)
             if is_partial:
                 outcome = Outcome(Status.INTERRUPTED, None, asyncio.CancelledError())
-            transition = await self._conclude(body, outcome)
+            transition = await self._conclude(decode_body(queued.body or b""), outcome)
         if transition.message.is_pending and not handler.running.is_exclusive:
             self._warn_of_changes()
         latest = await self._commit(transition, activation if transition.keeps_changes else self._roll_back(activation))
@@ -369,7 +370,7 @@ class Attempt:
                     self.handler.warn(Doubt.CHANGE_AFTER_TIMEOUT, keys)
                 return self._apply(record.message, t.SignalMissed())
         record.storage.note_return()
-        return self._apply(record.message, t.Succeeded(encode(body) if record.message.kind is Kind.JOB else None))
+        return self._apply(record.message, t.Succeeded(encode_body(body) if record.message.kind is Kind.JOB else None))
 
     def _halted(self) -> t.Transition | None:
         reason = self.handler.reason_to_halt()
@@ -444,7 +445,7 @@ class Attempt:
         return postponed
 
     def _own_failure(self, message: DurableMessage, body: Body, cause: Cause, error: BaseException) -> t.Transition:
-        failed_body = encode(replace(body, exception=self._services.codec.encode_error(error)))
+        failed_body = encode_body(replace(body, exception=self._services.codec.encode_error(error)))
         failed = t.Failed(cause, self._summary_of(error), ancestry_of(error, message.retry.on), failed_body)
         return self._apply(message, failed, error, jitter=_jitter())
 

@@ -214,13 +214,17 @@ class AttemptHandler:
         """Release the attempt's resources and break its reference cycles.
 
         With the cycles intact, ended attempts would stay in memory until a full garbage collection. That matters when
-        many jobs are suspended at once.
+        many jobs are suspended at once. The message's body is released too, since any copy of the handler's context
+        retains this object, and a framework's cycle or a client's connection may hold such a copy for long.
         """
         self.advance(HandlerEvent.END)
         self.delivery = self.state = self.dormancy = None
+        self._record.message = self._record.message.header()
+        self._record.storage.note_end()
         if self.steps is not None:
             self.steps.control.close()
             self.steps.journal.abort()
+            self.steps.journal.job = self.steps.journal.job.header()
             self.steps = self.running.parts = self._record.journal = None
         if self.interruption is Interruption.SUSPEND and self.running.error is not None:
             self.running.error.__traceback__ = None

@@ -515,6 +515,11 @@ _decode_plain = msgspec.msgpack.Decoder(DurableMessage).decode
 _WRAPPER = b"\x91"  # a msgpack array of one item
 
 
+def encode_body(body: Body) -> bytes:
+    """Serialize a job's body. It returns a copy, since msgspec's result retains half its size as spare capacity."""
+    return bytes(memoryview(encode(body)))
+
+
 def encode_header(message: DurableMessage) -> bytes:
     """Serialize a message without its body.
 

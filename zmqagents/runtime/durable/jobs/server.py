@@ -30,7 +30,7 @@ from zmqagents.runtime.durable.core.message import (
     Payload,
     RetryPolicy,
     decode_body,
-    encode,
+    encode_body,
 )
 from zmqagents.runtime.durable.core.transitions import (
     CancelRequested,
@@ -317,7 +317,7 @@ class JobServer:
             retention_ms=given.retention_ms,
             attempt_timeout_ms=given.attempt_timeout_ms,
             parent=given.parent,
-            body=encode(given.body),
+            body=encode_body(given.body),
         )
         self._finder.on_submission()
         if given.rescan:

@@ -71,6 +71,11 @@ class Insertion(MessageStore):
         """
         self.has_returned = True
 
+    def note_end(self) -> None:
+        """Release the job's body, if the store has it."""
+        if self.is_applied:
+            self.job = self.job.header()
+
     async def await_insertion(self) -> None:
         """Start inserting the job if needed, and wait until the write has succeeded or failed."""
         with suppress(StoreError):

@@ -228,6 +228,12 @@ class MessageStore:
         This is a hook for the subclass ``Insertion``, which sets an in-memory flag. The base class does nothing.
         """
 
+    def note_end(self) -> None:
+        """Tell this object that an attempt has ended.
+
+        This is a hook for the subclass ``Insertion``, which releases the job's body. The base class does nothing.
+        """
+
     async def get(self, key: str) -> DurableMessage | None:
         """Read a message with its body. Return None if it is missing or unreadable."""
         [record] = await self.store.get_records([key])
