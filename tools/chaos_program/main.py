@@ -41,6 +41,7 @@ modes of the pipeline:
   backlog   one agent's thousands of jobs must run in order through kills and rolling restarts
   sagas     as crashes, but with orders that must be either shipped or refunded, once, also if they are cancelled
   soak      ever-new users, clients and restarts: memory and the store must not grow (after 12 s of warm-up)
+  day       users chat over HTTP with photos, approvals, reloads, Stop and Retry, while a model fails one call in ten
 
 exit status: 0 if every guarantee held, 1 if one did not, 2 for wrong arguments, 130 after Ctrl-C
 """
@@ -74,7 +75,7 @@ def make_parser() -> argparse.ArgumentParser:
     parser.add_argument("--keep", action="store_true", help="keep the journals also if all is well")
     engines = "sqlite", "redis", "postgresql"
     parser.add_argument("--pipeline", choices=engines, help="run the pipeline on this store, instead of the bank")
-    modes = "crashes", "partial", "deploy", "backlog", "sagas", "soak"
+    modes = "crashes", "partial", "deploy", "backlog", "sagas", "soak", "day"
     parser.add_argument("--mode", choices=modes, default=modes[0], help="of the pipeline (default: crashes)")
     return parser
 
@@ -174,8 +175,28 @@ async def conduct_soak(options: argparse.Namespace, folder: Path) -> int:
         except ChaosError as error:
             problems = [str(error)]
     print(", ".join(f"{count:,} {name}" for name, count in soak.counts.items()))
-    for problem in problems:
+    return _conclude(problems, options, folder)
+
+
+async def conduct_day(options: argparse.Namespace, folder: Path) -> int:
+    """As ``conduct``, for the day of hosted agents."""
+    from tools.chaos_program.day.conductor import Day  # noqa: PLC0415 - needs the frameworks and database drivers
+    from tools.chaos_program.pipeline import stores, worker  # noqa: PLC0415 - likewise
+
+    _cancel_on_signals()
+    worker.log_to(folder / "client.log")
+    async with stores.new_store(options.pipeline, folder, may_fill=False) as store:
+        day = Day(folder, store.url, options.seed, options.seconds)
+        problems = await day.run()
+    print(day.summary())
+    return _conclude(problems, options, folder)
+
+
+def _conclude(problems: list[str], options: argparse.Namespace, folder: Path) -> int:
+    for problem in problems[:SHOWN]:
         print(f"BROKEN: {problem}")
+    if len(problems) > SHOWN:
+        print(f"... and {len(problems) - SHOWN} more")
     if problems or options.keep:
         print(f"logs are in {folder}")
     else:
@@ -228,6 +249,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
             return asyncio.run(conduct(options, plan, lab, folder))
         if options.mode == "soak":
             return asyncio.run(conduct_soak(options, folder))
+        if options.mode == "day":
+            return asyncio.run(conduct_day(options, folder))
         with host_in(lab, CLIENT).entered():
             return asyncio.run(conduct_pipeline(options, lab, folder))
     except asyncio.CancelledError:

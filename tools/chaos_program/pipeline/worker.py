@@ -13,9 +13,11 @@ import os
 import signal
 import sys
 import time
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
 from pathlib import Path
+from typing import TypeAlias
 
 from tools.chaos_program.pipeline.network import Host
 from tools.chaos_program.pipeline.stages import register
@@ -38,20 +40,25 @@ class Setup:
     host: Host
     release: int
     log: Path
-    runs_sagas: bool
+    runs_sagas: bool = False
+
+
+Serve: TypeAlias = Callable[[Setup, Connection], Awaitable[None]]
+"""Sends anything to the conductor once it serves, and returns after SIGTERM."""
 
 
 class Worker:
-    """The conductor's handle on one."""
+    """The conductor's handle on one. With ``serve``, it runs that instead of the stages."""
 
-    def __init__(self, setup: Setup) -> None:
+    def __init__(self, setup: Setup, serve: Serve | None = None, preloaded: Sequence[str] = ()) -> None:
         self.setup, self.name = setup, setup.log.stem
         context = multiprocessing.get_context("forkserver")
-        context.set_forkserver_preload(PRELOADED)
+        context.set_forkserver_preload([*PRELOADED, *preloaded])
         self._pipe, theirs = context.Pipe()
-        self._process = context.Process(target=_run, args=(setup, theirs), name=self.name)
+        self._process = context.Process(target=_run, args=(serve or _serve, setup, theirs), name=self.name)
         with theirs:
             self._process.start()
+        self.pid = self._process.pid
 
     async def started(self) -> None:
         """Wait until it serves, or has ended. Raises ChaosError."""
@@ -95,13 +102,17 @@ def _skew_clock(offset_s: float) -> None:
     time.time = lambda: time.time_ns() / 1e9
 
 
-def _run(setup: Setup, conductor: Connection) -> None:
+def _run(serve: Serve, setup: Setup, conductor: Connection) -> None:
+    async def main() -> None:
+        asyncio.get_running_loop().add_reader(conductor, _obey, conductor)
+        await serve(setup, conductor)
+
     os.setsid()  # Ctrl-C reaches the conductor alone
     with setup.log.open("a") as file:
         os.dup2(file.fileno(), sys.stderr.fileno())
     log_to(setup.log)
     with setup.host.entered():
-        asyncio.run(_serve(setup, conductor))
+        asyncio.run(main())
 
 
 def _obey(conductor: Connection) -> None:
@@ -113,7 +124,6 @@ def _obey(conductor: Connection) -> None:
 
 
 async def _serve(setup: Setup, conductor: Connection) -> None:
-    asyncio.get_running_loop().add_reader(conductor, _obey, conductor)
     runtime = ZmqAgentRuntime(
         cluster=setup.cluster,
         instance_id=setup.log.stem,
