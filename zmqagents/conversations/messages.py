@@ -138,8 +138,9 @@ class TurnResponse:
 class TurnMessage:
     """A message of a finished turn: a text, a model's reasoning, or a tool call with its result.
 
-    A turn's messages are the texts and tool calls that it streams, or would stream, and the messages that a graph's
-    nodes write. Hidden, rejected, restarted and replaced text is left out, as are summaries and custom events.
+    A turn's messages are the tool calls that have run, and the texts that its agent has accepted: for a graph, the
+    agent messages that its ``messages`` has gained. Rejected, restarted and replaced text is left out even if it has
+    streamed, as are custom events.
 
     A call that waits for approval is in the entry's ``requests``, and gets its result in the turn that runs it.
     """
@@ -278,7 +279,8 @@ class TextEdit:
     """An adapter's correction of the turn's messages. It changes only the history, and is not streamed.
 
     It adds ``text`` as a message. With ``old``, it instead replaces the latest message that has that text, or removes
-    it if ``text`` is empty.
+    it if ``text`` is empty. An adapter whose framework says which messages it has accepted replaces all texts with
+    those at the turn's end. Until then, an edit only gives a message its speaker and its place.
     """
 
     text: str = ""
@@ -286,6 +288,7 @@ class TextEdit:
     """With ``old``, an empty source matches any."""
     old: str = ""
     is_internal: bool = False
+    """Whether HTTP clients don't get the added message. A graph's is provisional, and is kept only if it is gained."""
     call_id: str = ""
     """If set, ``text`` instead replaces the result of this tool call."""
 
