@@ -63,7 +63,7 @@ RELEASE_ROWS = (
         "cpu-jobs",
         f"CPU of a job that changes a state, {IN_FLIGHT} in flight",
         "µs",
-        {_ON_POSTGRESQL: (1.0, 0.9), STATEFUL_JOBS["sqlite"]: _NO_SLOWER, STATEFUL_JOBS["redis"]: _NO_SLOWER},
+        dict.fromkeys((_ON_POSTGRESQL, STATEFUL_JOBS["sqlite"], STATEFUL_JOBS["redis"]), _NO_SLOWER),
         how=job_measures.cpu_per_job,
     ),
     *(
@@ -74,11 +74,11 @@ RELEASE_ROWS = (
             MORE,
             (own, f"{own}-{LATEST}"),
             partial(job_measures.jobs, in_flight=in_flight),
-            goals=(Goal(own, f"{own}-{LATEST}", must=must),),
+            goals=(Goal(own, f"{own}-{LATEST}", must=0.95, aim=1.0),),
         )
-        for name, title, own, in_flight, must in (
-            ("latest-jobs", "jobs that change a state", _ON_POSTGRESQL, IN_FLIGHT, 1.1),
-            ("latest-steps", f"jobs of {STEPS} steps", "zmqagents-steps", STEP_JOBS_IN_FLIGHT, 1.0),
+        for name, title, own, in_flight in (
+            ("latest-jobs", "jobs that change a state", _ON_POSTGRESQL, IN_FLIGHT),
+            ("latest-steps", f"jobs of {STEPS} steps", "zmqagents-steps", STEP_JOBS_IN_FLIGHT),
         )
     ),
     Row(

@@ -30,12 +30,9 @@ def make_side(contender_name: str, role: str, index: int) -> Side:
     return kind(contender.options, index)
 
 
-def tune_as_worker(release: str) -> None:
-    """Configure the garbage collector as ``zmqagents run`` does in that release, or in this tree."""
-    if release == "0.5.0":
-        import_module("zmqagents._platform.collector").postpone_full_collections()
-    else:
-        gc.set_threshold(import_module("zmqagents.runner.worker").YOUNG_OBJECTS)
+def tune_as_worker() -> None:
+    """Configure the garbage collector as ``zmqagents run`` does."""
+    gc.set_threshold(import_module("zmqagents.runner.worker").YOUNG_OBJECTS)
 
 
 def run(main: Coroutine[Any, Any, None], *, uvloop: bool) -> None:
@@ -60,7 +57,7 @@ def start() -> None:
     async def start_side(address: Address) -> Address:
         address = await side.start(address)
         if role != "caller" and side.has_our_runtime:
-            tune_as_worker(CONTENDERS[contender_name].release)
+            tune_as_worker()
         return address
 
     run(serve(side.commands() | {"start": start_side}, side.stop, answers), uvloop=uvloop)
