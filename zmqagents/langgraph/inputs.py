@@ -7,7 +7,6 @@ allowlist. That schema is the whole state by default, and ``create_agent`` gener
 
 from __future__ import annotations
 
-import base64
 import json
 from collections.abc import Collection
 from typing import Any
@@ -18,6 +17,7 @@ from langgraph.graph.state import CompiledStateGraph
 from pydantic import PydanticUndefinedAnnotation, PydanticUserError, TypeAdapter
 
 from zmqagents.conversations import File, TurnContext
+from zmqagents.langgraph.blobs import base64_of
 from zmqagents.langgraph.internals import ROOT
 from zmqagents.langgraph.tasks import Graph
 
@@ -132,5 +132,5 @@ def _block_of(file: File) -> dict[str, Any]:
     """Convert an attached file into a LangChain content block."""
     kind = file.media_type.partition("/")[0]
     block = {"type": kind if kind in ("audio", "image", "video") else "file", "mime_type": file.media_type}
-    source = {"url": file.url} if file.content is None else {"base64": base64.b64encode(file.content).decode()}
+    source = {"url": file.url} if file.content is None else {"base64": base64_of(file)}
     return {**block, **source, **({"extras": {"filename": file.name}} if file.name else {})}

@@ -383,6 +383,13 @@ class LoggingSaver(TurnSaver):
             deltas = self.loaded(record.metadata).get(internals.DELTA_CHANNELS, ())
             records[record.parent] = records[record.parent].reduced_to(deltas)
 
+    def clear(self) -> None:
+        """Forget all checkpoints and files, after the run has ended."""
+        with self._lock:
+            super().clear()
+            self._given.clear()
+            self._undecided.clear()  # a graph that outlives the turn would look for their checkpoints
+
     def _drop_subgraphs(self, place: Place, task_id: str) -> None:
         for inner in self.places(place.thread_id):
             if task_id in inner.namespace:
