@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from dataclasses import replace
 from itertools import chain
 from typing import Any, ClassVar
+from weakref import ref
 
 from pydantic_ai import Agent, AgentRunResult, DeferredToolRequests
 from pydantic_ai.agent import AbstractAgent, WrapperAgent
@@ -17,6 +19,7 @@ from pydantic_ai.messages import (
     ModelMessage,
     ModelMessagesTypeAdapter,
     ModelRequest,
+    ToolReturnPart,
     UserContent,
     UserPromptPart,
     VideoUrl,
@@ -90,6 +93,8 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
     """As passed to ``host``."""
 
     _replayed: TurnContext | None = None
+    _completed: ref[TurnContext] | None = None
+    """The turn whose whole run is in ``_state``. It can still be stopped until its commit."""
     _state: Any = None
     _blocks: Sequence[Block[list[Any]]] = ()
     """The messages of ``_state``, as objects and as JSON data."""
@@ -128,13 +133,14 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
             options["deferred_tool_results"] = results_of(turn.input.answers, turn.input.decisions, metadata)
         with recording_delegates(hooks):
             result = await self.agent.run(message_history=self._history(turn.state), infer_name=False, **options)
-        progress.pop(turn, None)
         response = _response_of(result)
         if recorder.holds_text and result.response is not recorder.released:
             await turn.emit(ReasoningDelta((result.response.thinking or "").strip()))
         if recorder.holds_text and response.text and response.output is None and not response.requests:
             await turn.emit(TextDelta(response.text))
-        state = self._state_of(result.all_messages(), turn)
+        state = self._state_of(result.all_messages(), turn, turn.state)
+        progress.pop(turn, None)
+        self._completed = ref(turn)
         if isinstance(result.output, DeferredToolRequests) and result.output.metadata:
             state["deferred_metadata"] = _packed_metadata(result.output.metadata)
         if response.requests:
@@ -162,15 +168,19 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
     async def stopped(self, turn: TurnContext) -> Any:
         """Return the history so far, in which each tool call without a result is marked as interrupted."""
         so_far, run_id = progress.pop(turn, ([], None))
+        is_complete = self._completed is not None and self._completed() is turn
+        latest = self._state if is_complete else turn.state
+        if is_complete:
+            so_far = self._history(latest)
         messages = list(so_far or self._history(turn.state))
-        has_message = any(message.run_id == run_id for message in so_far)
+        has_message = is_complete or any(message.run_id == run_id for message in so_far)
         if turn.input.answers is None and not has_message:
             prompt = _prompt_of(turn.input)
             given = {name: value for name, value in self.run_options(turn).items() if name in ("deps", "model")}
             system = [] if messages else await self.agent.system_prompt_parts(prompt=prompt, **given)
             messages.append(ModelRequest([*system, UserPromptPart(prompt)]))
         delegated = lost_calls(turn.notes.log, self._history(turn.state), messages)
-        return self._state_of([*repair_messages(messages), *delegated], turn)
+        return self._state_of([*_with_shown_results(repair_messages(messages), turn), *delegated], turn, latest)
 
     async def recover(self) -> bool:
         """The agent holds no history. The aborted run may have changed the cached messages in place."""
@@ -197,7 +207,8 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
             self._blocks = [Block(messages, lambda _: _marked(stored))]
         return list(chain.from_iterable(block.items for block in self._blocks))
 
-    def _state_of(self, messages: list[ModelMessage], turn: TurnContext) -> dict[str, Any]:
+    def _state_of(self, messages: list[ModelMessage], turn: TurnContext, earlier: Any) -> dict[str, Any]:
+        """Return the next state. Its persisted fields are those of ``earlier``, as the run has changed them."""
         self._blocks = blocks_of(messages, self._blocks, _dumped)
         forms = [block.form for block in self._blocks]
         cls = JsonList if all(type(form) is JsonList for form in forms) else list
@@ -206,7 +217,7 @@ class PydanticAIAdapter(Adapter[AbstractAgent[Any, Any]]):
             state["shared"] = shared
         # A field that this host doesn't list stays, since a host of the next deploy may have stored it.
         changed = {} if self._deps is None else turn.persisted_fields.saved(self._deps)
-        if persisted := {**(turn.state or {}).get(_PERSISTED, {}), **changed}:
+        if persisted := {**(earlier or {}).get(_PERSISTED, {}), **changed}:
             state[_PERSISTED] = persisted
         self._deps = None
         self._state = state
@@ -289,6 +300,20 @@ def _response_of(result: AgentRunResult[Any]) -> TurnResponse:
     if isinstance(output, str):
         return TurnResponse(output, None, files)
     return TurnResponse(text, None if isinstance(output, BinaryContent) else output, files)
+
+
+def _with_shown_results(messages: list[ModelMessage], turn: TurnContext) -> list[ModelMessage]:
+    """Complete the last calls with the results that the turn has shown. The run gets one only after its commit."""
+    if not messages or not isinstance(last := messages[-1], ModelRequest):
+        return messages
+    shown = turn.messages.results()
+    parts = [
+        ToolReturnPart(part.tool_name, shown[part.tool_call_id], part.tool_call_id)
+        if isinstance(part, ToolReturnPart) and part.outcome == "interrupted" and part.tool_call_id in shown
+        else part
+        for part in last.parts
+    ]
+    return [*messages[:-1], replace(last, parts=parts)]
 
 
 def _prompt_of(given: TurnInput) -> str | list[UserContent]:
