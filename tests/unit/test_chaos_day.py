@@ -53,7 +53,8 @@ def test_clean_journal_passes_the_audit():
 @pytest.mark.parametrize(
     ("name", "change", "violation"),
     [
-        ("saw", {"outcome": "discarded"}, "a history has ['m'] instead of []"),
+        ("saw", {"outcome": "discarded"}, "is not stopped in the history"),
+        ("reloaded", {"turns": []}, "a history has [] instead of ['m']"),
         ("saw", {"outcome": "kept"}, "is not stopped in the history"),
         ("saw", {"failures": 1}, "more often than its model"),
         ("saw", {"receipts": ["receipt-other"]}, "which its user saw"),
@@ -73,3 +74,14 @@ def test_violated_guarantee_is_reported(name, change, violation):
     entries, named = approved_refund()
     named[name].update(change)
     assert violation in "\n".join(audit(entries))
+
+
+def test_discarded_turn_stays_if_and_only_if_its_approved_tool_has_finished():
+    entries, named = approved_refund()
+    named["saw"]["outcome"] = "discarded"
+    named["answering"]["stopped"] = True
+    assert list(audit(entries)) == []
+    named["answering"]["receipts"] = []
+    assert "a history has ['m'] instead of []" in audit(entries)
+    named["reloaded"]["turns"] = []
+    assert list(audit(entries)) == [f"m lacks {[REFUND]} in the history, which its model saw"]

@@ -30,7 +30,7 @@ def audit(entries: Sequence[Entry]) -> Iterator[str]:
         yield from (f"on_turn_ended has missed {one['id']}" for one in history if not index["notified", one["id"]])
         exchanges = _exchanges_in(history)
         for seen in index["saw", user]:
-            yield from wrong_effects(seen, exchanges.get(seen["message"]), index)
+            yield from wrong_effects(seen, exchanges.get(seen["message"], []), index)
 
 
 def _exchanges_in(history: Sequence[Entry]) -> dict[str, list[Entry]]:
@@ -69,7 +69,9 @@ def repeated_tools(entries: Iterable[Entry]) -> Iterator[str]:
 def wrong_history(history: Sequence[Entry], sights: Sequence[Entry]) -> Iterator[str]:
     """The history has the messages that their user has not discarded, as she has seen them."""
     exchanges = _exchanges_in(history)
-    expected = {seen["message"]: seen for seen in sights if seen["outcome"] != "discarded"}
+    # A Stop that comes after an approved tool has finished keeps the turn, even without ``keep``.
+    refunded = {message for message, turns in exchanges.items() if turns[-1]["answers"] and turns[-1]["receipts"]}
+    expected = {one["message"]: one for one in sights if one["outcome"] != "discarded" or one["message"] in refunded}
     if list(exchanges) != list(expected):
         yield f"a history has {list(exchanges)} instead of {list(expected)}"
         return
@@ -101,21 +103,21 @@ def wrong_memory(history: Sequence[Entry], index: Index) -> Iterator[str]:
             yield f"the model has replied {turn['reply']!r} after a history of {words}"
 
 
-def wrong_effects(seen: Entry, exchange: Sequence[Entry] | None, index: Index) -> Iterator[str]:
-    """Only its model fails a turn, a refund needs an approval, and only a user's discarding forgets a tool."""
+def wrong_effects(seen: Entry, exchange: Sequence[Entry], index: Index) -> Iterator[str]:
+    """Only its model fails a turn, a refund needs an approval, and only unapproved tools can be discarded."""
     message = seen["message"]
     if seen["failures"] > len(index["model failed", message]):
         yield f"{message} has failed more often than its model"
     is_approved = seen["text"].endswith("approve") and _is_decided(message, index)
     if not is_approved and any(run["tool"] == "refund" for run in index["began", message]):
         yield f"{message} was refunded without an approval"
-    if exchange is None:
-        return
-    delivered = {one for call in index["prompted", message] for one in call["results"] if one.startswith(RECEIPT)}
+    lasting = RECEIPT if exchange else f"{RECEIPT}refund"
+    delivered = {one for call in index["prompted", message] for one in call["results"] if one.startswith(lasting)}
     if lost := sorted(delivered.difference(*(turn["receipts"] for turn in exchange))):
         yield f"{message} lacks {lost} in the history, which its model saw"
     # A dismissal removes the requests from their turn, and marks that as stopped.
-    if seen["outcome"] != "kept" and (exchange[0]["asks"] or exchange[0]["stopped"]):
+    is_left_alone = seen["outcome"] in ("succeeded", "dismissed")
+    if exchange and is_left_alone and (exchange[0]["asks"] or exchange[0]["stopped"]):
         yield from wrong_decision(exchange, index)
 
 
