@@ -43,7 +43,7 @@ from zmqagents.conversations.history.transcript import Transcript
 from zmqagents.conversations.hosting import answering
 from zmqagents.conversations.hosting.approvers import Approvers
 from zmqagents.conversations.hosting.base import Hosting, TurnOutcome, has_reader, is_job
-from zmqagents.conversations.hosting.deadlines import Deadlines, is_expiry, may_decline
+from zmqagents.conversations.hosting.deadlines import Deadlines, is_expiry, is_reminder, may_decline
 from zmqagents.conversations.hosting.loaded import LoadedConversation
 from zmqagents.conversations.hosting.parts import send_text, send_turn_part
 from zmqagents.conversations.hosting.repeats import WatchedTurn
@@ -226,7 +226,7 @@ class ConversationAgent(LoadedConversation):
             return known is not None and known.get("stopped", False)
         return await self._keep_cancelled_turn(message.turn_id, ctx)
 
-    @rpc(match=lambda message, _: bool(message.deadline_of))  # AutoGen tries the handlers in alphabetical order
+    @rpc(match=is_reminder)  # AutoGen tries the handlers in alphabetical order
     async def on_deadline(self, message: ConversationQuery, ctx: MessageContext) -> None:
         """Take the next step toward closing the expired requests; see ``deadlines.py``."""
         if all(request["id"] != message.deadline_of for request in self._transcript.asked):

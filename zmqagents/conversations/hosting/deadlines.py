@@ -24,7 +24,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
-from autogen_core import AgentId
+from autogen_core import AgentId, MessageContext
 
 from zmqagents._platform import environment
 from zmqagents.conversations.adapter import Adapter
@@ -65,6 +65,11 @@ def deadline_of(transcript: Transcript) -> Deadline | None:
     """Return the deadline of the open requests, if they have one. A partial answer doesn't change it."""
     first = load(InputRequest, transcript.asked[0]) if transcript.asked else None
     return None if first is None or first.expires is None else Deadline(ms_of(first.expires), first.id)
+
+
+def is_reminder(query: ConversationQuery, _: MessageContext) -> bool:
+    """Return whether this query is the reminder of a deadline."""
+    return bool(query.deadline_of)
 
 
 def may_decline(transcript: Transcript, adapter: Adapter[Any]) -> bool:
