@@ -92,13 +92,22 @@ class Blob:
             return cls("", b"", error=error, value=value)
 
     @classmethod
-    def of_file(cls, encoded: str) -> Blob:
+    def of_file(cls, encoded: str, key: str = "") -> Blob:
         """Create a blob from an attached file's Base64 text.
 
-        The blob's key is a hash of the text. A stored message can use that key instead of repeating the file.
+        The key is by default a hash of the text. A stored message can use that key instead of repeating the file.
         """
-        content = encoded.encode()
-        return cls("file", content, hashlib.sha256(content).hexdigest()[:32], value=encoded)
+        return cls("file", b"", key or hashlib.sha256(encoded.encode()).hexdigest()[:32], value=encoded)
+
+    @property
+    def size_bytes(self) -> int:
+        """The length of ``whole_content``."""
+        return len(self.value if self.kind == "file" else self.content)
+
+    def whole_content(self) -> bytes:
+        """Return the bytes that a reference to this blob stands for. A file holds only its text, to save a copy."""
+        content: bytes = self.value.encode() if self.kind == "file" else self.content
+        return content
 
     @classmethod
     def restored(cls, stored: Stored, known: Mapping[str, Blob]) -> Blob:
@@ -111,7 +120,7 @@ class Blob:
             return cls(kind, base64.b64decode(encoded))
         kind, *pieces = stored
         contents = [
-            base64.b64decode(piece) if isinstance(piece, str) else known[piece[0]].content[piece[1] :]
+            base64.b64decode(piece) if isinstance(piece, str) else known[piece[0]].whole_content()[piece[1] :]
             for piece in pieces
         ]
         return cls(kind, b"".join(contents))
@@ -147,9 +156,9 @@ class Blob:
         """
         if self.error is not None:
             raise self.error
-        fitting = [blob for blob in known if blob.key and MIN_SHARED_BYTES <= len(blob.content) <= len(self.content)]
+        fitting = [blob for blob in known if blob.key and MIN_SHARED_BYTES <= blob.size_bytes <= len(self.content)]
         # Large values go first, and files last: cutting a file out would break the match of a value that contains it.
-        fitting.sort(key=lambda blob: (blob.kind == "file", -len(blob.content)))
+        fitting.sort(key=lambda blob: (blob.kind == "file", -blob.size_bytes))
         files = [blob for blob in fitting[MAX_SEARCHES:] if blob.kind == "file"]
         pieces: list[bytes | list[Any]] = [self.content]
         for blob in [*fitting[:MAX_SEARCHES], *files]:
@@ -171,7 +180,7 @@ def _with_references(pieces: list[bytes | list[Any]], blob: Blob) -> list[bytes 
     blob with that key.
     """
     offset = 0 if blob.kind == "file" else HEADER_BYTES
-    shared = blob.content[offset:]
+    shared = blob.whole_content()[offset:]
     result: list[bytes | list[Any]] = []
     for piece in pieces:
         if not isinstance(piece, bytes):

@@ -172,7 +172,7 @@ class TurnSaver(BaseCheckpointSaver[int]):
         """
         self.memos.restore(state.get("memos", {}))
         for key, encoded in state.get("files", {}).items():
-            self.files[key] = Blob("file", encoded.encode(), key, value=encoded)
+            self.files[key] = Blob.of_file(encoded, key)
         for namespace, stored in state.get("checkpoints", {}).items():
             records = [CheckpointRecord.restored(record, self.files) for record in stored]
             self._places[Place(thread_id, namespace)] = {record.id: record for record in records}

@@ -14,7 +14,7 @@ from zmqagents._platform.memory import release_free_memory
 
 COLLECTION_BYTES = 16 << 20  # of evicted states; it takes thousands of conversations with short texts to reach that
 COLLECTION_SHARE = 0.05  # of the time, at most
-RELEASE_BYTES = 8 << 20  # likewise; releasing takes far less time than collecting
+RELEASE_BYTES = 2 << 20  # of evicted states; releasing takes far less time than collecting
 
 
 class Reclaimer:
