@@ -7,7 +7,7 @@ import pytest
 from autogen_core import AgentId
 
 from tests.integration.clusters import eventually, within
-from tests.integration.conversations.conformance.script import Log, call, plan
+from tests.integration.conversations.conformance.script import Log, call, plan, refund, work
 from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, PlainAgent
 from tests.integration.conversations.shops import as_job, scripted
 from tests.integration.conversations.test_approvers import Clerk
@@ -84,6 +84,17 @@ async def test_model_hears_of_the_expiry_and_no_finished_tool_repeats(desk, fram
     assert (await desk.last())[1].text == "Heard Hi <courier>"
     tools = [line for line in Log(tmp_path / "c1").lines() if not line.startswith("model")]
     assert tools == ["start courier", "end courier"]
+
+
+async def test_expired_breakpoint_keeps_the_tools_before_it(desk, tmp_path, monkeypatch):
+    monkeypatch.setattr(Log, "folder", tmp_path)
+    graphs = scripted("langgraph")
+    await desk.start(graphs.create_agent(graphs.Model(), [work, refund], interrupt_before=["tools"]))
+    [request] = await desk.ask(plan("Hi", [call("work", key="courier", after="")], [call("refund", order=7)]))
+    assert (await desk.chat.send(answers={request.id: True})).requests
+    await desk.advance(DAY_S + 600)
+    assert (await desk.last())[1].stopped
+    assert (await desk.chat.send(plan("again"))).text == "Heard Hi again"
 
 
 async def test_partial_answers_stand_and_do_not_move_the_deadline(desk):

@@ -8,8 +8,11 @@ from pydantic_ai.messages import ModelResponse, TextPart, ToolCallPart
 from pydantic_ai.models.function import FunctionModel
 
 from tests.integration.clusters import within
+from tests.integration.conversations.conformance.script import Log, call, plan, refund
+from tests.integration.conversations.shops import scripted
 from zmqagents.conversations import Conversation, host
 from zmqagents.conversations.replay.journal import TurnJournal
+from zmqagents.conversations.replay.recording import LOST_RESULT
 from zmqagents.pydantic_ai import PydanticAIAdapter
 
 pytestmark = pytest.mark.integration
@@ -51,3 +54,29 @@ async def test_model_remembers_a_tool_if_stop_meets_a_commit(cluster, tmp_path, 
     await within(is_stalled.wait())
     assert await turn.cancel(keep=True)
     assert ((await chat.send("Well?")).text, payments, deps[-1]) == ("['paid']", ["paid"], {"spent": 5})
+
+
+async def test_graph_remembers_a_tool_if_stop_meets_its_middleware(there, tmp_path, monkeypatch):
+    monkeypatch.setattr(Log, "folder", tmp_path)
+    graphs, is_stalled, prompts = scripted("langgraph"), asyncio.Event(), []
+    middleware = pytest.importorskip("langchain.agents.middleware")
+
+    @middleware.wrap_tool_call
+    async def redact_slowly(request, handler):
+        await handler(request)
+        is_stalled.set()
+        await asyncio.Event().wait()
+
+    @middleware.before_model
+    def note_prompt(state, runtime):
+        prompts.append([(one.text, one.status) for one in state["messages"] if one.type == "tool"])
+
+    await host(
+        there, graphs.create_agent(graphs.Model(), [refund], middleware=[redact_slowly, note_prompt]), name="shop"
+    )
+    chat = Conversation(there, "shop", "ann")
+    turn = await chat.submit(plan("Pay", [call("refund", order=7)]))
+    await within(is_stalled.wait())
+    assert await turn.cancel(keep=True)
+    await chat.send(plan("Well?"))
+    assert prompts[-1] == [(LOST_RESULT, "success")]
