@@ -251,7 +251,7 @@ async def test_graph_is_shown_once_although_its_worker_is_replaced_during_the_tu
     ("streamed", "response", "lines"),
     [
         ([("a", "1"), ("b", "2"), ("a", "3")], "3", ["a", "1", "b", "2", "a", "3"]),
-        ([("a", ""), ("a", "x"), ("b", ""), ("b", "y"), ("a", "z")], "y xz", ["a", "xz", "b", "y"]),
+        ([("a", ""), ("a", "x"), ("b", ""), ("b", "y"), ("a", "z")], "xz y", ["a", "xz", "b", "y"]),
         ([("", "It is")], "It is late.", ["script", "It is late."]),
         ([("", "I'll search."), ("", "Found it.")], "Found it.", ["script", "I'll search.", "Found it."]),
         ([("", "It is -142")], "42", ["script", "42"]),
