@@ -62,6 +62,7 @@ def test_clean_journal_passes_the_audit():
         ("asking", {"reply": "Hi"}, "has the reply 'Hi' in the history"),
         ("answering", {"receipts": []}, "which its model saw"),
         ("answering", {"reply": f"Done: m {MAIL} {REFUND}"}, "the model has replied"),
+        ("answering", {"reply": f"Done: m photo finished {REFUND}"}, "the model has replied"),
         ("answering", {"deciders": ["expired"]}, "has ended with"),
         ("refund", {"deps": []}, "had the deps []"),
         ("answered", {"turn": "other"}, "on_turn_ended has missed a"),

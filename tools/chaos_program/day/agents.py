@@ -26,10 +26,21 @@ from pydantic_ai import Agent, BinaryContent, RunContext
 from pydantic_ai.messages import ModelMessage
 from pydantic_ai.models.function import AgentInfo, DeltaToolCall, DeltaToolCalls, FunctionModel
 
-from tools.chaos_program.day.terms import ANSWER_TIMEOUT_S, GRAPH, GROUP, INBOX, PYDANTIC, RECEIPT, TOOLS_FOR, photo_id
+from tools.chaos_program.day.terms import (
+    ANSWER_TIMEOUT_S,
+    FINISHED,
+    GRAPH,
+    GROUP,
+    INBOX,
+    PYDANTIC,
+    RECEIPT,
+    TOOLS_FOR,
+    photo_id,
+)
 from tools.chaos_program.journal import Journal
 from zmqagents import ZmqAgentRuntime
 from zmqagents.conversations import TurnEnded, host
+from zmqagents.conversations.replay.recording import LOST_RESULT
 
 FAILING_SHARE = 0.1
 MODEL_S, TOOL_S = 0.4, 0.5  # at most
@@ -84,7 +95,9 @@ class Support:
             yield ToolUse(remaining[0], json.dumps({"message": message}), secrets.token_hex(6))
             return
         for said in prompt:
-            if said.role != "tool" or said.text.startswith(RECEIPT):
+            if said.text == LOST_RESULT:
+                yield f" {FINISHED}"
+            elif said.role != "tool" or said.text.startswith(RECEIPT):
                 yield f" {said.text.split()[0]}"
 
     async def use(self, tool: str, message: str, customer: Customer | None = None) -> str:

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import zip_longest
 from typing import TypeAlias
 
-from tools.chaos_program.day.terms import APPROVER, RECEIPT
+from tools.chaos_program.day.terms import APPROVER, FINISHED, RECEIPT
 from tools.chaos_program.journal import Entry
 
 ACCEPTED, NOT_FOUND = 202, 404
@@ -90,6 +91,8 @@ def wrong_memory(history: Sequence[Entry], index: Index) -> Iterator[str]:
     """The model's prompt and the persisted ``deps`` have just what the history has."""
     words: list[str] = []
     receipts: list[str] = []
+    # If Stop meets a graph's tool as it returns, the model learns only that the tool has finished.
+    may_be_withheld = {turn["receipts"][-1] for turn in history if turn["stopped"] and turn["receipts"]}
     for turn in history:
         words += [] if turn["answers"] else [turn["id"], *turn["photos"]]
         for receipt in turn["receipts"]:
@@ -99,7 +102,11 @@ def wrong_memory(history: Sequence[Entry], index: Index) -> Iterator[str]:
             receipts.append(receipt)
             words.append(receipt)
         has_last_words = not turn["stopped"] and not turn["asks"]
-        if has_last_words and turn["reply"].split()[1:] != words:
+        is_faithful = all(
+            said == word or (said == FINISHED and word in may_be_withheld)
+            for said, word in zip_longest(turn["reply"].split()[1:], words)
+        )
+        if has_last_words and not is_faithful:
             yield f"the model has replied {turn['reply']!r} after a history of {words}"
 
 

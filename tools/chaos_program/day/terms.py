@@ -9,6 +9,7 @@ APPROVER, GROUP = "boss", "managers"
 ANSWER_TIMEOUT_S = 4.0
 INBOX = "inbox"  # the approver's mail: a folder with an empty file for each notification
 RECEIPT = "receipt-"
+FINISHED = "finished"  # the model's word for a tool of which it knows only that
 TOOLS_FOR = {"chat": (), "mail": ("mail",), "refund": ("mail", "refund")}
 """By a message's wish, in the order in which the model calls them."""
 
