@@ -27,6 +27,7 @@ from zmqagents.conversations.messages import (
     TurnInput,
     TurnPart,
     TurnResponse,
+    base64_of,
     dump,
     load,
 )
@@ -92,7 +93,11 @@ class TurnRequest:
     @cached_property
     def given(self) -> TurnInput:
         """The loaded ``input``. Raises ValueError."""
-        return load(TurnInput, self.input)
+        given = load(TurnInput, self.input)
+        for file, sent in zip(given.files, self.input.get("files", ()), strict=True):
+            if isinstance(text := sent.get("content"), str):
+                base64_of(file, known=text)
+        return given
 
     @property
     def extras(self) -> dict[str, Any]:

@@ -9,11 +9,13 @@ part in comparisons, so that ``response == TurnResponse("Hello")`` holds whateve
 
 from __future__ import annotations
 
+import base64
 import os
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from datetime import datetime
 from typing import Any, Literal, TypeAlias, TypeVar
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -36,6 +38,21 @@ class File:
     def __post_init__(self) -> None:
         if (self.content is None) == (self.url is None):
             raise ValueError("a File has either content= or url=")
+
+
+_base64: WeakKeyDictionary[File, str] = WeakKeyDictionary()
+
+
+def base64_of(file: File, known: str | None = None) -> str:
+    """Return a file's content as Base64, and always the same string, so that a photo is in memory only once as text.
+
+    Args:
+        file: It must have content.
+        known: That text, if the caller has it already.
+    """
+    if (encoded := _base64.get(file)) is None:
+        encoded = _base64[file] = known or base64.b64encode(file.content or b"").decode()
+    return encoded
 
 
 @dataclass(frozen=True)

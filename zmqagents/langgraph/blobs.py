@@ -16,11 +16,9 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
-from weakref import WeakKeyDictionary
 
 from langgraph.checkpoint.serde.base import SerializerProtocol
 
-from zmqagents.conversations import File
 from zmqagents.langgraph import lists
 
 HEADER_BYTES = 5  # the longest header of a MessagePack array, map or string
@@ -33,15 +31,6 @@ Stored: TypeAlias = str | list[Any]
 The pieces are concatenated to get the bytes. Each piece is either Base64 text or a reference ``[key, offset]``, which
 stands for ``content[offset:]`` of the blob with that key.
 """
-
-_base64: WeakKeyDictionary[File, str] = WeakKeyDictionary()
-
-
-def base64_of(file: File) -> str:
-    """Return an attached file's content as Base64. The graph's message and the state get one and the same string."""
-    if (encoded := _base64.get(file)) is None:
-        encoded = _base64[file] = _encoded(file.content or b"")
-    return encoded
 
 
 @dataclass(eq=False)

@@ -17,7 +17,7 @@ from langgraph.graph.state import CompiledStateGraph
 from pydantic import PydanticUndefinedAnnotation, PydanticUserError, TypeAdapter
 
 from zmqagents.conversations import File, TurnContext
-from zmqagents.langgraph.blobs import base64_of
+from zmqagents.conversations.messages import base64_of
 from zmqagents.langgraph.internals import ROOT
 from zmqagents.langgraph.tasks import Graph
 
