@@ -377,7 +377,7 @@ def checked_input(given: TurnInput, requests: Sequence[InputRequest], editable: 
             raise waits_for_answers(request.id for request in requests)
         return given
     if not requests:
-        raise InvalidAnswerError("the conversation has no open request: it was answered or dismissed already")
+        raise InvalidAnswerError("the conversation has no open request: it was answered or dismissed, or has expired")
     if given.answers.keys() != {request.id for request in requests}:
         raise InvalidAnswerError(f"answer exactly the open requests {ids}, not {list(given.answers)!r:.200}")
     return checked_answers(given, requests, editable)

@@ -177,7 +177,7 @@ class TurnMessage:
     abridged: bool = False
     """Whether a long argument or result is replaced with the start of its text."""
     internal: bool = False
-    """Whether a team's member has said it without streaming it. HTTP clients don't get such a message."""
+    """Whether a team's member, or a stopped graph, has said it without streaming it. HTTP clients don't get it."""
 
 
 @dataclass(frozen=True)

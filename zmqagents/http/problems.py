@@ -62,8 +62,9 @@ _UNAVAILABLE = (
     errors.StoreError,
 )
 _ANSWER_RULES = (
-    "answer exactly the open requests, and approvals with true, false, or an object with `approved`; not every request"
-    " takes edited arguments. If a turn has failed after an answer, repeat that answer or dismiss the requests"
+    "the requests may have expired or been answered. Answer exactly the open ones, and approvals with true, false, or"
+    " an object with `approved`; not every request takes edited arguments. If a turn has failed after an answer, repeat"
+    " that answer or dismiss the requests"
 )
 _REPLACE_RULES = "only the last turn can be replaced, and only with `force` if tools have finished in it"
 _MEANINGS: tuple[tuple[Any, str, str], ...] = (

@@ -9,6 +9,8 @@ guardrail will block. The graph says so by writing to ``messages``. Hence the ru
   agent message (clearing).
 - A turn that pauses or is stopped also has what the subgraphs of its unfinished nodes have gained, and what those nodes
   have streamed themselves. The turn that answers doesn't repeat the messages.
+- A stopped turn's messages that have not streamed are internal, so HTTP clients don't get them. Otherwise a user could
+  press Stop to read the answer of a ``nostream`` model before its guardrail has checked it.
 - If ``response_of`` changes the text, or the graph has no ``messages``, the response's text is the only one. If there
   is none, the streamed text stays.
 
@@ -117,12 +119,13 @@ def record_texts(
     if text and (gained is None or (has_ended and not gained.ends_with_speech)):
         final.append({"kind": "text", "source": "", "text": text})
     keeps_streamed = keep_streamed or (gained is None and not text)
-    turn.messages.reconcile(final, keeps_others=keeps_streamed)
+    is_stopped = response is None and not turn.requests
+    turn.messages.reconcile(final, keeps_others=keeps_streamed, reveals=not is_stopped)
     if has_ended and _has_text(streamed) and not _has_text(turn.messages.within()):
         turn.warn_once(
             "withdrawn text",
-            "a turn has streamed text, but has added no message to the graph's 'messages', so the history has no text:"
-            " if the graph writes its answers to other keys, pass keep_streamed=True to host()",
+            "a turn has streamed text, but has added no AI message to the graph's 'messages', so the history has no"
+            " text: if the graph writes its answers to other keys, pass keep_streamed=True to host()",
         )
 
 

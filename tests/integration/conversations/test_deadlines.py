@@ -12,7 +12,7 @@ from tests.integration.conversations.plain import KeepingAdapter, PlainAdapter, 
 from tests.integration.conversations.shops import as_job, scripted
 from tests.integration.conversations.test_approvers import Clerk
 from tests.unit.runtime.durable.steps.test_users import ANN, BOB, decide, inbox
-from zmqagents import ConfigError, InvalidAnswerError, JobNotFoundError, NotApproverError
+from zmqagents import ConfigError, InvalidAnswerError, JobNotFoundError, NotApproverError, Retry
 from zmqagents.conversations import Conversation, Decision, ask, host
 from zmqagents.conversations.hosting.deadlines import DECLINE
 from zmqagents.runtime.durable.store import approvals
@@ -150,7 +150,16 @@ async def test_approved_turn_that_has_paid_and_failed_is_kept_and_not_declined(d
     await decide(desk.client, *await inbox(desk.client), True)
     await desk.advance(DAY_S + 600)
     assert ((await desk.last())[1].stopped, desk.clerk.paid) == (True, [([True], ANN)])
+    assert [decision.user for decision in (await desk.last())[0].decisions.values()] == ["bob"]
     assert len([turn async for turn in desk.chat.turns()]) == 2
+
+
+async def test_declining_turn_is_retried_like_the_turn_that_has_asked(desk):
+    await desk.start()
+    await as_job(desk.chat, "9000", user=ANN, retry=Retry(attempts=2, on=ConnectionError))
+    desk.clerk.failures = 1
+    await desk.advance(DAY_S + 600)
+    assert (await desk.last())[1].text == f"[False] for {ANN}"
 
 
 @pytest.mark.parametrize("close", ["answer", "dismiss", "delete"])

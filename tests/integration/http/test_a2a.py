@@ -129,6 +129,17 @@ async def test_history_has_the_whole_turn_for_each_way_of_asking_but_nothing_pri
     assert (await agent.get_task(pb.GetTaskRequest(id=task.id, history_length=2))).history == task.history[2:]
 
 
+async def test_stream_does_not_repeat_the_texts_that_the_response_joins(serve, worker):
+    async def respond(turn):
+        for text, source in (("Tea.", "ann"), ("Coffee.", "bob")):
+            await turn.emit(TextDelta(text, source))
+        return "Tea.\nCoffee."
+
+    await host(worker, PlainAgent(respond, "panel"), adapter=KeepingAdapter)
+    streamed = await send(await connect(await serve(worker, conversations=["panel"]), name="panel"), "Drinks?")
+    assert (streamed.text, list(streamed.messages)) == ("Tea.\nCoffee.", [])
+
+
 @pytest.mark.parametrize(("output_keys", "state"), [(None, [{"data": {"next": "END"}}]), ([], [])])
 async def test_supervisors_artifact_has_its_workers_answer(serve, worker, output_keys, state):
     class State(MessagesState):

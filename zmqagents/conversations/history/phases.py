@@ -44,6 +44,7 @@ class Idle:
     before: ClassVar[None] = None
     job: ClassVar[None] = None
     expiry: ClassVar[None] = None
+    retry: ClassVar[None] = None
 
     def stored(self) -> None:
         """See ``load_phase``."""
@@ -73,6 +74,8 @@ class AwaitingAnswers:
     job: AnsweringJob | None = None
     expiry: str | None = None
     """The id of the turn by which a deadline declines approvals. An exchange has at most one."""
+    retry: list[Any] | None = None
+    """If the requests have a deadline: the stored retry policy of the job that has asked, which that turn inherits."""
     last_stored: Mapping[str, Any] = field(default_factory=dict, repr=False, compare=False)
     """Preserves the order of the stored members, and those that a later release has added."""
 
@@ -124,6 +127,7 @@ _STORED_FIELDS: Final = (
     "failed",
     "job",
     "expiry",
+    "retry",
 )
 
 

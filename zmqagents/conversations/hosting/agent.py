@@ -43,7 +43,7 @@ from zmqagents.conversations.history.transcript import Transcript
 from zmqagents.conversations.hosting import answering
 from zmqagents.conversations.hosting.approvers import Approvers
 from zmqagents.conversations.hosting.base import Hosting, TurnOutcome, has_reader, is_job
-from zmqagents.conversations.hosting.deadlines import Deadlines, is_expiry, is_reminder, may_decline
+from zmqagents.conversations.hosting.deadlines import Deadlines, is_expiry, is_reminder, may_decline, stored_retry
 from zmqagents.conversations.hosting.loaded import LoadedConversation
 from zmqagents.conversations.hosting.parts import send_text, send_turn_part
 from zmqagents.conversations.hosting.repeats import WatchedTurn
@@ -236,12 +236,12 @@ class ConversationAgent(LoadedConversation):
         if [job async for job in self._cluster.jobs(self.id, state=UNFINISHED)]:
             return
         # Declining would contradict the tools that an answer has finished before its turn failed.
-        has_acted = any(await self._tools_under_answers(answering.FAILED))
-        if may_decline(self._transcript, self._source.first) and not has_acted:
+        failed, has_lost_steps = await self._tools_under_answers(answering.FAILED)
+        if may_decline(self._transcript, self._source.first) and not (failed or has_lost_steps):
             self._transcript = self._deadlines.decline(self._transcript)
-        elif self._source.first.can_keep:
+        elif self._source.first.can_keep and not failed:
             await self._keep_waiting_turn(ctx)
-        else:
+        else:  # this keeps a failed answer as a turn of its own, which shows who has decided
             await self._dismiss(ctx)
 
     def _waits_after(self, turn_id: str) -> bool:
@@ -435,6 +435,7 @@ class ConversationAgent(LoadedConversation):
         if response.requests:
             move = Move.PAUSE if is_paused else Move.REQUEST
             members = admission.fields_after(start, turn, response, self._pack(start.state), is_paused=is_paused)
+            members["retry"] = None if self.hosting.answer_timeout_s is None else stored_retry()
             self._untried_ids = members["ids"]
         return self._finish(
             request,

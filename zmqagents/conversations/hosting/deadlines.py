@@ -24,6 +24,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
+import msgspec
 from autogen_core import AgentId, MessageContext
 
 from zmqagents._platform import environment
@@ -31,11 +32,11 @@ from zmqagents.conversations.adapter import Adapter
 from zmqagents.conversations.admission import TurnRequest
 from zmqagents.conversations.history.phases import Idle
 from zmqagents.conversations.history.transcript import Transcript
-from zmqagents.conversations.messages import ConversationQuery, InputRequest, TurnInput, load
+from zmqagents.conversations.messages import ConversationQuery, InputRequest, TurnInput, load, to_json
 from zmqagents.errors import InvalidAnswerError
-from zmqagents.runtime.durable.core.message import Body, Kind
+from zmqagents.runtime.durable.core.message import Body, Kind, RetryPolicy
 from zmqagents.runtime.durable.jobs.handle import time_of
-from zmqagents.runtime.durable.jobs.steps import current_run
+from zmqagents.runtime.durable.jobs.steps import current_retry, current_run
 from zmqagents.runtime.durable.reminders import new_reminder
 from zmqagents.runtime.durable.store.approvals import answering_turn
 from zmqagents.runtime.durable.store.schema import key_of
@@ -65,6 +66,12 @@ def deadline_of(transcript: Transcript) -> Deadline | None:
     """Return the deadline of the open requests, if they have one. A partial answer doesn't change it."""
     first = load(InputRequest, transcript.asked[0]) if transcript.asked else None
     return None if first is None or first.expires is None else Deadline(ms_of(first.expires), first.id)
+
+
+def stored_retry() -> list[Any] | None:
+    """Return the retry policy of the running job as JSON data; None in a call."""
+    policy = current_retry()
+    return None if policy is None else list(to_json(msgspec.to_builtins(policy)))
 
 
 def is_reminder(query: ConversationQuery, _: MessageContext) -> bool:
@@ -128,7 +135,8 @@ class Deadlines:
         turn_id = f"expiry-{environment.current.token_hex(12)}"
         answers = {request["id"]: DECLINE for request in transcript.requests}
         job = answering_turn(self._key, turn_id, answers, transcript.phase.requester, self._clock.now_us())
-        internals_of(self.runtime).schedule_with_state(self._key, job)
+        retry = msgspec.convert(transcript.phase.retry or [], RetryPolicy)
+        internals_of(self.runtime).schedule_with_state(self._key, msgspec.structs.replace(job, retry=retry))
         return transcript.with_expiry(turn_id)
 
     def check_in_time(self, given: TurnInput, transcript: Transcript) -> None:

@@ -126,12 +126,13 @@ async def host(
         on_turn_ended: A sync or async function that gets the same ``TurnEnded``, at least once. If it raises, it is
             called up to eight times within about two minutes, and then the event is a dead letter. This needs a store.
         answer_timeout_s: How long requests stay open. Expired approvals are declined with the reason "expired", once
-            per message. Otherwise, as for a question, the requests are dismissed, with ``keep=True`` if the framework
-            can keep a turn. A change of this option applies only to new requests. This needs a store.
+            per message, by a turn that has the ``retry`` of the one that has asked, and an id that begins with
+            "expiry-". Otherwise, as for a question, the requests are dismissed, with ``keep=True`` if the framework can
+            keep a turn. A change of this option applies only to new requests. This needs a store.
         approvers_see_message: Show ``approvers`` the text of the user's message beside each request.
         persisted_fields: For Pydantic AI. The fields of ``deps`` that outlast a turn. ``options`` must create a new
             object for each turn, whose fields are then set to their stored values. They are rolled back with a turn,
-            and neither ``migrate`` nor a client sees them.
+            and neither ``migrate`` nor a client sees them. So convert an old value in a validator of its class.
         bind_answers: For LangGraph. If False, an answer goes to the ``interrupt`` in its place, as it does unhosted,
             even if the value has changed since it was shown. By default the graph then asks again.
         keep_streamed: For LangGraph. If True, the text that a graph's models have streamed stays in the history, beside

@@ -121,13 +121,18 @@ class TaskView:
     def messages_beside_artifact(self, turn_id: str) -> list[Message]:
         """Return what a finished turn has added to the history, without its requests and the text of its artifact."""
         entry = next((one for one in self.entries[1::2] if one.turn_id == turn_id), None)
-        return [] if entry is None else self._messages_of(entry, without=_answer_in(entry))
+        if entry is None:
+            return []
+        answer = _answer_in(entry)
+        # A workflow's response joins the texts of its agents.
+        joined = [one for one in entry.messages if one.kind == "text" and one.text in entry.text]
+        return self._messages_of(entry, without=joined if answer is None else [answer])
 
-    def _messages_of(self, entry: HistoryEntry, without: TurnMessage | None = None) -> list[Message]:
+    def _messages_of(self, entry: HistoryEntry, without: Sequence[TurnMessage] = ()) -> list[Message]:
         return [
             self.message(f"{entry.turn_id}:message:{number}", Role.ROLE_AGENT, message_parts(one), one.source)
             for number, one in enumerate(entry.messages, 1)
-            if one is not without
+            if not any(one is other for other in without)
         ]
 
     def status(self) -> TaskStatus:

@@ -27,7 +27,7 @@ from zmqagents.runtime.durable.core.handler_life import (
     CANCELLED,
     CLOSED,
 )
-from zmqagents.runtime.durable.core.message import NEVER_MS
+from zmqagents.runtime.durable.core.message import NEVER_MS, RetryPolicy
 from zmqagents.runtime.durable.core.warnings import Doubt
 from zmqagents.runtime.durable.jobs.client import Retry, policy_of
 from zmqagents.runtime.durable.replay.outcomes import NO_POLICY, StepPolicy, StoredJournal
@@ -411,6 +411,12 @@ def current_run() -> JobRun | None:
     """
     attempt = current_job_handler()
     return JobRun.of(attempt.stored) if attempt is not None else None
+
+
+def current_retry() -> RetryPolicy | None:
+    """Return the retry policy of the calling job, or None outside a job."""
+    attempt = current_job_handler()
+    return attempt.stored.retry if attempt is not None else None
 
 
 async def stand_back(delay_s: float) -> None:
