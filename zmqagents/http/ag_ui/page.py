@@ -45,7 +45,7 @@ class PageLimits(NamedTuple):
         return cls(max_body_bytes // 2, max_body_bytes // 4, max_body_bytes // 8)
 
 
-class Page:
+class ClientPage:
     """The messages of one client: those that it has uploaded, as the events of the run have changed them."""
 
     def __init__(self, uploaded: list[ThreadMessage], body_bytes: int, limits: PageLimits, url_of: FileUrl) -> None:
@@ -112,7 +112,7 @@ class Page:
 class _Snapshot:
     """Selects the messages of one snapshot, from the newest to the oldest."""
 
-    def __init__(self, page: Page, *, is_reducing: bool) -> None:
+    def __init__(self, page: ClientPage, *, is_reducing: bool) -> None:
         self._page = page
         self._contents = _contents_of(page.messages.values())
         self._limits = page.limits

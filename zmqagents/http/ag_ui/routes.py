@@ -9,7 +9,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from zmqagents.http.access import REVOKED_EVENT, check_id
-from zmqagents.http.ag_ui.page import Page, PageLimits
+from zmqagents.http.ag_ui.page import ClientPage, PageLimits
 from zmqagents.http.ag_ui.runs import RunInput, RunStarter, files_of, stored_file
 from zmqagents.http.ag_ui.stream import RunStream, encode_event
 from zmqagents.http.ag_ui.thread import Thread
@@ -53,7 +53,7 @@ class AgUiRoutes:
             return f"{request.url.scheme}://{request.url.netloc}{path}"
 
         limits = PageLimits.of(self._service.settings.max_body_bytes)
-        page = Page(run.messages, len(await request.body()), limits, file_url)
+        page = ClientPage(run.messages, len(await request.body()), limits, file_url)
         listed = await self._service.jobs_of(chat)  # first, so that a turn which ends now is not missed
         history = await chat.history()
         starter = RunStarter(self._service, chat, run, listed, history)

@@ -19,7 +19,7 @@ from zmqagents.conversations import (
     Usage,
 )
 from zmqagents.conversations.messages import SHARED_STATE, CustomEvent, ReasoningDelta, TurnPart
-from zmqagents.http.ag_ui.page import Page
+from zmqagents.http.ag_ui.page import ClientPage
 from zmqagents.http.ag_ui.runs import RunInput, is_frontend_call
 from zmqagents.http.ag_ui.thread import Card, Message, Thread
 from zmqagents.http.bodies import encode_json
@@ -51,7 +51,7 @@ class _OpenMessage(NamedTuple):
 class RunStream:
     """The events of one run. It also follows the unfinished turns before the run's own, as after a reload."""
 
-    def __init__(self, run: RunInput, chat: MaskedConversation, page: Page) -> None:
+    def __init__(self, run: RunInput, chat: MaskedConversation, page: ClientPage) -> None:
         self._ids = {"threadId": run.thread_id, "runId": run.run_id}
         self._chat = chat
         self._page = page
