@@ -410,13 +410,14 @@ def job(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[subpro
 
 
 # Programs for python -c that say their process id first.
-ENDS_ON_CTRL_C = "import os, signal; print(os.getpid(), flush=True); signal.pause()"
+# These sleep in a loop, because signal.pause() would miss a signal that arrives just before it.
+ENDS_ON_CTRL_C = "import os, time; print(os.getpid(), flush=True); [time.sleep(0.05) for _ in iter(int, 1)]"
 IGNORES_CTRL_C = """
-import os, signal
+import os, signal, time
 signal.signal(signal.SIGINT, lambda number, frame: os.write(1, b"asked\\n"))  # print may be under way
 print(os.getpid(), flush=True)
 while True:
-    signal.pause()
+    time.sleep(0.05)
 """
 
 
