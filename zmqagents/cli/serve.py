@@ -39,6 +39,7 @@ class ServeOptions:
     conversation: Annotated[
         list[str] | None, typer.Option(metavar="NAME", help="Serve the agent that is hosted as NAME; repeatable.")
     ] = None
+    chat: Annotated[bool, typer.Option("--chat", help="Serve a chat page for the conversations, at /.")] = False
     bind: Annotated[str, typer.Option(metavar="HOST:PORT", help="Where to listen; port 0 selects a free one.")] = (
         DEFAULT_BIND
     )
@@ -108,11 +109,13 @@ async def _serve(options: ServeOptions, target: Target, *, verbose: bool) -> Non
         )
     if not options.agent and not options.conversation:
         raise ConfigError("nothing to serve: write --agent TYPE or --conversation NAME")
+    if options.chat and not options.conversation:
+        raise ConfigError("--chat has no conversations to show: write --conversation NAME")
     root_path = options.root_path.rstrip("/")
     if not re.fullmatch(r"(/[\w.~-]+)*", root_path, re.ASCII):
         raise ConfigError(f"--root-path {masked(options.root_path)}: write a path without a host, such as /bots")
     from zmqagents import Retry, ZmqAgentRuntime
-    from zmqagents.http import create_app
+    from zmqagents.http import chat_page, create_app
     from zmqagents.http.server import serve, tune_collector
 
     settings = target.guest_settings()
@@ -137,12 +140,17 @@ async def _serve(options: ServeOptions, target: Target, *, verbose: bool) -> Non
         allow_delete_me=options.allow_delete_me,
         retry=Retry(options.attempts) if options.attempts > 1 else None,
     )
+    if options.chat:  # the page's files are public, and it gets all else from the API
+        page = chat_page(api=root_path, conversations=options.conversation or ())
+        page.mount("", app)
+        app = page
     tune_collector()
     stop_requested = asyncio.Event()
     with listen(host, port) as listener, signals_handled(EXIT_SIGNALS, lambda _: stop_requested.set()):
         async with runtime:
             typer.echo(f"http://{f'[{host}]' if ':' in host else host}:{listener.getsockname()[1]}")
-            print_note(f"serving cluster {runtime.config.cluster!r}; see /openapi.json; Ctrl-C stops the server")
+            pages = "/ for the chat page, and /openapi.json" if options.chat else "/openapi.json"
+            print_note(f"serving cluster {runtime.config.cluster!r}; see {pages}; Ctrl-C stops the server")
             await serve(app, listener, stop_requested, root_path=root_path, access_log=verbose)
 
 

@@ -16,17 +16,16 @@ from starlette.routing import BaseRoute, Route
 from zmqagents._extras import importing_extra
 from zmqagents._logging import protect_loggers
 from zmqagents.config import DEFAULT_RETENTION_S
-from zmqagents.errors import ConfigError, RuntimeNotStartedError
+from zmqagents.errors import ConfigError
 from zmqagents.http.ag_ui.routes import AgUiRoutes
 from zmqagents.http.agents import TYPE_HEADER, AgentRoutes
 from zmqagents.http.approvals import ApprovalRoutes
-from zmqagents.http.bodies import json_response
 from zmqagents.http.catalog import MessageCatalog
 from zmqagents.http.conversations import ConversationRoutes
-from zmqagents.http.guard import HEALTH_PATH, Refuse, RequestGuard
+from zmqagents.http.guard import Refuse, RequestGuard
 from zmqagents.http.openapi import openapi_route
+from zmqagents.http.probes import probe_routes
 from zmqagents.http.problems import ProblemError
-from zmqagents.http.routing import route
 from zmqagents.http.settings import AppSettings, Authenticate
 from zmqagents.http.shares import UserShares
 from zmqagents.http.turns import ConversationService
@@ -119,18 +118,10 @@ def assemble(runtime: ZmqAgentRuntime, settings: AppSettings, own_routes: Sequen
     catalog = MessageCatalog(runtime)
     shares = UserShares(settings)
     service = ConversationService(runtime, settings, shares)
-
-    async def health(_: Request) -> Response:
-        try:
-            runtime.peers()
-        except RuntimeNotStartedError:
-            raise ProblemError("unavailable", "the runtime is not running") from None
-        return json_response({"status": "ok"})
-
     a2a_routes, refuse = _a2a(service) if settings.conversations else ([], _refuse)
     routes = [
         *own_routes,
-        route(HEALTH_PATH, GET=health),
+        *probe_routes(runtime, settings),
         openapi_route(settings, catalog),
         *AgentRoutes(runtime, settings, catalog, service.quotas).routes(),
         *ConversationRoutes(service).routes(),

@@ -34,11 +34,12 @@ INLINE_BYTES = 64 << 10  # a larger body is measured in a thread, between whose 
 HOLD_S = 0.1  # see UserShares.start; several times what the server spends on a turn
 CALL_HOLD_S = 0.005  # likewise for a call
 HEALTH_PATH = "/healthz"
+READY_PATH = "/readyz"
 CARD_PATH = "/.well-known/agent-card.json"
 
 _HOST = re.compile(r"(?:\[([0-9a-f:.]+)\]|([\w.-]+))(?::\d{1,5})?", re.ASCII)
 _JSON = re.compile(r"application/([\w.-]+\+)?json\s*(;.*)?", re.IGNORECASE)
-_PUBLIC = re.compile(f"{HEALTH_PATH}|(/a2a/[^/]+)?{re.escape(CARD_PATH)}")
+_PUBLIC = re.compile(f"{HEALTH_PATH}|{READY_PATH}|(/a2a/[^/]+)?{re.escape(CARD_PATH)}")
 """Probes have no credentials, and an agent card says which ones a client needs."""
 _CALL = re.compile("/agents/[^/]+/[^/]+/calls/")
 _TOKEN_FIELD = b"access_token="

@@ -57,7 +57,7 @@ async def test_user_reaches_nothing_of_another(serve):
     assert (await client.get("/agents/shop/k/jobs/j")).json()["state"] in ("running", "waiting")
 
 
-async def test_every_route_but_the_health_check_and_the_cards_needs_a_user(serve):
+async def test_every_route_but_the_probes_and_the_cards_needs_a_user(serve):
     apps = []
     client = await serve(wrap=lambda app: apps.append(app) or app)
     client.headers.clear()
@@ -67,7 +67,8 @@ async def test_every_route_but_the_health_check_and_the_cards_needs_a_user(serve
             response = await client.request(method, route.path.replace("{name}", "support"))
             if response.status_code != 401 or response.headers["www-authenticate"] != "Bearer":
                 public.add(route.path)
-    assert public == {"/healthz", "/.well-known/agent-card.json", "/a2a/{name}/.well-known/agent-card.json"}
+    card = "/.well-known/agent-card.json"
+    assert public == {"/healthz", "/readyz", card, "/a2a/{name}" + card}
 
 
 async def test_only_listed_agents_and_their_messages_are_reachable(client):

@@ -8,6 +8,7 @@ import httpx
 import pytest
 from a2a.client import A2AClientError
 from a2a.types import a2a_pb2 as pb
+from playwright.async_api import async_playwright, expect
 from typer.testing import CliRunner
 
 from tests.integration.clusters import within
@@ -16,6 +17,7 @@ from tests.integration.http.a2a_clients import TaskTracker, connect, message
 from tests.integration.http.ag_ui_clients import ag_ui_client, shown, texts
 from tests.integration.http.servers import all_events, stream
 from tests.integration.http.shop import setup
+from tests.requirements import require_tool
 from tests.timeouts import DEADLINE_S
 from zmqagents.cli.main import app
 
@@ -91,10 +93,51 @@ async def test_clients_finish_their_turns_through_a_killed_worker_and_a_killed_s
 async def test_command_imports_its_authentication_hook(cluster, worker, tmp_path):
     (tmp_path / "shop_auth.py").write_text("def user_of(request):\n    return request.headers.get('x-user')\n")
     async with server(cluster, "--authenticate", "shop_auth:user_of", "--app-dir", str(tmp_path)) as (_, client):
+        assert (await client.get("/")).status_code == 401, "the chat page is off by default"
         turn, ann = "/conversations/support/c/turns/m1", {"x-user": "ann"}
         assert (await client.put(turn, json={"text": "Hello"})).status_code == 401
         await client.put(turn, json={"text": "Hello"}, headers=ann)
         assert (await all_events(client, f"{turn}/events", headers=ann))[-1].data["response"]["text"] == "Turn 1"
+
+
+async def sign_in(page, token):
+    await page.get_by_label("Token").fill(token)
+    await page.keyboard.press("Enter")
+
+
+async def test_chat_page_lets_one_token_ask_and_another_approve(cluster, worker, tmp_path):
+    (tmp_path / "tokens").write_text(f"ann {TOKEN} groups=managers\nbob {TOKEN[::-1]} groups=managers\n")
+    options = "--chat", "--token-file", str(tmp_path / "tokens")
+    expect.set_options(timeout=1_000 * DEADLINE_S)
+    async with server(cluster, *options) as (_, client), async_playwright() as playwright:
+        browser = await playwright.chromium.launch(executable_path=require_tool("chromium"), args=["--no-sandbox"])
+        ann, bob = await browser.new_page(), await browser.new_page()
+        for page in (ann, bob):
+            page.set_default_timeout(1_000 * DEADLINE_S)
+            await page.goto(str(client.base_url))
+        await sign_in(ann, "wrong")
+        await expect(ann.get_by_text("That was not accepted.")).to_be_visible()
+        await sign_in(ann, TOKEN)
+        await ann.get_by_label("Message").fill("claim my secret")
+        await ann.get_by_role("button", name="Send").click()
+        await expect(ann.get_by_role("log")).to_contain_text("Pay 9,000 EUR?")
+        await ann.reload()
+        await expect(ann.get_by_role("log")).to_contain_text("Pay 9,000 EUR?")
+        await expect(ann.get_by_role("button", name="Approve")).to_have_count(0)
+
+        await sign_in(bob, TOKEN[::-1])
+        await bob.get_by_role("button", name="Approve").click()
+        await expect(ann.get_by_role("log")).to_contain_text("Paid to ann.")
+        await expect(bob.locator("body")).not_to_contain_text("my secret")
+        await browser.close()
+
+
+async def test_chat_page_calls_the_api_below_the_root_path(cluster, worker):
+    async with server(cluster, "--chat", "--root-path", "/bots") as (_, client):
+        assert (await client.get("/page/site.json")).json()["api"] == "/bots"
+        accepted = await client.put("/conversations/support/c/turns/m1", json={"text": "Hello"})
+        assert accepted.headers["location"] == "/bots/conversations/support/c/turns/m1"
+        assert (await client.get("/readyz")).status_code == 200
 
 
 @pytest.mark.parametrize(
@@ -104,6 +147,7 @@ async def test_command_imports_its_authentication_hook(cluster, worker, tmp_path
         ("--agent shop --bind [::]:0", "needs --authenticate"),
         ("--agent shop --bind 8000", "write HOST:PORT"),
         ("--bind 127.0.0.1:0", "nothing to serve"),
+        ("--agent shop --bind 127.0.0.1:0 --chat", "write --conversation NAME"),
         ("--agent shop --bind 127.0.0.1:0 --token-file missing", "can't be read"),
         ("--agent shop --bind 127.0.0.1:0 --token-file t --authenticate a:b", "not both"),
     ],

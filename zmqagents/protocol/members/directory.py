@@ -26,6 +26,7 @@ from zmqagents.protocol.wire.records import HostedType, Phase, Record, Subscript
 MAX_CACHED_HOMES = 200_000  # about 50 MiB; a full cache is cleared
 MAX_CACHED_TOPICS = 100_000
 MAX_OUTLIVING = 100_000  # subscriptions of departed nodes; beyond that, the oldest expire early
+MAX_KNOWN_TYPES = 10_000  # each AgentChat team has new ones; beyond that, only those that are asked for are added
 VIEW_BYTES = 8
 
 
@@ -69,6 +70,8 @@ class Directory:
         self._now_s = 0.0
         """The time of the last tick."""
         self._hosts: dict[str, dict[NodeId, HostedType]] = {}
+        self._known_types: set[str] = set()
+        """The agent types that have had a host or a pinned agent."""
         self._claimants: dict[str, dict[NodeId, HostedType]] = {}
         self._announced: dict[str, Counter[tuple[str, str]]] = {}
         """For each type, the policies and stores that its hosts name, and how many hosts name each pair."""
@@ -120,6 +123,8 @@ class Directory:
             self._replace_claims(node_id, old_claims, new_claims)
         if old_pins != new_pins:
             self._replace_pins(node_id, old_pins - new_pins, new_pins - old_pins)
+        if len(self._known_types) < MAX_KNOWN_TYPES:
+            self._known_types.update(new_types, map(agent_type_of, new_pins - old_pins))
         if gone and (new is None or new.phase is not Phase.ACTIVE):
             gone = self._let_outlive(node_id, gone)
         if gone or added:
@@ -191,6 +196,12 @@ class Directory:
     def process_count(self, agent_type: str) -> int:
         """Number of active nodes that host the type or pin an agent of it."""
         return len(self._hosts.get(agent_type, {}).keys() | self._pinned_types.get(agent_type, {}).keys())
+
+    def has_had_host(self, agent_type: str) -> bool:
+        """Whether an active node has ever hosted the type or pinned an agent of it. Once true, it stays true."""
+        if self.process_count(agent_type):
+            self._known_types.add(agent_type)  # also beyond MAX_KNOWN_TYPES
+        return agent_type in self._known_types
 
     def _replace_quiet(self, node_id: NodeId, new: Record | None) -> None:
         since_ms = _quiet_since(new)

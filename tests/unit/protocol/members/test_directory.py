@@ -47,6 +47,13 @@ class TestPlacement:
         monkeypatch.setattr(hashlib, "blake2b", lambda *_, **__: Fixed())
         assert 0 < rendezvous_score(node_id(1), "worker/a", 1) < math.inf
 
+    def test_type_that_was_asked_for_outlasts_its_host_in_a_full_table(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(directory_module, "MAX_KNOWN_TYPES", 0)
+        directory = directory_of(host(1))
+        assert directory.has_had_host("worker")
+        directory.replace(host(1), None)
+        assert (directory.has_had_host("worker"), directory.has_had_host("other")) == (True, False)
+
     def test_agent_has_no_home_without_hosts(self) -> None:
         assert rendezvous_home("worker/a", []) is None
 
