@@ -208,6 +208,13 @@ async def test_link_shows_an_approver_one_request_with_its_message(worker, cashi
     await expect(page.locator("main")).to_contain_text("This request has been decided")
 
 
+async def test_approver_with_a_cookie_sees_requests_without_a_link(worker, cashier, chat, visit):
+    await cashier.host(worker)
+    await chat.send("claim", user="ann")
+    page = await visit(user="bob")
+    await expect(page.locator(".elsewhere .request")).to_contain_text("May I pay?")
+
+
 async def test_approver_learns_that_a_decision_came_too_late(worker, cashier, chat, visit):
     await cashier.host(worker)
     [request] = (await chat.send("claim", user="ann")).requests

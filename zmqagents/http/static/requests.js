@@ -112,8 +112,6 @@ export class Inbox {
 
   async refresh() {
     const { linked } = this;
-    // Only a named user can be an approver. One who follows a link may have a cookie instead of a token.
-    if (!session.site.dev && !sessionStorage.token && !linked) return;
     const { ok, status, body } = await request(linked ? path("approvals", linked.id) : path("approvals"));
     if (!ok && status !== 404) return;
     const approvals = ok ? body.approvals ?? [body] : [];
