@@ -140,6 +140,8 @@ class Entry(Struct, omit_defaults=True, gc=False):
     """The id that the runtime generated for a ``submit`` or ``signal`` call without an explicit id."""
     is_patched: bool = False
     """The stored result of a ``patched(name)`` call: True if the job takes the new code path."""
+    replaced_steps: tuple[str, ...] = ()
+    """The ``replaces`` argument of a ``patched`` call that returned True: the names of the old code path's steps."""
     is_in_except: bool = False
     """Whether the handler was handling an exception when it made this ``submit`` or ``signal`` call."""
     is_set_aside: bool = False
@@ -171,6 +173,10 @@ class Entry(Struct, omit_defaults=True, gc=False):
 
     If True, a replay matches steps of that name by their arguments first, since their call order can vary.
     """
+    role: Literal["", "plain", "commit", "turn"] = ""
+    """Whether a step has ``commit=True``, belongs to a conversation's turn, or neither; empty before release 0.7.0."""
+    submitted_in: Path = ()
+    """For a child job, the path of the outermost step that has submitted it; empty if the handler itself has."""
     is_ordered: bool = True
     """Whether this outcome is delivered to the handler in journal order, relative to other steps and waits.
 

@@ -196,6 +196,7 @@ class JobOperations:
         self._steps.reached_children.add(key)
         entry = journal.entries.find("job", ((key, 0),))
         child = Entry("job", ((key, 0),), journal.now_ms(), seen=scope.seen[:1] or (control.order.seen,))
+        child.submitted_in = scope.path[:1]
         scope.note_beginning(child, self._steps.inside(scope)[0].seen)
         if entry is not None and await self._was_submitted_earlier(entry):
             return

@@ -108,6 +108,8 @@ class StepRunner:
         self.has_begun_step = False
         self.reached_children: set[str] = set()
         """The keys of the child jobs that the handler has submitted in this attempt, including replayed submits."""
+        self.required_index = -1
+        """The index of the latest ``patched`` note that must be stored before a step runs."""
         self._has_finished_step = False
         self._undelivered: dict[Path, bytes] = {}
         self.running: dict[Scope, Entry] = {}
@@ -121,10 +123,9 @@ class StepRunner:
         If the journal already holds the step's outcome, that outcome is used and ``function`` is not called.
         """
         scope = self.current_scope()
-        if scope is self.root:
-            name = step_prefix.get()() + name
+        prefix = step_prefix.get()() if scope is self.root else ""
         with self.asked(scope):
-            entry, stored = await self.begin(scope, "step", name, None if policy.is_of_adapter else function)
+            entry, stored = await self.begin(scope, "step", prefix + name, None if policy.is_of_adapter else function)
             if stored is not None and stored.has_ended and await self.has_replayed(scope, stored):
                 return self.outcome_of(scope, stored)
             # The function returned earlier, but the handler cancelled the step before it got the result. Store that
@@ -132,7 +133,10 @@ class StepRunner:
             if stored is not None and stored.has_result:
                 function, policy = partial(self.outcome_of, scope, stored), StepPolicy(is_ordered=policy.is_ordered)
                 self._retain_result(entry, self.journal.body_of(stored))
+            elif self.control.unasked_patches:
+                self.control.wanted_steps.update((name, entry.name))
             entry.is_ordered = policy.is_ordered
+            entry.role = "turn" if self.attempt.is_turn else "commit" if policy.commits else "plain"
             retrying = stored if stored is not None and stored.outcome == "retrying" else None
             phase = self.control.phase
             try:
@@ -203,7 +207,7 @@ class StepRunner:
         if entry.has_stale_calls:
             self.attempt.warn(Doubt.STALE_RESPONSES, label_of(entry))
         # Store every outcome that led to this step first, or a replay after a crash could take another branch.
-        if max(entry.seen) >= self.journal.job.entries:
+        if max(entry.seen) >= self.journal.job.entries or self.required_index >= self.journal.job.entries:
             await self.flush()
         if scope is self.root:
             self.control.check_may_begin(task)
