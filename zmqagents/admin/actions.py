@@ -12,15 +12,23 @@ from enum import Enum
 from functools import partial
 from typing import NamedTuple
 
+from msgspec import Struct
+
 from zmqagents.admin import durable
 from zmqagents.errors import JobError, JobNotFoundError, NotApproverError
 from zmqagents.runtime.context import User
+from zmqagents.runtime.durable.core.entries import Entry, label_of
 from zmqagents.runtime.durable.core.message import DAY_MS, DurableMessage, Kind, Payload, RetryPolicy
+from zmqagents.runtime.durable.core.redo import FromStep
 from zmqagents.runtime.durable.store.approvals import Answer, OpenRequest, decide, read_all, send_signal
 from zmqagents.runtime.durable.store.journal_records import Signal
+from zmqagents.runtime.durable.store.redo import prepare_redo
 from zmqagents.runtime.durable.store.schema import APPROVALS, key_of
 from zmqagents.runtime.durable.store.storage import MessageStore
+from zmqagents.runtime.inspection.reports import Repeats
 from zmqagents.state.group_commit import GroupCommit
+
+MAX_PREVIEWED = 200  # of the steps that a redo would repeat
 
 
 class Subject(Enum):
@@ -71,6 +79,12 @@ def change_for(name: str, subject: Subject, *, rerun: Collection[str] = ()) -> O
     return change._replace(rewrite=durable.deleted) if change is CANCEL and subject is Subject.REMINDERS else change
 
 
+def redo_from(step: str, *, force: bool, includes_succeeded: bool = True) -> OperatorAction:
+    """The change that redoes a job from a step, which is named as in its timeline."""
+    states = (*RETRY.states, "succeeded") if includes_succeeded else RETRY.states
+    return RETRY._replace(states=states, rewrite=partial(durable.redone, start=FromStep(step), force=force))
+
+
 class Changed(NamedTuple):
     """The result of ``Operator.change``."""
 
@@ -78,6 +92,17 @@ class Changed(NamedTuple):
     is_changed: bool
     descendants: int
     """How many were cancelled with it."""
+
+
+class RedoPreview(Struct):
+    """The steps, waits and messages that a redo would repeat, and the reasons why it would need ``force``."""
+
+    repeats: Repeats
+    risks: list[str]
+
+
+def _is_listed(entry: Entry) -> bool:
+    return len(entry.path) == 1 and (entry.kind == "step" or entry.is_wait or entry.is_operation)
 
 
 class Operator:
@@ -113,6 +138,12 @@ class Operator:
         if change is CANCEL and is_changed:
             await durable.wake_parents(records, [message])
         return Changed(message, is_changed, len(descendants))
+
+    async def preview_redo(self, job: DurableMessage, step: str) -> RedoPreview:
+        """Describe what a redo from this step would do, without changing anything. Raises JobError."""
+        cut = (await prepare_redo(self._records.store, job, FromStep(step), 0, force=True)).cut
+        again = sorted(filter(_is_listed, cut.repeated), key=lambda entry: entry.started_ms)
+        return RedoPreview(Repeats(len(again), [label_of(entry) for entry in again[:MAX_PREVIEWED]]), cut.risks)
 
     async def signal(self, job: DurableMessage, signal: Signal) -> DurableMessage:
         """Returns the job afterwards. Raises JobError, or NotApproverError if the wait has approvers."""

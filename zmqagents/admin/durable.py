@@ -19,12 +19,14 @@ from zmqagents.runtime.activations.summaries import summary_writes
 from zmqagents.runtime.context import user_in
 from zmqagents.runtime.durable.core.life_cycle import apply
 from zmqagents.runtime.durable.core.message import DurableMessage, Kind, decode_body
+from zmqagents.runtime.durable.core.redo import FromStep
 from zmqagents.runtime.durable.core.transitions import (
     CancelRequested,
     Retried,
 )
 from zmqagents.runtime.durable.retention import BODIES_PAGE, UserDeletion, delete_agent
 from zmqagents.runtime.durable.store.journal_records import read_children, read_jobs, resumption_of, wake_parent
+from zmqagents.runtime.durable.store.redo import prepare_redo
 from zmqagents.runtime.durable.store.schema import (
     BACKFILL,
     BACKLOG,
@@ -48,8 +50,9 @@ from zmqagents.runtime.durable.store.storage import (
     position_write,
     tally_writes,
 )
+from zmqagents.runtime.inspection.reports import Repeats
 from zmqagents.runtime.inspection.runs import is_owner, read_user
-from zmqagents.runtime.inspection.stored import agent_types, unfinished
+from zmqagents.runtime.inspection.stored import agent_types, repeated_by_retry, repeats_in, unfinished
 from zmqagents.runtime.inspection.turns import kept_turns
 from zmqagents.runtime.legacy.reminders import ReminderRow
 from zmqagents.state.group_commit import GroupCommit
@@ -64,10 +67,11 @@ _TURN_TYPES = ("ConversationTurn", "ExtendedConversationTurn")
 
 
 class Rewritten(NamedTuple):
-    """A message's replacement, and the writes of its journal that go with it."""
+    """A message's replacement, the writes of its journal that go with it, and the finished work that it repeats."""
 
     message: DurableMessage | None
     others: Sequence[Write] = ()
+    repeats: Repeats | None = None
 
 
 Rewrite: TypeAlias = Callable[[RecordStore, DurableMessage, int], Awaitable[Rewritten]]
@@ -105,6 +109,8 @@ class MessageFilter:
     message_type: str | None = None
     error: str | None = None
     """A part of the last error, in any case."""
+    contains: str = ""
+    """A part of the agent's key or of the message's id, in any case."""
     submitted_before: Moment | None = None
     submitted_after: Moment | None = None
     user: str | None = None
@@ -121,6 +127,7 @@ class MessageFilter:
             and self.state in (None, message.status)
             and self.message_type in (None, message.type_name)
             and (self.error is None or self.error.casefold() in (message.error or "").casefold())
+            and any(self.contains.casefold() in one.casefold() for one in (message.agent.partition("/")[2], message.id))
             and (self.submitted_before is None or submitted_ms < self.submitted_before.resolve_ms(now_ms))
             and (self.submitted_after is None or submitted_ms >= self.submitted_after.resolve_ms(now_ms))
         )
@@ -172,7 +179,8 @@ async def change(
     """Replace or delete a message that hosts may be changing too. Returns False once it is not eligible."""
     latest: DurableMessage | None = message
     while latest is not None and is_eligible(latest):
-        if await records.swap_with_notice(latest, *await rewrite(records.store, latest, now_ms)):
+        rewritten = await rewrite(records.store, latest, now_ms)
+        if await records.swap_with_notice(latest, rewritten.message, rewritten.others):
             return True
         latest = await records.get(message.key)
     return False
@@ -185,10 +193,21 @@ async def cancelled(_store: RecordStore, job: DurableMessage, now_ms: int) -> Re
 
 async def retried(store: RecordStore, message: DurableMessage, now_ms: int) -> Rewritten:
     """A ``Rewrite``. It doesn't wait for a clean-up, since there may be no host to run that."""
-    if message.is_cleaning_up:
-        raise JobError(f"{message.label} can't be retried yet: its clean-up is still {message.state}")
+    _refuse_during_cleanup(message)
     await _refuse_kept_turn(store, message)
-    return Rewritten(apply(message, Retried(), now_ms=now_ms).message)
+    return Rewritten(apply(message, Retried(), now_ms=now_ms).message, repeats=await repeated_by_retry(store, message))
+
+
+async def redone(store: RecordStore, job: DurableMessage, now_ms: int, *, start: FromStep, force: bool) -> Rewritten:
+    """A ``Rewrite`` that redoes a finished job from the step ``start``."""
+    _refuse_during_cleanup(job)
+    cut, event, writes = await prepare_redo(store, job, start, now_ms, force=force)
+    return Rewritten(apply(job, event, now_ms=now_ms).message, writes, repeats_in(cut.discarded))
+
+
+def _refuse_during_cleanup(job: DurableMessage) -> None:
+    if job.is_cleaning_up:
+        raise JobError(f"{job.label} can't be retried yet: its clean-up is still {job.state}")
 
 
 async def resumed(

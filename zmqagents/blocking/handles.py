@@ -122,13 +122,17 @@ class BlockingJob:
         """
         return self._run(lambda job: job.cancel(children=children))
 
-    def retry(self) -> bool:
-        """Queue a failed or cancelled job again.
+    def retry(self, *, from_step: str | tuple[str, int] | None = None, force: bool = False) -> bool:
+        """Queue a failed or cancelled job again, or redo any finished job from a step.
+
+        Args:
+            from_step: The name of an outermost step, or ``(name, count)``. See ``Job.retry`` for what the job loses.
+            force: Allows a redo that does more than run steps again, such as that of a succeeded job.
 
         Returns:
             False if the job is in any other state.
         """
-        return self._run(Job.retry)
+        return self._run(lambda job: job.retry(from_step=from_step, force=force))
 
     def resume(self, *, rerun: Collection[str] = ()) -> bool:
         """Continue a failed job or a dead letter where it failed, with its steps, signals and waits.

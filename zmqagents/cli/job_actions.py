@@ -30,7 +30,7 @@ from zmqagents.runtime.durable.core.message import DurableMessage, Kind
 from zmqagents.runtime.durable.store.journal_records import Signal
 from zmqagents.runtime.durable.store.storage import MessageStore
 from zmqagents.runtime.inspection.reports import NOT_RETRIED, JobDetails, Repeats, TimelineEntry
-from zmqagents.runtime.inspection.stored import details_of, readable, repeated_by_retry, summary_of
+from zmqagents.runtime.inspection.stored import details_of, readable, summary_of
 from zmqagents.runtime.inspection.timeline import iso_time
 from zmqagents.state.group_commit import GroupCommit
 from zmqagents.state.records import RecordStore
@@ -40,15 +40,17 @@ MAX_NAMED_JOBS = 10  # whose repeated steps a retry prints
 
 
 class _RepeatedSteps:
-    """Finds out what each retry repeats. It has to look before the change, since a host then overwrites the journal."""
+    """Collects the finished steps that a retry makes each job repeat."""
 
     def __init__(self, change: OperatorAction) -> None:
         self._by_key: dict[str, Repeats | None] = {}
-        self.change = change._replace(rewrite=self._retried) if change is RETRY else change
+        self._original = change
+        self.change = change._replace(rewrite=self._rewrite) if change.done == RETRY.done else change
 
-    async def _retried(self, store: RecordStore, job: DurableMessage, now_ms: int) -> durable.Rewritten:
-        self._by_key[job.key] = await repeated_by_retry(store, job)
-        return await durable.retried(store, job, now_ms)
+    async def _rewrite(self, store: RecordStore, job: DurableMessage, now_ms: int) -> durable.Rewritten:
+        rewritten = await self._original.rewrite(store, job, now_ms)
+        self._by_key[job.key] = rewritten.repeats
+        return rewritten
 
     def document(self, changed: Sequence[DurableMessage]) -> dict[str, Any]:
         found = [{"agent": job.agent, "id": job.id, **msgspec.to_builtins(steps)} for job, steps in self._of(changed)]
@@ -60,8 +62,10 @@ class _RepeatedSteps:
             print_note(f"{job.label} repeats what had finished: {steps}")
         if len(found) > MAX_NAMED_JOBS:
             print_note(f"and so on for {counted(len(found) - MAX_NAMED_JOBS, 'more job')}; --json lists every job")
-        if found:
+        if found and self._original is RETRY:
             print_note("`zmqagents jobs resume` continues a failed job without repeating finished steps")
+        elif found:
+            print_note("idempotency keys stay the same, so a service that has seen one may ignore the new request")
 
     def _of(self, changed: Sequence[DurableMessage]) -> list[tuple[DurableMessage, Repeats]]:
         return [(job, steps) for job in changed if (steps := self._by_key.get(job.key))]

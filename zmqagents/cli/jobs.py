@@ -85,6 +85,7 @@ class Filters:
             message_type=self.message_type,
             error=self.error,
             user=getattr(self, "user", None),
+            contains=getattr(self, "contains", None) or "",
             submitted_after=None if self.since is None else _parse_moment(self.since, "--since"),
             submitted_before=None if self.until is None else _parse_moment(self.until, "--until"),
         )
@@ -98,6 +99,9 @@ class JobFilters(Filters):
     user: Annotated[str | None, typer.Option("--user", metavar="ID", help="Only the jobs and turns of this user.")] = (
         None
     )
+    contains: Annotated[
+        str | None, typer.Option(metavar="TEXT", help="Only if the agent's key or the job's id contains this.")
+    ] = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -120,6 +124,19 @@ class ResumeOptions(JobFilters):
             help="Also run this failed step of one job again, as `show` names it; repeatable.",
         ),
     ] = field(default=None, compare=False)
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class RetryOptions(JobFilters):
+    """The options of ``jobs retry``; see ``CancelOptions``."""
+
+    from_step: Annotated[
+        str | None,
+        typer.Option(metavar="STEP", help="Redo this outermost step, as `show` names it, and all that began after it."),
+    ] = field(default=None, compare=False)
+    force: Annotated[bool, typer.Option("--force", help="With --from-step: accept what a refusal has warned of.")] = (
+        field(default=False, compare=False)
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -161,7 +178,11 @@ def _actions(app: typer.Typer, url: str | None, cluster: str | None, *, as_json:
 
 @jobs.command(
     "list",
-    epilog=_examples("jobs list", "jobs list --user ann --status failed", "jobs list researcher/ --since 2h --json"),
+    epilog=_examples(
+        "jobs list --contains order-17",
+        "jobs list --user ann --status failed",
+        "jobs list researcher/ --since 2h --json",
+    ),
 )
 @takes_options("filters", JobFilters)
 def list_jobs(
@@ -324,18 +345,25 @@ def _add_bulk_command(app: typer.Typer, name: str, text: str, narrowed: type[Fil
         as_json: AsJson = False,
         verbose: Verbose = False,
     ) -> None:
-        from zmqagents.admin.actions import change_for
+        from zmqagents.admin.actions import change_for, redo_from
 
         is_bulk = everything or filters != narrowed()
         if is_bulk == (message_id is not None):
             raise typer.BadParameter("pass either TYPE/KEY and ID, or filters or --all")
-        if "" in (agent, filters.error):  # an unset shell variable must not select everything
-            raise typer.BadParameter("TYPE/KEY and --error can't be empty")
+        # An unset shell variable must not select everything.
+        if "" in (agent, filters.error, getattr(filters, "contains", None)):
+            raise typer.BadParameter("TYPE/KEY and --error can't be empty, nor can --contains")
         rerun = filters.rerun if isinstance(filters, ResumeOptions) else None
         if rerun and is_bulk:
             raise typer.BadParameter("it names a step of one job: pass TYPE/KEY and ID", param_hint="--rerun")
         actions = _actions(app, url, cluster, as_json=as_json)
         change = change_for(name, _subject_of(app), rerun=rerun or ())
+        if isinstance(filters, RetryOptions) and filters.from_step is not None:
+            # With --all and --force, a forgotten filter must not redo every job that has ever succeeded.
+            includes_succeeded = not is_bulk or filters.status is JobState.SUCCEEDED
+            change = redo_from(filters.from_step, force=filters.force, includes_succeeded=includes_succeeded)
+        elif isinstance(filters, RetryOptions) and filters.force:
+            raise typer.BadParameter("it applies only to --from-step", param_hint="--force")
         children = isinstance(filters, CancelOptions) and filters.children
         if agent is not None and message_id is not None:
             work = actions.change_one(change, agent, message_id, children=children)
@@ -352,8 +380,9 @@ _add_bulk_command(
     jobs,
     "retry",
     "Queue failed or cancelled jobs again.\n\nSteps after a job's first wait run again, and all steps after a clean-up."
-    " `show` lists them; `resume` continues a failed job without that.",
-    JobFilters,
+    " `show` lists them; `resume` continues a failed job without that.\n\nWith --from-step, earlier steps and waits"
+    " stay. That also redoes a succeeded job, given its ID or --status succeeded.",
+    RetryOptions,
 )
 _add_bulk_command(jobs, "resume", "Continue failed jobs, keeping their steps and signals.", ResumeOptions)
 _add_show_command(dead_letters, "Print a dead letter with its payload.")

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from datetime import datetime
-from typing import Annotated, Literal, TypeAlias
+from typing import Annotated, Literal, TypeAlias, TypeVar
 
 from msgspec import Meta, Struct
 
 from zmqagents._text import MAX_TEXT_CHARS, counted, printable
-from zmqagents.admin.actions import Operator, Subject, change_for
+from zmqagents.admin.actions import Operator, RedoPreview, Subject, change_for, redo_from
 from zmqagents.admin.inspection import StoreOpener
 from zmqagents.admin.raw import json_payload
 from zmqagents.errors import JobError, JobNotFoundError, ZmqAgentsError
@@ -38,6 +38,16 @@ class ChangeAction(_Action, tag="change"):
     children: bool = False
 
 
+class RedoAction(_Action, tag="redo"):
+    """Redoes a job from a step, as ``zmqagents jobs retry --from-step`` does."""
+
+    submitted: str
+    step: Name
+    force: bool = False
+    is_preview: bool = False
+    """Whether the page only asks what the redo would do."""
+
+
 class SignalAction(_Action, tag="signal"):
     """As ``zmqagents jobs signal``."""
 
@@ -56,7 +66,9 @@ class AnswerAction(_Action, tag="answer"):
     user: Name
 
 
-Action: TypeAlias = ChangeAction | SignalAction | AnswerAction
+Action: TypeAlias = ChangeAction | RedoAction | SignalAction | AnswerAction
+ActionT = TypeVar("ActionT", bound=Action)
+T = TypeVar("T")
 
 
 class StoreActions:
@@ -70,7 +82,7 @@ class StoreActions:
         """Returns what was done. Raises ZmqAgentsError, or ValueError for invalid input."""
         outcome = "interrupted, so it may or may not have happened"
         try:
-            outcome = await self._perform(action)
+            outcome = await self._with_operator(_apply, action)
         except (ZmqAgentsError, ValueError) as error:
             outcome = f"failed: {error}"
             raise
@@ -80,11 +92,15 @@ class StoreActions:
             self._log(printable(f"{now} {client} {verb} {action.agent} {action.id}: {outcome}"))
         return outcome
 
-    async def _perform(self, action: Action) -> str:
+    async def preview(self, action: RedoAction) -> RedoPreview:
+        """Describe what a redo would do, without doing it. Raises ZmqAgentsError."""
+        return await self._with_operator(_preview, action)
+
+    async def _with_operator(self, work: Callable[[Operator, ActionT], Awaitable[T]], action: ActionT) -> T:
         async with self._open_store() as (store, name):
             await store.open()  # reads its clock
             try:
-                return await _apply(Operator(store, name), action)
+                return await work(Operator(store, name), action)
             except JobNotFoundError as error:
                 if action.store == store.name:
                     raise
@@ -92,7 +108,15 @@ class StoreActions:
                 raise JobNotFoundError(f"{error}; {advice}") from None
 
 
+async def _preview(operator: Operator, action: RedoAction) -> RedoPreview:
+    return await operator.preview_redo(await _find(operator, action, Subject.JOBS, Kind.JOB), action.step)
+
+
 async def _apply(operator: Operator, action: Action) -> str:
+    if isinstance(action, RedoAction):
+        job = await _find(operator, action, Subject.JOBS, Kind.JOB)
+        await operator.change(redo_from(action.step, force=action.force), Subject.JOBS, job, children=False)
+        return f"retried {job.label} from step {action.step!r}"
     if isinstance(action, AnswerAction):
         await operator.answer(action.id, _payload(action.value), action.user, agent=action.agent)
         return f"answered as {action.user!r}"
@@ -121,7 +145,7 @@ def _subject_of(action: ChangeAction) -> Subject:
 
 
 async def _find(
-    operator: Operator, action: ChangeAction | SignalAction, subject: Subject, kind: Kind
+    operator: Operator, action: ChangeAction | RedoAction | SignalAction, subject: Subject, kind: Kind
 ) -> DurableMessage:
     message = await operator.find(subject, action.agent, action.id, kind)
     if summary_of(message).submitted != action.submitted:

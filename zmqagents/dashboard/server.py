@@ -31,7 +31,7 @@ from zmqagents._secrets import redacted
 from zmqagents._text import MAX_TEXT_CHARS, printable
 from zmqagents.admin.inspection import ClusterInspector
 from zmqagents.admin.raw import DEFAULT
-from zmqagents.dashboard.actions import Action, StoreActions
+from zmqagents.dashboard.actions import Action, RedoAction, StoreActions
 from zmqagents.dashboard.feed import SampleFeed
 from zmqagents.errors import ConfigError, StoreError, ZmqAgentsError
 from zmqagents.runtime.inspection.reports import Inspection, ListRequest, RequestSummary
@@ -236,6 +236,8 @@ class Dashboard:
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             return PlainTextResponse(f"invalid action: {error}\n", 400)
         try:
+            if isinstance(action, RedoAction) and action.is_preview:
+                return _json(await self._actions.preview(action))
             return PlainTextResponse(
                 await self._actions.perform(action, request.client.host if request.client else "-")
             )

@@ -10,6 +10,7 @@ const CHANGES = {
   delete: { title: "Delete", states: ["failed"], text: "Removes the dead letter for good." },
 };
 const CANCEL_REMINDER = "Deletes the reminder. A worker whose setup still declares it sets it again at its next start.";
+const FINISHED = ["succeeded", "failed", "cancelled"];
 const NOTICE_MS = 10_000;
 
 const field = (label, control) => html`<label>${label} ${control}</label>`;
@@ -45,6 +46,11 @@ export class Actions {
       ${changes.map((name) => html`<button @click=${() => this.change(name, message, store)}>${CHANGES[name].title}</button>`)}`;
   }
 
+  redoButton(job, step, store) {
+    if (!this.isAllowed || job.cleaning_up || !FINISHED.includes(job.state)) return "";
+    return html`<button aria-label=${`Redo from ${step.name}`} @click=${() => this.redo(job, step.name, store)}>Redo from here</button>`;
+  }
+
   requestButtons(request, store) {
     if (!request.approvers) return html`<span class="calm">Its owner answers in the conversation.</span>`;
     if (!this.isAllowed) return "";
@@ -73,6 +79,21 @@ export class Actions {
       element.textContent = `This repeats what has finished: ${names.join(", ")}${others}.${job.state === "failed" ? " Resume continues without that." : ""}`;
     }).catch(() => (element.textContent = "The job can't be read, so it is unknown which finished steps would run again."));
     return element;
+  }
+
+  // The dialog opens only once the server has said what would run again.
+  async redo({ agent, id, submitted }, step, store) {
+    const action = { action: "redo", store, agent, id, submitted, step };
+    const { ok, text } = await this.send({ ...action, is_preview: true });
+    if (!ok) return this.notify(text);
+    const { repeats, risks } = JSON.parse(text);
+    const others = repeats.count - repeats.names.length;
+    const fields = html`<p><code>${agent} ${id}</code></p><p>The job keeps its earlier steps and waits, and repeats:</p>
+      <ul class="repeats">${repeats.names.map((name) => html`<li>${name}</li>`)}${others ? html`<li>${count(others)} more</li>` : ""}</ul>
+      <p>It loses the signals that no earlier wait has received. Its idempotency keys stay the same.</p>
+      ${risks.map((risk) => html`<p class="warning">${risk[0].toUpperCase()}${risk.slice(1)}.</p>`)}
+      ${risks.length ? html`<label class="check"><input type="checkbox" name="force" required> Redo it all the same</label>` : ""}`;
+    this.ask("Redo job", fields, (form) => ({ ...action, force: form.has("force") }));
   }
 
   signal({ agent, id, submitted, awaited_signals: awaited }, store) {

@@ -76,7 +76,7 @@ function jobView(view, id, actions, tree) {
   return html`${job.cause ? html`<section class="full"><h2>Cause</h2><pre class="cause">${job.cause}</pre></section>` : ""}
     ${job.warnings.length ? html`<section class="full"><h2>Warnings <small>what a replay could not vouch for</small></h2>
       ${job.warnings.map((one) => html`<p class="warning">${one.text}${one.accepted ? html` <small>accepted by a resume or retry</small>` : ""}</p>`)}</section>` : ""}
-    <section class="full history"><h2>Timeline <small>attempts, steps, waits and children</small></h2>${tree.render(job)}</section>
+    <section class="full history"><h2>Timeline <small>attempts, steps, waits and children</small></h2>${tree.render(job, (step) => actions.redoButton(job, step, view.store))}</section>
     <section class="narrow"><h2>Status <span class="buttons">${actions.messageButtons(job, view.store)}</span></h2><dl>${facts.filter(([, value]) => value).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}</dl></section>
     <section class="wide"><h2>Message</h2>${payload(job.message ?? job.damaged)}${job.result === null ? "" : html`<h2 class="below">Result</h2>${payload(job.result)}`}</section>
     ${running.length ? html`<section class="full"><h2>Running <small>and where it awaits</small></h2>${running.map((one) => handler(one, view))}</section>` : ""}

@@ -109,7 +109,8 @@ export class StepTree {
     this.options = options;
   }
 
-  render(job) {
+  /** `buttonOf(entry)` may return a button for an outermost step. */
+  render(job, buttonOf = () => "") {
     const entries = job.timeline.filter((entry) => entry.kind !== "submitted"); // the axis starts there
     if (!entries.length) return html`<div class="tree"><p>Nothing is recorded.</p></div>`;
     const inTurn = isTurn(job) || entries.some(({ name }) => REVISION.test(name)); // a string can be a turn too
@@ -123,7 +124,7 @@ export class StepTree {
         <span class="lane"><span>0</span><span>${duration(axis.spanMs / 1_000)}</span></span>
       </div>
       ${job.omitted ? html`<p>${count(job.omitted)} earlier entries are left out; <code>zmqagents jobs show</code> prints all.</p>` : ""}
-      ${root.children.map((node) => this.#row(node, 0, axis))}</div>`;
+      ${root.children.map((node) => this.#row(node, 0, axis, !inTurn && node.entry?.kind === "step" ? buttonOf(node.entry) : ""))}</div>`;
   }
 
   #toggleAll() {
@@ -141,7 +142,7 @@ export class StepTree {
   #foldable({ key, kind, depth, isOpenByDefault = false }, summary, content) {
     const isOpen = this.#toggled.get(key) ?? isOpenByDefault;
     const toggle = (event) => {
-      if (event.target.closest("a")) return;
+      if (event.target.closest("a, button")) return;
       event.preventDefault();
       this.#toggled.set(key, !isOpen);
       // What the reader is looking at must not fold when an enclosing step finishes.
@@ -152,7 +153,7 @@ export class StepTree {
     return html`<details class=${kind} .open=${isOpen} .style=${`--depth:${depth}`}><summary @click=${toggle}>${summary}</summary>${isOpen ? content() : ""}</details>`;
   }
 
-  #row(node, depth, axis) {
+  #row(node, depth, axis, button = "") {
     const { entry, children, key } = node;
     const { kind = "group", status = "", detail = "", payload = null, deadline, child } = entry ?? {};
     const text = payload === null || payload === "null" ? "" : this.options.textOf(payload);
@@ -165,7 +166,7 @@ export class StepTree {
     const summary = html`<span class="title">${["step", "group"].includes(kind) ? "" : html`<small>${kind}</small> `}
         <b title=${entry?.name ?? node.name}>${child ? html`<a href=${this.options.linkTo(...child)}>${node.label}</a>` : node.label}</b>
         ${status === "done" ? "" : html`<span class="status ${classOf(status)}">${status}</span>`}
-        <span class="gist">${children.length ? plural(node.size, "step") : isMark ? "returned" : gist}</span></span>
+        <span class="gist">${children.length ? plural(node.size, "step") : isMark ? "returned" : gist}</span>${button}</span>
       <span class="lane"><i class=${classOf(status)} .style=${`left:min(${percent(node.from - axis.from)},100% - 3px);width:${percent(node.to - node.from)}`}></i></span>
       <span class="time">${time}</span>`;
     const facts = () => html`<div class="facts"><small>${[entry.name, status, `started ${new Date(entry.started).toLocaleString()}`].filter(Boolean).join(" · ")}</small>

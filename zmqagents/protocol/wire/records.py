@@ -59,6 +59,7 @@ FEEDS = "feeds"  # it serves PARTS_FEED and SUBSCRIBE_PARTS (SPEC.md section 8.4
 RUNS_STEPS = "steps"
 REPLAYS = "replay"  # it replays failures and order, and runs the clean-up of cancelled jobs (SPEC.md section 8.4.7)
 RERUNS = "rerun"  # RESUME_JOB takes the names of steps, and accepts warnings (SPEC.md section 8.4.7)
+REDOES = "redo"  # RETRY_JOB takes the step from which to redo the job (SPEC.md section 8.4.7)
 CHILD_NOTICES = "child-notices"  # it sends and serves CHILD_FINISHED (SPEC.md section 8.4.7)
 USER_INDEXES = "user-indexes"  # it writes tallies and summaries, and serves LATEST_STATES and STORED_BYTES
 CAUSALITY = "causality"

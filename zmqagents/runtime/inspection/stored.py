@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import json
+import math
 import re
 from collections import Counter
 from collections.abc import AsyncIterator, Callable
@@ -276,12 +277,17 @@ async def repeated_by_retry(store: RecordStore, job: DurableMessage) -> Repeats 
     """What has had its effect, but is in the part of the journal that ``Retried`` cuts off. None if nothing is."""
     if job.first_outcome is None:
         return None
-    entries = [entry for entry, _ in (await read_journal(store, job))[0]]
-    cancelled_at = min((one.index for one in entries if one.kind == "cancel"), default=job.entries)
+    entries, _ = await read_journal(store, job)
+    return repeats_in([entry for entry, _ in entries if entry.index >= job.first_outcome])
+
+
+def repeats_in(discarded: list[Entry]) -> Repeats | None:
+    """Summarize the discarded journal entries that have had their effect. Returns None if none has."""
+    cancelled_at = min((one.index for one in discarded if one.kind == "cancel"), default=math.inf)
     repeated = [
         one
-        for one in entries
-        if one.index >= job.first_outcome and (one.kind == "step" or one.is_operation) and not one.is_set_aside
+        for one in discarded
+        if (one.kind == "step" or one.is_operation) and not one.is_set_aside
         if one.outcome == "done" or one.is_final or one.has_result
         if max(one.seen[:1], default=-1) < cancelled_at  # only another cancellation repeats the clean-up
     ]

@@ -77,6 +77,7 @@ TABLE: tuple[tuple[type[t.JobEvent], frozenset[JobPhase], frozenset[JobPhase]], 
 
     (t.Resumed,          FAILED | DEAD,                           QUEUED),
     (t.Retried,          FAILED | DEAD | CANCELLED,               QUEUED),
+    (t.Redone,           SUCCEEDED | FAILED | DEAD | CANCELLED,   QUEUED),
     (t.Retained,         SUCCEEDED | FAILED | DEAD | CANCELLED,   STAYS),
 )
 # fmt: on

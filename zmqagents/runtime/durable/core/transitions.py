@@ -1,8 +1,8 @@
 """Defines the events that change a durable message. Apply them through ``life_cycle.apply``.
 
 The events update the message's counters below, from which ``dispatch/failures.py`` decides whether to retry.
-``Retried`` and ``Resumed`` reset every counter except ``starts`` and ``attempts``. In the table, *progress* means that
-a step, a wait or a child job finishes for the first time.
+``Retried``, ``Resumed`` and ``Redone`` reset every counter except ``starts`` and ``attempts``. In the table, *progress*
+means that a step, a wait or a child job finishes for the first time.
 
 ====================== ================================================== ========================== =============
 Counter                Counts                                             Limit                      Also reset by
@@ -549,6 +549,21 @@ class Retried(JobEvent, frozen=True):
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         return Transition(_retried(message, now_ms))
+
+
+class Redone(JobEvent, frozen=True):
+    """Queues a finished job again with a fresh retry budget, after part of its journal was discarded.
+
+    ``store/redo.py`` prepares the job's new ``planned_ms``, ``first_outcome`` and ``body``, which has no outcome.
+    """
+
+    planned_ms: int
+    first_outcome: int | None
+    body: bytes
+
+    def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
+        queued = replace(_resumed(message, now_ms), rerun=(), body=self.body)
+        return Transition(replace(queued, planned_ms=self.planned_ms, first_outcome=self.first_outcome))
 
 
 class Retained(JobEvent, frozen=True):

@@ -30,7 +30,7 @@ from zmqagents.errors import (
 )
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
-from zmqagents.protocol.wire.records import REACHES_STORE, REPLAYS, RERUNS
+from zmqagents.protocol.wire.records import REACHES_STORE, REDOES, REPLAYS, RERUNS
 from zmqagents.runtime import validation
 from zmqagents.runtime.cluster.view import ClusterView
 from zmqagents.runtime.context import User, add_user, current_deadline_s, running_handler
@@ -518,6 +518,9 @@ class JobClient:
                 wants_rerun = isinstance(request, JobRequest) and request.rerun
                 if wants_rerun and self.view.lacks(home, RERUNS):
                     current, home = None, self._newer_host(home, agent, "resume(rerun=...)", RERUNS, "0.5.0")
+                # A home older than 0.7.0 would ignore ``from_step``, and retry the whole job.
+                if isinstance(request, JobRequest) and request.from_step and self.view.lacks(home, REDOES):
+                    raise self._too_old(home, agent, "retry(from_step=...)", "0.7.0")
                 if current is not None:
                     result = await self._send(home, operation, request)
                     self._last_home = home

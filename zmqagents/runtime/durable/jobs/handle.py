@@ -29,6 +29,7 @@ from zmqagents.errors import (
 from zmqagents.runtime import validation
 from zmqagents.runtime.context import User, as_user, current_deadline_s, running_handler
 from zmqagents.runtime.durable.attempt.handler import current_attempt, current_steps
+from zmqagents.runtime.durable.core.entries import MAX_STEPS
 from zmqagents.runtime.durable.core.message import (
     NEVER_MS,
     DurableMessage,
@@ -39,6 +40,7 @@ from zmqagents.runtime.durable.core.message import (
     Wait,
     WaitKind,
 )
+from zmqagents.runtime.durable.core.redo import FromStep
 from zmqagents.runtime.durable.hosts.absent_types import as_final
 from zmqagents.runtime.durable.jobs.client import JobClient, until
 from zmqagents.runtime.durable.jobs.effects import refuse_while_suspending
@@ -399,18 +401,39 @@ class Job:
         keys = await self._all_items(await self._connect(), JOB_CHILDREN)
         return [Job(self._connect, agent_id(agent), job_id) for agent, _, job_id in map(split_key, keys)]
 
-    async def retry(self) -> bool:
-        """Queue a failed or cancelled job again, and reset its retry count.
+    async def retry(self, *, from_step: str | tuple[str, int] | None = None, force: bool = False) -> bool:
+        """Queue a failed or cancelled job again, or redo any finished job from a step. This resets its retry count.
 
-        Return True if the job was queued, or False if it is neither failed nor cancelled.
-
-        The job loses its signals and the outcomes of its waits. It also loses all steps that were stored after its
-        first wait ended. Earlier steps are kept.
+        Without ``from_step``, the job loses its signals and the outcomes of its waits. It also loses all steps that
+        were stored after its first wait ended. Earlier steps are kept.
 
         For a cancelled job, this call first waits for the handler's clean-up code to finish. If the clean-up ran any
-        steps, the job loses all of its steps.
+        steps, a retry without ``from_step`` repeats all steps.
+
+        The job keeps its id, so idempotency keys that the handler derives from it stay the same.
+
+        Args:
+            from_step: The name of an outermost step, or ``(name, count)`` for a name that repeats, counting from 1.
+                The job loses that step, whatever began after the step had ended, and all signals that its remaining
+                waits haven't consumed.
+            force: Allows ``from_step`` for a job that has succeeded or was cancelled, and for one that would lose a
+                step with ``commit=True``, a child job, or a failed step that other steps have followed.
+
+        Returns:
+            True if the job was queued. False if it is unfinished, or has succeeded and ``from_step`` is None.
+
+        Raises:
+            JobError: The job has no such step, needs ``force``, or is a conversation's turn. Nothing has changed.
+            StateError: The agent's host runs a release before 0.7.0, which lacks ``from_step``.
         """
-        return await self._ask(RETRY_JOB)
+        validation.check("force", force, bool, "True or False")
+        if from_step is None:
+            if force:
+                raise ValueError("force=True applies only to from_step: name the step from which to redo the job")
+            return await self._ask(RETRY_JOB)
+        start, planned_ms = _from_step_of(from_step), (await self._ask(JOB_STATUS)).job.planned_ms
+        request = JobRequest(self._key, self.id, from_step=start, force=force, planned_ms=planned_ms)
+        return await (await self._connect()).ask(RETRY_JOB, request)
 
     async def resume(self, *, rerun: Collection[str] = ()) -> bool:
         """Continue a failed job or a dead letter from the point of failure.
@@ -765,6 +788,13 @@ async def list_jobs(
         if not listing.has_more:
             return
         request = JobsRequest(key, 10 * len(listing.items), request.states, rank_of(listing.items[-1]), prefix)
+
+
+def _from_step_of(given: object) -> FromStep:
+    match (given, 1) if isinstance(given, str) else given:
+        case (str(name), int(count)) if 1 <= count <= MAX_STEPS:
+            return FromStep(check_text("from_step", name), count)
+    raise validation.wrong("from_step", given, "a step's name, or its name and its count from 1, such as ('search', 2)")
 
 
 def _states_of(state: Any) -> tuple[JobState, ...] | None:

@@ -32,9 +32,11 @@ from zmqagents.runtime.durable.core.message import (
     decode_body,
     encode_body,
 )
+from zmqagents.runtime.durable.core.redo import FromStep
 from zmqagents.runtime.durable.core.transitions import (
     CancelRequested,
     JobEvent,
+    Redone,
     Resumed,
     Retried,
 )
@@ -55,6 +57,7 @@ from zmqagents.runtime.durable.store.journal_records import (
     read_journal,
     resumption_of,
 )
+from zmqagents.runtime.durable.store.redo import prepare_redo
 from zmqagents.runtime.durable.store.schema import key_of
 from zmqagents.runtime.durable.store.storage import Codec, take_fitting
 from zmqagents.runtime.operations.requests import Handler, NoResponse, Operations, OperationSpec, Responder
@@ -190,6 +193,11 @@ class JobRequest(Struct, omit_defaults=True):
     """
     rerun: tuple[str, ...] = ()
     """The names of the failed steps that RESUME_JOB should run again."""
+    from_step: FromStep | None = None
+    """The step from which RETRY_JOB should redo the job."""
+    force: bool = False
+    planned_ms: int = 0
+    """With ``from_step``, the job's ``planned_ms`` as the caller last saw it. A resent request then changes nothing."""
 
     @property
     def key(self) -> str:
@@ -446,9 +454,13 @@ class JobServer:
     async def _retry(self, request: JobRequest) -> bool:
         while (job := await self._get(request)).is_cleaning_up:  # noqa: ASYNC110 - it may end in any process
             await asyncio.sleep(POLL_S / 5)
-        if not allows(job, Retried):
+        if request.from_step is None:
+            return allows(job, Retried) and await self._queue_again(job, Retried())
+        if not allows(job, Redone) or job.planned_ms != request.planned_ms:
             return False
-        return await self._queue_again(job, Retried())
+        records = self._records
+        redo = await prepare_redo(records.store, job, request.from_step, records.clock.now_ms(), force=request.force)
+        return await self._queue_again(job, redo.event, redo.writes)
 
     async def _resume(self, request: JobRequest) -> bool:
         job = await self._get(request)

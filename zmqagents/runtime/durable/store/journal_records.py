@@ -221,12 +221,18 @@ async def read_journal(store: RecordStore, job: DurableMessage) -> tuple[list[tu
     Return a list of ``(entry, body)`` pairs, and the mailbox. If a step or wait was stored several times, the list has
     only its latest entry.
     """
+    stored, mailbox = await read_all_entries(store, job)
+    return current_entries(job, stored), mailbox
+
+
+async def read_all_entries(store: RecordStore, job: DurableMessage) -> tuple[list[tuple[Entry, bytes]], Mailbox]:
+    """Read a job's journal and mailbox, including the entries that later ones or a ``retry()`` have superseded."""
     prefix = journal_of(job.key)
     keys = [prefix + MAILBOX, *(f"{prefix}{index}" for index in range(job.entries))]
     records: list[StoredRecord | None] = []
     for start in range(0, len(keys), PAGE):
         records += await store.get_records(keys[start : start + PAGE])
-    latest: dict[tuple[str, Path], tuple[Entry, bytes]] = {}
+    stored = []
     for index, record in enumerate(records[1:]):
         if record is None:
             continue
@@ -235,11 +241,19 @@ async def read_journal(store: RecordStore, job: DurableMessage) -> tuple[list[tu
         if not entry.path:
             entry = _decode_envelope(record.header).entry or entry
         entry.index = index  # release 0.3.0 doesn't store it
+        stored.append((entry, record.body or b""))
+    return stored, mailbox_of(job, records[0])
+
+
+def current_entries(job: DurableMessage, stored: list[tuple[Entry, bytes]]) -> list[tuple[Entry, bytes]]:
+    """Select the latest entry of each step and wait from the result of ``read_all_entries``."""
+    latest: dict[tuple[str, Path], tuple[Entry, bytes]] = {}
+    for entry, body in stored:
         # ``retry()`` starts a new epoch, in which only some of the earlier entries still count.
         if entry.epoch == job.planned_ms or outlasts_requeueing(entry):
             latest.pop((entry.kind, entry.path), None)
-            latest[entry.kind, entry.path] = entry, record.body or b""
-    return list(latest.values()), mailbox_of(job, records[0])
+            latest[entry.kind, entry.path] = entry, body
+    return list(latest.values())
 
 
 async def resumption_of(

@@ -1,0 +1,123 @@
+"""Decides what a job loses when it is redone from one of its steps, as by ``retry(from_step=)``.
+
+The *cut* is that step, everything inside it, and whatever began after the handler had received its outcome. Concurrent
+work that was already under way can't depend on the outcome, so it stays. The rest of the journal is left as a crash
+just before the step's end could have left it, which every replay can continue.
+
+A redo repeats effects on purpose. It asks for ``force=True`` only where it would do more than run some steps again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from zmqagents._text import abridged, closest_first
+from zmqagents.errors import JobError
+from zmqagents.runtime.durable.core.entries import Entry, label_of, unused_failures
+from zmqagents.runtime.durable.core.message import DurableMessage
+
+
+class FromStep(NamedTuple):
+    """The outermost step from which a job is redone. ``number`` counts the steps with this name, from 1."""
+
+    name: str
+    number: int = 1
+
+
+class Cut(NamedTuple):
+    """A job's journal, divided for a redo."""
+
+    kept: list[Entry]
+    """The entries that remain, as they must be stored."""
+    discarded: list[Entry]
+    repeated: list[Entry]
+    """The discarded entries, and the failures among the others that a failed attempt has released."""
+    risks: list[str]
+    """The reasons why the redo needs ``force=True``; empty if it doesn't."""
+
+
+def cut_at(job: DurableMessage, entries: Sequence[Entry], start: FromStep, *, has_state: bool) -> Cut:
+    """Divide the journal of a finished job at the step ``start``.
+
+    ``has_state`` says whether the job's agent has a stored state. Raises JobError if the job has no such step, or is a
+    conversation's turn.
+    """
+    if job.type_name.endswith("ConversationTurn") or any(entry.role == "turn" for entry in entries):
+        raise JobError(
+            f"{job.label} is a conversation's turn, which can't be redone from a step: send the message again with"
+            f" replaces={job.id!r}"
+        )
+    cancelled_at = min((entry.index for entry in entries if entry.kind == "cancel"), default=job.entries)
+    step = _step_of(job, [entry for entry in entries if _seen_by(entry) < cancelled_at], start)
+    # If the step has failed before, its first outcome counts. Later items of a loop have taken their numbers since.
+    first_end = step.index if step.outcome not in ("", "retrying") else job.entries
+    cut_index = min(first_end if step.replaces is None else step.replaces, cancelled_at)
+    later = [entry for entry in entries if entry.kind == "cancel" or _seen_by(entry) >= cut_index]
+    indexes = {entry.index for entry in (step, *later, *(one for one in entries if _is_inside(one, step)))}
+    # A decision of ``patched`` doesn't record what it has followed. It must stay if a remaining step may depend on it.
+    last_kept = max((one.index for one in entries if one.kind == "step" and one.index not in indexes), default=-1)
+    indexes -= {entry.index for entry in later if entry.kind == "note" and not entry.seen and entry.index < last_kept}
+    discarded = [entry for entry in entries if entry.index in indexes]
+    kept = [_reinstated(entry, step) for entry in entries if entry.index not in indexes]
+    repeated = [*discarded, *(entry for entry in kept if entry.released)]
+    if step.is_shared:  # a replay must know that concurrent tasks use the name, or one could take another's result
+        identity = {name: getattr(step, name) for name in ("seen", "arguments", "closure", "digest", "origin", "index")}
+        kept.append(Entry("step", step.path, step.started_ms, is_shared=True, **identity))
+    return Cut(kept, discarded, repeated, list(_risks_of(job, entries, repeated, has_state=has_state)))
+
+
+def _step_of(job: DurableMessage, entries: Sequence[Entry], start: FromStep) -> Entry:
+    """Find the outermost step ``start``. Its name may also carry its number, as in the timeline's "search#2"."""
+    steps = [entry for entry in entries if entry.kind == "step" and len(entry.path) == 1]
+    by_name = {entry.name: entry for entry in steps}
+    wanted = start.name if start.number == 1 else f"{start.name}#{start.number}"
+    if wanted not in by_name:
+        known = closest_first(wanted, frozenset(by_name)) or "none"
+        raise JobError(f"{job.label} has no outermost step {abridged(wanted, 100)!r} to redo; it has {known}")
+    return next((entry for entry in steps if entry.path == ((start.name, start.number - 1),)), by_name[wanted])
+
+
+def _seen_by(entry: Entry) -> int:
+    """Return the index of the last outcome that the handler had received when the entry began, or the latest bound."""
+    return entry.seen[0] if entry.seen else entry.index - 1
+
+
+def _is_inside(entry: Entry, step: Entry) -> bool:
+    """Return whether the outermost ``step`` has made the entry."""
+    if entry.kind != "job":
+        return len(entry.path) > 1 and entry.path[:1] == step.path
+    # Earlier releases don't record the step that has submitted a child, so there the time has to tell.
+    return entry.submitted_in == step.path if step.role else step.started_ms <= entry.started_ms <= step.ended_ms
+
+
+def _reinstated(entry: Entry, step: Entry) -> Entry:
+    """Undo the release of a failure that has led to ``step``. Otherwise the job might not get to that step again."""
+    has_led_to_step = len(entry.path) == 1 and entry.index <= _seen_by(step)
+    return replace(entry, released=0) if entry.released and has_led_to_step else entry
+
+
+def _risks_of(
+    job: DurableMessage, entries: Sequence[Entry], repeated: Sequence[Entry], *, has_state: bool
+) -> Iterator[str]:
+    """Describe what could go wrong if the ``repeated`` entries run again, with one example of each kind."""
+    if job.state == "succeeded":
+        yield "it has succeeded, and its result may have been used"
+    if job.state == "cancelled":
+        yield "it was cancelled, and its clean-up may have undone the steps that remain"
+    done = [entry for entry in repeated if entry.kind == "step" and entry.outcome == "done"]
+    if committed := next((entry for entry in done if entry.role == "commit"), None):
+        yield f"{label_of(committed)} has changed the agent's state, and would change it again"
+    if has_state and (unmarked := next((entry for entry in done if not entry.role), None)):
+        yield f"a release before 0.7.0 has stored {label_of(unmarked)}, so it may have changed the agent's state"
+    if child := next((entry for entry in repeated if entry.kind == "job"), None):
+        yield f"its child {label_of(child)} remains: the redo gets the same child for a job_id, and otherwise a second"
+    outcomes = (replace(entry, released=0) for entry in repeated if entry.kind in ("step", "result"))
+    failures = [entry for entry in outcomes if entry.is_failure]
+    effects = [entry for entry in entries if entry.is_effect]
+    unused = {entry.index for entry in unused_failures([*failures, *effects])}
+    if failure := next((entry for entry in failures if entry.index not in unused), None):
+        sequel = next(entry for entry in effects if entry.follows(failure))
+        yield f"{label_of(sequel)} has followed the failure of {label_of(failure)}, and may have compensated for it"
