@@ -310,7 +310,9 @@ class Services:
             create_legacy=RowReminders,
             send_as_call=send_as_call,
         )
-        return wire_durable(core)
+        durable = wire_durable(core)
+        durable.executor.operations = self.operations
+        return durable
 
     def _wire_events(self) -> None:
         config = self._config

@@ -113,6 +113,8 @@ class Attempt:
         self.was_signalled = False
         self.is_returned = False
         """Whether the executor has handed the message back to its scheduler before the attempt started."""
+        self.lacks_patch = False
+        """Whether the attempt has blocked its job because this process's code lacks one of the job's patches."""
 
     @property
     def has_started(self) -> bool:
@@ -133,6 +135,8 @@ class Attempt:
         # The record still shows an attempt in a process that is gone, which counts as a crash.
         if message.is_running:
             message = self._apply(message, t.Crashed(self._services.view.own)).message
+        elif message.is_blocked:  # another host has offered it; if the attempt is cut short, it must be due again
+            message = self._apply(message, t.Unblocked()).message
         latest: DurableMessage | None = message
         try:
             latest = await self._run(message)
@@ -199,7 +203,7 @@ class Attempt:
             # A job's handler that has suppressed its cancellation may have done only a part of its work.
             is_partial = handler.is_interrupted() and outcome.error is None and queued.kind is Kind.JOB
             await handler.end(has_raised=outcome.error is not None)
-            if handler.steps is not None and handler.interruption in (Interruption.SUSPEND, Interruption.HAND_OVER):
+            if handler.steps is not None and _is_paused(handler.steps, handler.interruption):
                 return await self._pause(handler.steps, activation)
             if is_partial:
                 outcome = Outcome(Status.INTERRUPTED, None, asyncio.CancelledError())
@@ -457,10 +461,21 @@ class Attempt:
         return self._apply(queued, t.Failed(Cause.UNREADABLE, f"its payload can't be read: {error}"))
 
     def _block(self, message: DurableMessage, error: StateVersionError | None) -> t.Transition:
-        announcements = self._services.announcements
-        until_ms = self._now_ms() + announcements.retention_ms if self._blocked is None else self._blocked.until_ms
-        announcements.warn_of_blocking(message, error)
-        return self._apply(message, t.NoCapableHost(error, until_ms))
+        self._services.announcements.warn_of_blocking(message, error)
+        return self._apply(message, t.NoCapableHost(error, self._blocked_until_ms()))
+
+    def _await_patched_host(self, replaced_step: str) -> t.Transition:
+        """Return the transition that blocks the job because this process's code would run a replaced step."""
+        self.lacks_patch = True
+        reason = f"{replaced_step}, but its worker's code would run that step: deploy code that has the patched() call"
+        if self._blocked is None:
+            logger.warning("%s is blocked: %s", self.record.message.label, reason)
+        error = StateVersionError(reason)  # every host has its default version, so a change of hosts unblocks the job
+        return self._apply(self.record.message, t.NoCapableHost(error, self._blocked_until_ms()))
+
+    def _blocked_until_ms(self) -> int:
+        retention_ms = self._services.announcements.retention_ms
+        return self._now_ms() + retention_ms if self._blocked is None else self._blocked.until_ms
 
     def _summary_of(self, error: BaseException) -> str:
         name, text, _ = self._services.codec.encode_error(error)
@@ -496,7 +511,7 @@ class Attempt:
         return transition
 
     async def _pause(self, steps: StepRunner, activation: Activation | None) -> DurableMessage | None:
-        """End an attempt that was suspended or handed over, and return the job's latest record.
+        """End an attempt that was suspended, handed over or lacks a patch, and return the job's latest record.
 
         A job that is blocked in a wait is stored as suspended. After a hand-over or ``stand_back``, the job is queued
         again.
@@ -516,6 +531,8 @@ class Attempt:
         # An evicted handler's suspension is stored separately, and a later attempt may own the record by now.
         if self.handler.dormancy is not None and self.handler.is_dormant:
             return await self.handler.dormancy.end()
+        if replaced := steps.control.replaced_step:
+            return await record.write(self._await_patched_host(replaced))
         if (halted := self._halted()) is not None:
             return await record.write(halted)
         if self.handler.interruption is Interruption.HAND_OVER:
@@ -581,6 +598,13 @@ class Attempt:
                 steps.audit.warn_of_loss(step)  # its record won't show that this commit was lost
             return self._outage(Cause.OUTAGE, error)
         return self._apply(self.record.message, t.Failed(Cause.LOST_COMMIT, str(error)))
+
+
+def _is_paused(steps: StepRunner, interruption: Interruption | None) -> bool:
+    """Return whether a later attempt continues the job, however its handler has ended."""
+    # While a replaced step was held back, the handler may have timed out, or ended because of another step.
+    lacks_patch = interruption in (None, Interruption.TIMEOUT) and steps.control.replaced_step != ""
+    return lacks_patch or interruption in (Interruption.SUSPEND, Interruption.HAND_OVER)
 
 
 def _outlives_attempt(activation: Activation) -> bool:

@@ -15,10 +15,12 @@ from typing import Any, NamedTuple
 
 from msgspec import Struct
 
+from zmqagents._platform import environment
 from zmqagents._tasks import create_task
 from zmqagents.errors import StateError, StoreError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, agent_type_of
+from zmqagents.protocol.wire.records import REDOES
 from zmqagents.runtime.activations.catalog import Catalog
 from zmqagents.runtime.calls.client import RpcClient
 from zmqagents.runtime.cluster.presence import has_withdrawn
@@ -40,12 +42,13 @@ from zmqagents.runtime.durable.parts import JOB_PARTS
 from zmqagents.runtime.durable.retention import gather_all
 from zmqagents.runtime.durable.store.schema import key_of, split_key
 from zmqagents.runtime.durable.store.storage import MessageStore, Swap
-from zmqagents.runtime.operations.requests import Handler, OperationSpec
+from zmqagents.runtime.operations.requests import NO_RESPONSE, Handler, Operations, OperationSpec
 from zmqagents.runtime.tasks import Tasks
 
 RELEASE_S = 2.0  # at a stop, for interrupted handlers to end and for their messages to be queued again
 RELEASE_PAUSES_S = (0.01, 0.02, 0.1, 0.5, 0.02, 2.0, 0.02)
 STALL_CHECK_S = 0.1  # during a drain
+MAX_REFUSED = 100_000  # keys of jobs whose patches this process lacks; a full set is cleared
 CANCEL_S = 5.0  # for a cancelled handler to end; after that its job is cancelled in the store, and it can't commit
 
 
@@ -93,6 +96,8 @@ class _Admission(NamedTuple):
 class Executor:
     """Runs jobs and reminders in this process, with at most one attempt per message at a time."""
 
+    operations: Operations
+
     def __init__(
         self,
         services: AttemptServices,
@@ -123,6 +128,8 @@ class Executor:
 
         Tasks begin in creation order, so None means that every attempt's task has begun.
         """
+        self._refused: set[str] = set()
+        """The keys of the jobs whose patches this process lacks, so that an offer of one costs no further replay."""
         self._closed = False
 
     def handlers(self, storages: Iterable[MessageStore]) -> list[Handler]:
@@ -176,7 +183,8 @@ class Executor:
                 await asyncio.wait([under_way])
                 return await storage.get(key)
             is_refusing_all = self._closed or self._view.is_ceded
-            if is_refusing_all or is_void(storage, message) or not self._returned.admit(message):
+            is_refused_offer = key in self._refused and message.is_blocked
+            if is_refusing_all or is_refused_offer or is_void(storage, message) or not self._returned.admit(message):
                 return message
             attempt = Attempt(self._services, storage, message, dispatch)
             self._asked[key] = message
@@ -194,7 +202,35 @@ class Executor:
                 return latest
             self._last_spawned = attempt
             self._attempts[key] = attempt, self._tasks.spawn(self._run(attempt, storage, message), self._tasks.context)
-        return await asyncio.shield(self._attempts[key][1])
+        attempt, task = self._attempts[key]
+        latest = await asyncio.shield(task)
+        if attempt.lacks_patch and self._view.is_keyless(message.agent):
+            if len(self._refused) >= MAX_REFUSED:
+                self._refused.clear()
+            self._refused.add(key)
+            # A scheduler sends no blocked job, so that would be an offer, whose sender goes on to the next host.
+            if not message.is_blocked:
+                return await self._offer_to_others(storage, message.agent, latest)
+        return latest
+
+    async def _offer_to_others(
+        self, storage: MessageStore, agent: AgentKey, job: DurableMessage | None
+    ) -> DurableMessage | None:
+        """Offer a job whose patch this process lacks to its type's other hosts in turn, and return its latest record.
+
+        Only a replay shows whether a host has the patch. Load balancing might never find such a host, since it favours
+        those that refuse jobs at once.
+        """
+        view = self._view
+        # Hosts before release 0.7.0, which brought REDOES too, would run the replaced step.
+        others = [host for host in view.hosts(agent_type_of(agent)) if host != view.own and view.supports(host, REDOES)]
+        environment.current.random.shuffle(others)
+        for host in others:
+            if job is not None and job.is_blocked:
+                with suppress(*NO_RESPONSE):  # the next change of hosts brings another round
+                    request = RunRequest(self._services.states.store_identity, storage.name, job.header())
+                    job = (await self.operations.ask(host, RUN_MESSAGE, request)).latest
+        return job
 
     def _attempt_before_detaching(self, occurrence: DurableMessage) -> asyncio.Future[DurableMessage | None] | None:
         """Return the future of the local attempt that is already running a detached reminder occurrence, or None.

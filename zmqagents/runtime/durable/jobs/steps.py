@@ -7,7 +7,7 @@ import inspect
 import itertools
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from contextlib import suppress
 from datetime import datetime, timedelta, timezone
 from functools import partial
@@ -270,7 +270,7 @@ async def sleep_until(name: str, when: datetime) -> None:
 
 
 @must_be_awaited
-async def patched(name: str) -> bool:
+async def patched(name: str, *, replaces: Collection[str] = ()) -> bool:
     """Return whether the calling job should take the new branch of a code change, rather than the old branch.
 
     The result is False if the job had already run past this point under the old code, and True otherwise or outside a
@@ -282,13 +282,21 @@ async def patched(name: str) -> bool:
 
     Args:
         name: Identifies the change. Call this before the first step or wait that the change adds.
+        replaces: The names of the old branch's steps, including nested ones. Once a job has got True, it is blocked
+            wherever the code would run such a step without having made this call, as after a rollback. It continues on
+            a worker that has the call. So if the new code still uses one of these names, keep the call until the jobs
+            that got True have finished too.
 
     Raises:
         RuntimeError: It was called inside a step.
+        TypeError: ``replaces`` is not a list of strings.
     """
     check_name(name)
+    is_list = isinstance(replaces, Collection) and not isinstance(replaces, str)
+    if not (is_list and all(isinstance(one, str) for one in replaces)):
+        raise validation.wrong("replaces", replaces, "a list of step names, such as ['charge']")
     steps = current_steps()
-    return steps is None or decide_patch(steps, name)
+    return steps is None or decide_patch(steps, name, replaces)
 
 
 def is_replaying() -> bool:

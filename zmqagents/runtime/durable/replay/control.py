@@ -9,6 +9,10 @@ receives all earlier outcomes first, so it knows exactly which steps to clean up
 
 A handler that is running when its job is cancelled cleans up in the same attempt, since a replay would repeat the calls
 that the handler made outside steps.
+
+Old code that would run a step which ``patched`` has replaced is stopped like a job that is handed over: nothing new
+begins, running steps finish, and the handler is cancelled. The replay goes on until then, since the step may only share
+its name with the replaced one, while another task is about to call ``patched``.
 """
 
 from __future__ import annotations
@@ -171,6 +175,10 @@ class Control:
         self.asking: dict[object, asyncio.Task[Any] | None] = {}
         """The top-level steps and waits in progress, each mapped to the task that awaits it."""
         self.suspended_on: list[Wait] = []
+        self.unasked_patches = {one.path: one for one in journal.entries.directly_in(()) if one.replaced_steps}
+        """The stored ``patched`` notes that replace steps, as long as this attempt has not made their calls."""
+        self.wanted_steps: set[str] = set()
+        """The names of the steps that the handler was about to run while ``unasked_patches`` had items."""
         self._active = 0
         """The number of steps and store requests in progress. The job can be suspended only while this is 0."""
         self._children: list[Wait] = []
@@ -226,6 +234,14 @@ class Control:
         """
         return self._attempt.phase not in CLOSED and not self._attempt.is_interrupted()
 
+    @property
+    def replaced_step(self) -> str:
+        """A description of a step that the handler wants to run although a patch has replaced it; empty if none."""
+        for patch in self.unasked_patches.values():
+            if names := self.wanted_steps.intersection(patch.replaced_steps):
+                return f"{label_of(patch)} has replaced step {min(names)!r} in this job"
+        return ""
+
     def check_running(self) -> None:
         """Raise CancelledError if the attempt has ended, was interrupted or can no longer write its journal.
 
@@ -262,11 +278,15 @@ class Control:
         """Block the calling task if the job must not begin new work.
 
         A blocked task never continues: it waits until it is cancelled. New work is forbidden while the job's
-        cancellation is on its way to the handler, and after a fatal replay warning.
+        cancellation is on its way to the handler, and after a fatal replay warning. While there is a
+        ``replaced_step``, the task is blocked too, but continues if the handler makes the missing ``patched`` call.
 
         Pass ``is_between_steps=True`` at a point where the job can safely be handed over. The task then also blocks if
         this process is stopping and another host can continue the job.
         """
+        # This comes first, since code without the patch would also clean up the wrong steps.
+        if self.wanted_steps and self.replaced_step:
+            await self._await_patch()
         # The job's cancellation is queued behind earlier outcomes. No new effect may slip in before it arrives.
         if self.phase in CANCEL_PENDING:
             await self._park()
@@ -278,6 +298,19 @@ class Control:
             # Other tasks may be in the middle of steps. ``_on_idle`` ends the attempt once those have finished.
             self._is_handing_over = True
             await self._park()
+
+    async def _await_patch(self) -> None:
+        """Wait for another task to make the missing ``patched`` call. If none does, ``_on_idle`` ends the attempt."""
+        try:
+            with self.activity(-1):
+                while self.replaced_step and self.is_recording:  # noqa: ASYNC110 - rare
+                    await asyncio.sleep(SUSPEND_AFTER_S / 10)
+        except asyncio.CancelledError:
+            # The handler's own timeout has expired, for example. It must not take that for the step's failure.
+            if self.is_recording:
+                self._attempt.interrupt(Interruption.HAND_OVER)
+            raise
+        self.check_running()
 
     async def force_replay(self) -> None:
         """End the attempt so that the job is replayed. The ``always_replay`` test mode calls this after each step.
@@ -471,7 +504,8 @@ class Control:
             self._journal.write_soon()
         if self._active:
             return
-        is_waiting = self.phase in WINDING_DOWN or self._is_handing_over or self._children or self.waits
+        is_ending = self.phase in WINDING_DOWN or self._is_handing_over or (self.wanted_steps and self.replaced_step)
+        is_waiting = is_ending or self._children or self.waits
         if is_waiting and self.waits.are_idle and self.is_recording:
             self._timer = asyncio.get_running_loop().call_later(SUSPEND_AFTER_S, self._on_idle)
 
@@ -487,7 +521,7 @@ class Control:
             # A step that awaits a child job counts as idle, but the drain must still let it finish.
             if not self.running_steps:
                 self._is_drained.set()
-        elif self._is_handing_over:
+        elif self._is_handing_over or self.replaced_step:
             self._attempt.interrupt(Interruption.HAND_OVER)
         elif self.phase not in CANCELLED:
             self.suspended_on = self.waits.open

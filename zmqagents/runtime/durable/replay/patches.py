@@ -6,9 +6,14 @@ replay may skip it without a warning.
 The note is persisted with the journal's next write, which ``patched`` doesn't await. This is safe because the decision
 depends only on the journal: after a crash before that write, a replay decides the same. Awaiting the write would make
 the handler's asyncio tasks run in a different order in the deciding attempt than in its replays.
+
+Code without the call can't decide the same, though. So a note that names the steps it replaces is stored before the
+next step runs, and ``Control`` blocks an attempt that would run one of them without having made the call.
 """
 
 from __future__ import annotations
+
+from collections.abc import Collection
 
 from msgspec.structs import replace
 
@@ -16,11 +21,11 @@ from zmqagents.runtime.durable.core.entries import Entry
 from zmqagents.runtime.durable.replay.steps import StepRunner
 
 
-def decide_patch(steps: StepRunner, name: str) -> bool:
+def decide_patch(steps: StepRunner, name: str, replaces: Collection[str]) -> bool:
     """Decide ``patched(name)``: return True for the handler's new code, or False for its old code.
 
     A job runs the old code if an earlier attempt has already run past the place of the ``patched`` call. The decision
-    is stored for later replays. Raises RuntimeError if called inside a step.
+    is stored for later replays, if True together with the step names ``replaces``. Raises RuntimeError inside a step.
     """
     if not steps.is_outermost(steps.current_scope()):
         raise RuntimeError(
@@ -28,13 +33,24 @@ def decide_patch(steps: StepRunner, name: str) -> bool:
         )
     journal = steps.journal
     path = ((f"the patch {name!r}", 0),)
-    if (stored := journal.entries.find("note", path)) is not None:
-        return stored.is_patched
-    position = _position_of(steps)
-    is_patched = not any(_is_ahead(steps, entry, position) for entry in journal.entries.within(()))
+    stored = journal.entries.find("note", path)
+    note = stored or Entry("note", path, journal.now_ms(), is_patched=not _has_passed(steps))
     if steps.control.is_recording:  # else a suspension is running a ``finally`` block that the job has yet to reach
-        journal.append(Entry("note", path, journal.now_ms(), is_patched=is_patched))
-    return is_patched
+        steps.control.unasked_patches.pop(path, None)
+        # A later deploy may add names to a stored decision. The new note then supersedes the stored one.
+        added = sorted(set(replaces).difference(note.replaced_steps)) if note.is_patched else []
+        if stored is None or added:
+            note = replace(note, replaced_steps=(*note.replaced_steps, *added))
+            journal.append(note)
+        if added:
+            steps.required_index = note.index
+    return note.is_patched
+
+
+def _has_passed(steps: StepRunner) -> bool:
+    """Return whether an earlier attempt has run past the handler's current point."""
+    position = _position_of(steps)
+    return any(_is_ahead(steps, entry, position) for entry in steps.journal.entries.within(()))
 
 
 def _position_of(steps: StepRunner) -> int:
