@@ -60,6 +60,7 @@ def events_for(job, now_ms):
         t.CleanedUp(),
         t.CleanedUp(missed="step 'pay'"),
         t.Retained(NEVER_MS),
+        t.Redone(now_ms, None, b"message"),
         *(event() for event in (t.SignalMissed, t.Interrupted, t.Woken, t.Unblocked, t.Resumed, t.Retried)),
         *(event() for event in (t.CancelRequested, t.CancellationSeen, t.CleanupMissed)),
     ]
@@ -94,12 +95,13 @@ class JobLife(RuleBasedStateMachine):
 
     @invariant()
     def outcome_changes_only_by_retry_or_resume(self):
-        if self.before.has_outcome and not isinstance(self.event, (t.Retried, t.Resumed)):
+        if self.before.has_outcome and not isinstance(self.event, (t.Retried, t.Resumed, t.Redone)):
             assert self.job.status == self.before.status
 
     @invariant()
-    def success_is_final(self):
-        assert self.before.phase is not JobPhase.SUCCEEDED or self.job.phase is JobPhase.SUCCEEDED
+    def success_is_final_unless_redone(self):
+        if self.before.phase is JobPhase.SUCCEEDED and not isinstance(self.event, t.Redone):
+            assert self.job.phase is JobPhase.SUCCEEDED
 
     @invariant()
     def outage_or_wait_uses_no_attempt(self):
@@ -114,6 +116,8 @@ class JobLife(RuleBasedStateMachine):
         assert job.has_steps >= before.has_steps
         if isinstance(self.event, t.Retried):
             assert job.entries == (before.entries if before.first_outcome is None else before.first_outcome)
+        elif isinstance(self.event, t.Redone):  # its journal gets gaps
+            assert job.entries == before.entries
         else:  # signals are valid for one ``planned_ms``
             assert (job.entries, job.planned_ms) == (before.entries, before.planned_ms)
 

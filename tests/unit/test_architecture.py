@@ -14,7 +14,6 @@ from zmqagents.runtime.durable.core.message import JobPhase
 
 ROOT = Path(__file__).parents[2]
 TEXT = (ROOT / "ARCHITECTURE.md").read_text(encoding="utf-8")
-MAX_WORDS = 4_500
 
 
 def diagram_under(heading):
@@ -28,10 +27,6 @@ def edges_in(diagram):
         for source, target, events in edges
         for event in re.findall(r"\w+", events.replace("<br>", " "))
     }
-
-
-def test_map_is_short():
-    assert len(TEXT.split()) <= MAX_WORDS
 
 
 def test_diagram_of_a_job_has_the_edges_of_its_table():

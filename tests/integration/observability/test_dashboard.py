@@ -250,6 +250,35 @@ async def test_job_shows_its_warning_and_what_a_retry_repeats(cluster, page, tmp
     assert await contrast_violations(page) == []
 
 
+@pytest.mark.parametrize("options", [["--allow-actions", "--state", "sqlite://{folder}/shop.db"]], ids=["actions"])
+async def test_step_in_the_timeline_lists_what_a_redo_repeats_and_then_redoes_it(cluster, page, tmp_path, monkeypatch):
+    @script
+    async def summarizing(_):
+        await step("charge", done.append, "charge")
+        await step("summarize", step, "model", done.append, "summarize")
+        await wait_for_signal("review")
+        await step("mail", done.append, "mail")
+
+    done = []
+    limit_scheduler(monkeypatch, sweep_s=0.05)
+    host = await cluster.host(Actor, state=f"sqlite://{tmp_path}/shop.db", discovery="mdns")
+    job = await host.submit(summarizing, ACTOR, job_id="o-17")
+    await job.signal("review")
+    await within(job.result())
+    expect.set_options(timeout=SHOWN_MS)
+    await page.get_by_role("link", name="Runs", exact=True).click()
+    await page.get_by_role("link", name="o-17").click()
+    await page.get_by_role("button", name="Redo from summarize").click()
+    dialog = page.get_by_role("dialog")
+    await expect(dialog.get_by_role("listitem")).to_have_text(["step 'summarize'", "wait 'review'", "step 'mail'"])
+    await expect(dialog).to_contain_text("It has succeeded")
+    assert await contrast_violations(page) == []
+    await dialog.get_by_label("Redo it all the same").check()
+    await dialog.get_by_role("button", name="Redo job").click()
+    await reach(job, "waiting")
+    assert done == ["charge", "summarize", "mail", "summarize"]
+
+
 async def test_hidden_page_stops_polling_until_it_is_visible_again(page: Page) -> None:
     async def show(*, hidden: bool) -> None:
         await page.evaluate(

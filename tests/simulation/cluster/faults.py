@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import re
 
+from tests.simulation.cluster.fleet import RESTART_S
 from tests.simulation.cluster.incidents import Harm
 from tests.simulation.cluster.plan import PARTITIONS, STEP_END
 from tests.simulation.cluster.store import SLOWDOWN, Outage, Trouble, text_of
@@ -94,6 +95,23 @@ class Injector:
         if not self._has_grown:
             self._fleet.release = 2
             self.deploy(fault, worker)
+
+    def rollback(self, fault, worker):
+        """One or all workers restart with code that lacks a patch. Later, each restarts with the patch again."""
+        fleet = self._fleet
+
+        def roll_forward():
+            fleet.is_rolling_back = False
+            if old := [one for one in fleet.workers if one.process in fleet.rolled_back and one.process.is_alive]:
+                fleet.stop(old[0], RESTART_S)
+                self._world.disturb_for(2 * RESTART_S)
+                self._kernel.after(RESTART_S, roll_forward)
+
+        fleet.is_rolling_back = True
+        for one in _chosen(([worker], list(fleet.workers)), fault):
+            fleet.stop(one, RESTART_S / 4)
+        self._world.disturb_for(fault.for_s + 2 * RESTART_S)
+        self._kernel.after(fault.for_s + RESTART_S, roll_forward)
 
     @property
     def _has_grown(self):

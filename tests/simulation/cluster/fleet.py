@@ -70,6 +70,9 @@ class Fleet:
         self.clients = []
         self.release = 1
         """That of the application in new workers."""
+        self.is_rolling_back = False
+        self.rolled_back = set()
+        """The processes that have started during a rollback, and so lack the patch in ``office.py``."""
 
     def start(self):
         for _ in range(self._settings.workers):
@@ -133,6 +136,8 @@ class Fleet:
     def _boot(self, worker):
         name = f"w{self.workers.index(worker)}.{len(self._kernel.processes)}"
         worker.process, worker.runtime, worker.is_stopping = Process(self._kernel, name, worker.machine), None, False
+        if self.is_rolling_back:
+            self.rolled_back.add(worker.process)
         self._world.incidents.add(Harm.STARTED, worker.process)
         worker.process.spawn(self._serve(worker))
 

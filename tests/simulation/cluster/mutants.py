@@ -20,10 +20,12 @@ from zmqagents.runtime.activations.state_manager import StateManager
 from zmqagents.runtime.dispatch.inbox import Receipts
 from zmqagents.runtime.durable.attempt import attempt
 from zmqagents.runtime.durable.attempt.executor import Executor
+from zmqagents.runtime.durable.core import redo
 from zmqagents.runtime.durable.core.transitions import CancelRequested, Interrupted, Resumed
 from zmqagents.runtime.durable.events.holders import HolderAudit
 from zmqagents.runtime.durable.hosts.failovers import SessionChecks
 from zmqagents.runtime.durable.hosts.heartbeats import Liveness
+from zmqagents.runtime.durable.jobs import steps
 from zmqagents.runtime.durable.replay import operations, order
 from zmqagents.runtime.durable.replay.agent_state import AgentState
 from zmqagents.runtime.durable.replay.journal import Journal
@@ -69,6 +71,10 @@ def killed(workflow, aim):
 def saga(*moves):
     """Return plans with one saga and no fault. They differ in their timing."""
     return [Plan(seed, (Story("saga", "saga0", moves=moves),)) for seed in range(HUNTED_SEEDS)]
+
+
+def replace_nothing(decide_patch):
+    return lambda runner, name, _replaces: decide_patch(runner, name, ())
 
 
 def returning(result):
@@ -216,6 +222,8 @@ MUTANTS = {
     "replay_in_order_of_start": Mutant(order.Order, "__init__", sort_by_start, saga("ranking")),
     "user_is_lost_in_replay": Mutant(attempt.Attempt, "_delivery_of", forget_user, saga("sleep")),
     "interrupted_job_loses_place": Mutant(Interrupted, "happen", requeue_at_the_end, saved("interrupted_job")),
+    "replaced_step_runs": Mutant(steps, "decide_patch", replace_nothing, seeds("revisions", "rollback")),
+    "redo_keeps_later_steps": Mutant(redo, "_seen_by", returning(-1), seeds("revisions", "kill")),
 }
 
 CHANGES = {

@@ -17,9 +17,9 @@ from typing import NamedTuple
 from autogen_core import AgentId, MessageContext, rpc
 
 from tests.simulation.cluster.agents import FOREVER_S, Book, BrokenError, FlakyError, Item, Replay
-from tests.simulation.cluster.oracle import TRANSIENT, PlannedError
+from tests.simulation.cluster.oracle import TRANSIENT, PlannedError, Waiver
 from tests.simulation.cluster.plan import WORKFLOWS
-from zmqagents import Retry, concurrency, durable_sleep, step, wait_for_job, wait_for_signal
+from zmqagents import Retry, concurrency, durable_sleep, patched, step, wait_for_job, wait_for_signal
 
 TYPES = ("desk", "hall")
 STOCK = 2
@@ -83,6 +83,10 @@ class Service(Replay):
 
 class Hall(Book):
     """Has no limit. Each workflow takes its message and the outside world."""
+
+    def __init__(self, world, has_patch):
+        super().__init__(world)
+        self.has_patch = has_patch
 
     @rpc
     async def on_work(self, message: Work, ctx: MessageContext) -> list:
@@ -315,6 +319,51 @@ class Hall(Book):
         finally:
             await mutex.signal("release")
 
+    # -- redone and rolled-back jobs ---------------------------------------------------------------------------
+
+    async def report(self, work, service):
+        """Its summary is that of the current edition. All that follows must be too, and all else must run once."""
+
+        async def summarize():
+            edition = self.world.editions[work.id]
+            await service.work(f"summarize {edition}")
+            return edition
+
+        async def mail(edition, review):
+            await service.call(f"mail {edition}", review)
+            return edition
+
+        await service.step("charge", await committing("number", self.add, f"{work.id}.invoice"))
+        subject = await wait_for_signal("subject")
+        edition, _ = await asyncio.gather(step("summarize", summarize), service.step("illustrate"))
+        await step("archive", self.send_message, Item(f"{work.id}.edition{edition}"), self.partner("ledger"))
+        await wait_for_signal("surplus")
+        review = await wait_for_signal("review")
+        mailed = await step("mail", mail, edition, review)
+        if not work.flaky and edition < min(work.count, 2):
+            raise BrokenError
+        return [subject, mailed, review]
+
+    async def checkout(self, work, service):
+        """The example of docs/deploying.md. A worker that was rolled back has only the old branch."""
+
+        def charge():
+            world = self.world
+            has_moved = world.oracle.has_moved(service.id)
+            has_begun_new_branch = world.oracle.runs[f"{service.id} fraud"]
+            waiver = Waiver.RESUMED if has_moved else None
+            world.oracle.check(not has_begun_new_branch, "old branch follows the new one", work.id, unless=waiver)
+            return service.call("charge")
+
+        await service.step("reserve")
+        if self.has_patch and await patched("new-billing", replaces=["charge"]):
+            await service.step("fraud")
+            await service.step("pay")
+        else:
+            await service.value("charge", step("charge", charge))
+        await wait_for_signal("packed")
+        await service.step("ship")
+
 
 @concurrency(per_agent=1)
 class Desk(Hall):
@@ -335,5 +384,6 @@ def types_in(plan):
 
 
 async def register(runtime, world):
+    has_patch = world.kernel.current not in world.fleet.rolled_back
     for name, cls in zip(types_in(world.plan), (Desk, Hall), strict=False):
-        await cls.register(runtime, name, partial(cls, world))
+        await cls.register(runtime, name, partial(cls, world, has_patch))

@@ -111,6 +111,8 @@ class Oracle(logging.Handler):
         """By id: how often the application has set a one-time reminder."""
         self.resumable = set()
         """The ids of the failed jobs that an operator continues."""
+        self.redone = set()
+        """The ids of the jobs that an operator redoes from a step."""
         self.compensating = set()
         """The ids of the jobs whose handlers have begun a step after an outage."""
         self.has_lost_writes = False
@@ -258,7 +260,8 @@ class Oracle(logging.Handler):
         self.check(not has_failed or planned in after.error, "job fails", f"{after.label}: {after.error}")
         if after.kind is Kind.JOB and before is not None:
             is_resumed = before.status == "failed" and before.id in self.resumable
-            is_final = before.has_outcome and not is_resumed
+            is_redone = before.id in self.redone and after.planned_ms > before.planned_ms
+            is_final = before.has_outcome and not (is_resumed or is_redone)
             example = f"{after.label} was {before.status}, and is {after.status}"
             is_cleaning_up = after.status == before.status == "cancelled"
             is_same = _outcome_of(after) == _outcome_of(before) if self._kernel.skipped_s else after == before

@@ -18,7 +18,7 @@ ACTIVE_S = 8  # stories begin within this time, and faults within two seconds mo
 
 STORIES = (
     *("calls", "jobs", "events", "reminders", "schedule", "letters"),
-    *("saga", "repair", "month", "turns", "guide", "textbook"),
+    *("saga", "repair", "month", "turns", "guide", "textbook", "revisions"),
 )
 WORKFLOWS = {
     "guide": ("order", "billing", "call", "audit", "batch", "seat", "payroll"),
@@ -34,6 +34,7 @@ WORKFLOWS = {
         "inventory",
         "mutex",
     ),
+    "revisions": ("report", "checkout"),
 }
 """The variants of the stories that need ``office.py``."""
 VARIANTS = {
@@ -58,7 +59,7 @@ PARTITIONS = ("isolate", "isolate_client", "split", "cut_pair", "cut_one_way")
 FAULTS = (
     *CRASHES,
     *PERMANENT,
-    *("stop", "deploy", "upgrade", "scale_up", "block", "clock_step"),
+    *("stop", "deploy", "upgrade", "rollback", "scale_up", "block", "clock_step"),
     *PARTITIONS,
     "reset",
     *("store_down", "store_lost", "store_hangs", "store_slow", "store_full", "failover"),
@@ -227,7 +228,7 @@ def _story(draw, kind, number):
             moves = tuple(draw.choices(SAGA_MOVES, k=draw.randint(1, 4)))
             variants = [""] * 11 + ["receipts"] if kind == "month" else ["", "family"]
             return replace(story, moves=moves, variant=draw.choice(variants))
-        case "guide" | "textbook":
+        case "guide" | "textbook" | "revisions":
             return replace(story, variant=draw.choice(WORKFLOWS[kind]), flaky=draw.random() < 0.4)
         case "turns":
             return replace(story, moves=tuple(draw.choices(TURN_MOVES, k=draw.randint(2, 5))))

@@ -76,6 +76,8 @@ class World:
         """The ids of the jobs whose handlers run until they are cancelled."""
         self.applied = {}
         """By idempotency key: the effects of ``office.py`` on the outside world."""
+        self.editions = defaultdict(int)
+        """By job id: how often an operator has asked for another summary."""
         self._calm_s = WARM_S + max((fault.at_s + AIM_S for fault in plan.faults), default=0)
         self.failovers = Failovers(self)
         self.database.on_commit.append(self.failovers.committed)

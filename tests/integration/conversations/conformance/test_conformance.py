@@ -15,7 +15,7 @@ from tests.integration.clusters import eventually, new_cluster, within
 from tests.integration.conversations.conformance.script import Log, call, plan
 from tests.integration.conversations.histories import outlines
 from tests.integration.processes import programs
-from zmqagents import InvalidAnswerError, JobCancelledError, ReplaceRefusedError, Retry
+from zmqagents import InvalidAnswerError, JobCancelledError, JobError, ReplaceRefusedError, Retry
 from zmqagents.conversations import Conversation, InputRequiredError, TextDelta, ToolCall, ToolResult
 
 pytestmark = [pytest.mark.integration, pytest.mark.asyncio(loop_scope="module")]
@@ -286,6 +286,17 @@ async def test_dismissed_approval_leaves_no_trace_in_the_models_history(deployme
     assert (await within(chat.send(plan("two", [call("refund", order=7)])))).requests
     assert await chat.dismiss()
     assert await said(chat, plan("three")) == "Heard one three"
+
+
+async def test_turn_is_not_redone_from_a_step_even_if_it_is_a_plain_string(deployment):
+    turn = await deployment.chat().submit(plan("one", [work("a")]), turn_id="m1")
+    await within(turn.result())
+    job = await turn.job()
+    plain = await deployment.caller.submit(plan("two", [work("b")]), job.agent, job_id="m2")
+    await within(plain.result())
+    for one in (job, plain):
+        with pytest.raises(JobError, match=f"replaces='{one.id}'"):
+            await one.retry(from_step=(await one.steps())[0].name, force=True)
 
 
 async def test_last_turn_is_replaced_after_and_through_a_kill(deployment):

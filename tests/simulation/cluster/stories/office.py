@@ -26,6 +26,10 @@ async def textbook(user):
     await _play(user, "trip")
 
 
+async def revisions(user):
+    await _play(user, "report")
+
+
 async def _play(user, plainest):
     story = user.story
     work = Work(story.variant or plainest, story.id, story.count, story.work_s, story.flaky)
@@ -35,7 +39,7 @@ async def _play(user, plainest):
     def observe():
         user.observations["external effects"] = sorted(_applied(user))
 
-    if work.workflow not in ("payroll", "seat"):  # how far they get depends on time
+    if work.workflow not in ("payroll", "seat", "checkout"):  # what they do depends on time
         user.oracle.at_end(observe)
 
 
@@ -182,7 +186,50 @@ async def mutex(user, work):
     user.oracle.check(_applied(user) == ["enter", "leave"] * work.count, "mutex is shared", f"{_applied(user)}")
 
 
+# -- redone and rolled-back jobs -----------------------------------------------------------------------------------
+
+
+async def report(user, work):
+    """An operator redoes the summary of each edition but the last. Those of a flaky report have succeeded."""
+    job = await _submit(user, work)
+    user.oracle.redone.add(job.id)
+    await user.persevere(job.signal, "subject", "tea", signal_id="subject")
+    last = min(work.count, 2)
+    for edition in range(last + 1):
+        errors = user.errors
+        for name, value in (("surplus", None), ("review", f"review {edition}")):
+            await user.persevere(job.signal, name, value, signal_id=name)
+        try:
+            result = await _result(user, job)
+        except (BrokenError, RemoteCallError) as error:
+            result = "BrokenError" in repr(error)
+        expected = ["tea", edition, f"review {edition}"] if work.flaky or edition == last else True
+        user.oracle.check(result == expected, "redone job has another result", f"{result} instead of {expected}")
+        if edition < last:
+            if user.errors > errors:  # a signal that timed out may arrive only now, and must not follow the redo
+                await asyncio.sleep(6)
+            user.world.editions[job.id] += 1
+            await user.persevere(job.retry, from_step="summarize", force=work.flaky)
+    user.oracle.expect_effect(user.agent, f"{work.id}.invoice")
+
+
+async def checkout(user, work):
+    """Each order is paid by one branch of the patch, whichever code its workers have."""
+    jobs = await _submit_several(user, work, work.count)
+    await asyncio.sleep(user.story.cancel_s or 2)
+    for job in jobs:
+        await user.persevere(job.signal, "packed", signal_id="packed")
+    for job in jobs:
+        await _result(user, job)
+        paid = {"charge", "pay"} & set(user.world.returned[f"{job.agent}/{job.id}"])
+        user.oracle.check(len(paid) == 1, "order is not paid once", f"{job.id}: {paid}")
+
+
 _VARIANTS = {
     play.__name__: play
-    for play in (order, audit, seat, payroll, trip, entity, escalation, subscription, inventory, mutex)
+    for play in (
+        *(order, audit, seat, payroll),
+        *(trip, entity, escalation, subscription, inventory, mutex),
+        *(report, checkout),
+    )
 }
