@@ -32,12 +32,21 @@ from zmqagents.state import open_store
 from zmqagents.state.urls import url_of
 
 SAMPLE_S = 0.25  # between two looks at which handler has the event loop
-_ADVICE = 'Guard changed steps with `if await patched("name")`, and give new fields defaults.'
+_ADVICE = 'Guard changed steps with `if await patched("name", replaces=["old step"])`, and give new fields defaults.'
+_ROLLBACK_ADVICE = "Before a rollback, let the jobs that took a patch finish, or keep its guard and new branch."
 _HEADINGS = {"error": "error", "note": "note", "unchecked": "not checked"}
 
 
 async def check_jobs(
-    setup: str, app_dir: Path, target: StoreTarget, *, export: str | None, prefix: str, timeout_s: float, as_json: bool
+    setup: str,
+    app_dir: Path,
+    target: StoreTarget,
+    *,
+    export: str | None,
+    prefix: str,
+    timeout_s: float,
+    as_json: bool,
+    allows_changed_arguments: bool = False,
 ) -> None:
     """Check the jobs of a store or an export, and print the findings. Raises typer.Exit if a job would break."""
     async with AsyncExitStack() as stack:
@@ -52,7 +61,9 @@ async def check_jobs(
         stack.enter_context(redirect_stdout(sys.stderr))  # the application's prints would corrupt --json
         runtime = IsolatedRuntime(open_store(f"{url_of(folder / 'copy.db')}?synchronous=normal"))
         stack.push_async_callback(runtime.close)
-        checker = JobChecker(source, runtime, await runtime.isolate(), timeout_s)
+        checker = JobChecker(
+            source, runtime, await runtime.isolate(), timeout_s, allows_changed_arguments=allows_changed_arguments
+        )
         sys.path.insert(0, str(app_dir))
         try:
             await enter_setup(stack, load(setup), runtime, setup)
@@ -69,7 +80,7 @@ async def check_jobs(
         print_json({"store": export or name, "jobs": counts.total(), **counts, "findings": list(map(asdict, groups))})
     else:
         summary = "{passed:,} passed, {broken:,} would break, {unchecked:,} not checked".format_map(counts)
-        advice = [_ADVICE] if counts["broken"] else []
+        advice = sorted({_ROLLBACK_ADVICE if one.is_rollback else _ADVICE for one in groups if one.level == "error"})
         typer.echo("\n\n".join([*map(_paragraph, groups), *advice, f"{_jobs(counts.total())}: {summary}"]))
     if counts["broken"]:
         raise typer.Exit(FAILED)

@@ -143,6 +143,8 @@ class Registry:
         self.job_warnings = WarningLog(self.counts.job_warnings, self.counts.unread_signals)
         self.pauses_after_crashes = True
         """Whether a message that was running in a lost process pauses before its retry."""
+        self.wire_durable = wire_durable
+        """Builds the durable work of one start. ``jobs check`` replaces it, to get clients that send nothing."""
 
 
 class Services:
@@ -310,7 +312,7 @@ class Services:
             create_legacy=RowReminders,
             send_as_call=send_as_call,
         )
-        durable = wire_durable(core)
+        durable = registry.wire_durable(core)
         durable.executor.operations = self.operations
         return durable
 

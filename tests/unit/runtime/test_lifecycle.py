@@ -302,7 +302,7 @@ async def test_peer_that_connects_while_the_store_delays_the_start_is_noticed(wi
 async def test_start_that_fails_before_it_has_an_application_frees_its_ports(wired, monkeypatch):
     runtime = wired.make(port=7_000)
     with monkeypatch.context() as patched:
-        patched.setattr("zmqagents.runtime.wiring.wire_durable", lambda _: 1 / 0)
+        patched.setattr(registry_of(runtime), "wire_durable", lambda _: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             await runtime.start()
     await runtime.start()

@@ -6,6 +6,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeAlias
 
 from msgspec import DecodeError
@@ -48,6 +49,7 @@ class Group:
     line: int | None
     agent: str
     job_id: str
+    is_rollback: bool
     count: int = 0
 
 
@@ -55,10 +57,19 @@ class JobChecker:
     """Only reads ``source``. The store of ``runtime`` holds each job's copy while it is replayed."""
 
     def __init__(
-        self, source: GroupCommit, runtime: IsolatedRuntime, services: AttemptServices, timeout_s: float
+        self,
+        source: GroupCommit,
+        runtime: IsolatedRuntime,
+        services: AttemptServices,
+        timeout_s: float,
+        *,
+        allows_changed_arguments: bool = False,
     ) -> None:
         self._source, self._copy = source, services.states.store
-        self._runtime, self._services, self._timeout_s = runtime, services, timeout_s
+        self._runtime, self._services = runtime, services
+        self._new_run = partial(
+            DryRun, services, timeout_s=timeout_s, allows_changed_arguments=allows_changed_arguments
+        )
         self.groups: dict[_GroupKey, Group] = {}
         self._jobs: Counter[frozenset[_GroupKey]] = Counter()
         """The number of jobs for each combination of findings."""
@@ -107,9 +118,9 @@ class JobChecker:
             findings = [JobFinding("unchecked", "damaged", f"the job is damaged, or from a newer release: {error}")]
         agent, _, job_id = split_key(key)
         unique = {(agent_type_of(agent), one.level, one.kind, one.site): one for one in reversed(findings)}
-        for group_key, (level, kind, text, site) in unique.items():
+        for group_key, (level, kind, text, site, is_rollback) in unique.items():
             file, line = site or (None, None)
-            group = Group(level, kind, abridged(text, MAX_TEXT_CHARS), file, line, agent, job_id)
+            group = Group(level, kind, abridged(text, MAX_TEXT_CHARS), file, line, agent, job_id, is_rollback)
             self.groups.setdefault(group_key, group).count += 1
         self._jobs[frozenset(unique)] += 1
 
@@ -156,14 +167,14 @@ class JobChecker:
         storage, run = MessageStore(self._copy), None
         await self._copy.transact([Transaction([Write(record.key, None, record) for record in journal])])
         entries = [entry for entry, _ in (await read_journal(self._copy, job))[0]]
-        if expected_of(entries):
+        if expected_of(entries) or any(entry.replaced_steps for entry in entries):
             if job.is_running:
                 job = apply(job, Interrupted(), now_ms=self._copy.now_ms()).message
             if job.waits and allows(job, Woken):
                 job = apply(job, Woken(), now_ms=self._copy.now_ms()).message
             # It starts at once and outside the quarantine, and has only the check's time limit.
             job = await storage.put(replace(job, crashes=0, attempt_timeout_ms=0))
-            run = DryRun(self._services, storage, job, entries, timeout_s=self._timeout_s, stand_in=stand_in)
+            run = self._new_run(storage, job, entries, stand_in=stand_in)
             await run.run()
             self._services.parts.drop(job.key)
         await storage.delete([job.key, *(record.key for record in journal)])

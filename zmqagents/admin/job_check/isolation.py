@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable
+from dataclasses import replace
+from functools import partial
 from typing import Any, NoReturn
 
 from autogen_core import AgentId
@@ -15,10 +17,15 @@ from zmqagents.admin.job_check.replay import DryRun, JobFinding
 from zmqagents.config import VARIABLES, Concurrency, RuntimeConfig
 from zmqagents.errors import UnsupportedError
 from zmqagents.protocol.wire.frames import Operation
-from zmqagents.runtime.durable.attempt.handler import current_attempt
+from zmqagents.runtime.durable.attempt.handler import current_attempt, current_steps
 from zmqagents.runtime.durable.attempt.record import AttemptServices
 from zmqagents.runtime.durable.jobs.client import JobClient
-from zmqagents.runtime.durable.reminders import ReminderClient
+from zmqagents.runtime.durable.jobs.server import JobRequest
+from zmqagents.runtime.durable.reminders import Reminder, ReminderClient, Timing
+from zmqagents.runtime.durable.replay.operations import JobOperations, new_id
+from zmqagents.runtime.durable.service import DurableService
+from zmqagents.runtime.durable.store.storage import clock_of
+from zmqagents.runtime.durable.wiring import Core, wire_durable
 from zmqagents.runtime.runtime import ZmqAgentRuntime
 from zmqagents.runtime.sender import Sender
 from zmqagents.state.group_commit import GroupCommit
@@ -33,14 +40,14 @@ class IsolatedRuntime(ZmqAgentRuntime):
         settings["drain_timeout_s"] = 0
         super().__init__(tracer_provider=NoOpTracerProvider(), **settings)
         self._sender = _NoMessages(self._lifecycle, self._registry)
+        self._registry.wire_durable = _wire_without_requests
 
     async def isolate(self) -> AttemptServices:
         """Start with the scheduler closed, before the application gets this runtime. Returns what attempts need."""
         await super().start()
         durable = await self._internals.durable()
         durable.close()
-        durable.jobs.__class__, durable.reminders.__class__ = _NoJobs, _NoReminders
-        return durable.executor._services  # noqa: SLF001 - the check takes the executor's place
+        return durable.executor.services
 
     @override
     def start(self) -> Awaitable[None]:
@@ -72,6 +79,26 @@ class IsolatedRuntime(ZmqAgentRuntime):
         catalog.states.deactivate(agent)
 
 
+def _wire_without_requests(core: Core) -> DurableService:
+    """Build the usual durable work, but with clients for jobs and reminders that send nothing."""
+    durable = wire_durable(core)
+    jobs = _NoJobs(
+        core.view,
+        core.operations,
+        core.long_polls,
+        durable.jobs.codec,
+        core.limiter,
+        feeds=durable.jobs.feeds,
+        interventions=core.interventions,
+        telemetry=core.telemetry,
+        has_store=True,
+        timeout_s=None,
+    )
+    clock = clock_of(core.store)
+    reminders = _NoReminders(core.config, core.payloads, core.view, core.operations, core.telemetry, clock)
+    return replace(durable, jobs=jobs, reminders=reminders)
+
+
 def _refuse(request: str) -> NoReturn:
     """End the calling job's replay, which can't go on without a response. Outside a job, raise UnsupportedError."""
     run = current_attempt.get()
@@ -93,18 +120,37 @@ class _NoMessages(Sender):
 
 class _NoJobs(JobClient):
     @override
-    async def _submit(self, *_arguments: Any, **_options: Any) -> None:
-        """Drop the job. The caller's journal has been consulted already."""
+    async def submit(
+        self, message: Any, recipient: AgentId, job_id: str | None, *_arguments: Any, **_options: Any
+    ) -> str:
+        """Match the submit to the calling job's journal, and drop it."""
+        if (steps := current_steps()) is None:
+            return job_id or new_id()
+        digest = self.digest_of(message) if job_id is None else b""
+        return await JobOperations(steps).submit(str(recipient), job_id, digest, partial(asyncio.sleep, 0))
 
     @override
-    async def _ask(self, agent: str, operation: Any, *_arguments: Any, **_options: Any) -> Any:
+    async def at_home(self, agent: str, operation: Any, request: Any) -> Any:
         if operation.code not in (Operation.SIGNAL_JOB, Operation.CANCEL_JOB):
             _refuse(f"a request about a job of {agent}")
         return True
 
+    @override
+    async def follow(self, request: JobRequest) -> NoReturn:
+        _refuse(f"a request about a job of {request.agent}")
+
 
 class _NoReminders(ReminderClient):
+    """Drops requests, and responds as for an agent without reminders."""
+
     @override
-    async def _at_home(self, *_arguments: Any, **_options: Any) -> Any:
-        """Drop the request, and respond as for an agent without reminders."""
-        return ()
+    async def add(self, agent: str, message: Any, timing: Timing, name: str | None) -> str:
+        return name or self._default_name(message, timing)
+
+    @override
+    async def cancel(self, agent: str, name: str) -> bool:
+        return False
+
+    @override
+    async def of(self, agent: str) -> list[Reminder]:
+        return []

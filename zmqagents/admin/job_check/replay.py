@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable
 from traceback import walk_tb
 from typing import Any, Literal, NamedTuple, NoReturn, TypeAlias
 
+from msgspec.structs import replace
 from typing_extensions import override
 
 from zmqagents._tasks import create_task
@@ -40,7 +41,8 @@ from zmqagents.runtime.durable.store.storage import MessageStore
 TICK_S = 0.05  # time is counted in ticks, so a handler that blocks the event loop costs the others only one
 MAX_ADDED_STEPS = 1_000  # a loop that polls with a new step would take stand-ins for ever
 _WAITS = ("signal", "sleep", "result")
-_BREAKING = (Doubt.OTHER_ARGUMENTS, Doubt.OTHER_MESSAGE, *FATAL)
+_CHANGED_ARGUMENTS = (Doubt.OTHER_ARGUMENTS, Doubt.OTHER_MESSAGE)
+_BREAKING = (*_CHANGED_ARGUMENTS, *FATAL)
 
 Level: TypeAlias = Literal["error", "note", "unchecked"]
 
@@ -52,6 +54,8 @@ class JobFinding(NamedTuple):
     kind: str
     text: str
     site: Site | None = None
+    is_rollback: bool = False
+    """Whether the job has taken the new branch of a patch that the checked code lacks."""
 
 
 class _Request(NamedTuple):
@@ -87,10 +91,12 @@ class DryRun(AttemptHandler):
         *,
         timeout_s: float,
         stand_in: object,
+        allows_changed_arguments: bool,
     ) -> None:
         self._attempt = Attempt(services, storage, job, self._dispatch)
         super().__init__(services, self._attempt.record)
         self._attempt.handler = self
+        self.runner_class = _DrySteps
         self._job, self._timeout_s, self.stand_in = job, timeout_s, stand_in
         self._reruns = [one for one in entries if one.is_rerun and len(one.path) == 1]
         self.horizon = max(map(_seen_by, entries))
@@ -102,6 +108,11 @@ class DryRun(AttemptHandler):
         self.findings: list[JobFinding] = []
         self._after_stand_in: list[JobFinding] = []
         """The findings that a stand-in may have caused. They are left out if the new step may be a renamed one."""
+        self._allows_changed_arguments = allows_changed_arguments
+        self._changed: dict[tuple[str, Site | None], set[str]] = {}
+        """The labels of the steps and operations with changed arguments, by the kind and line of their finding."""
+        self._repeated = {label for entry in entries for label in _labels_if_repeated(entry)}
+        """The labels of the stored and new steps and operations that share their name with another."""
         self.withholds_outcome = False
         """Whether the handler has reached an outcome that no stored entry follows, and so doesn't receive it."""
         self._parked: list[Site | None] = []
@@ -166,8 +177,9 @@ class DryRun(AttemptHandler):
         """Run the handler, judge how it has ended, and abort the attempt before it can commit."""
         outcome = await self._services.dispatcher.dispatch(running, delivery)
         error, reason = outcome.error, None
-        # An exception proves nothing after a stand-in, and a cancelled job ends with its cancellation.
-        if error is not None and not self.passed and outcome.status is not Status.INTERRUPTED:
+        # An exception proves nothing after a stand-in or the last entry. A cancelled job ends with its cancellation.
+        is_replaying = (self.missing or not delivery.started) and not self.passed
+        if error is not None and is_replaying and outcome.status is not Status.INTERRUPTED:
             subject = "the handler raises" if delivery.started else "the agent can't be activated:"
             kind = "raises" if outcome.status is Status.RAISED else "unreadable"
             reason = JobFinding("error", kind, f"{subject} {type(error).__name__}: {error}", _site_of(error))
@@ -182,7 +194,8 @@ class DryRun(AttemptHandler):
             # A possible rename must not pass as a mere timeout.
             may_be_renamed = self.passed or (self._obstacle and self._job.was_suspended)
             is_cut_short = reason is not None and not may_be_renamed
-            self.findings += filter(None, [reason, *self._verdicts(is_cut_short=is_cut_short)])
+            findings = filter(None, [*self.findings, reason, *self._verdicts(is_cut_short=is_cut_short)])
+            self.findings = list(map(self._judge_arguments, findings))
             self.interrupt(Interruption.STOP)
 
     async def park(self) -> NoReturn:
@@ -206,12 +219,15 @@ class DryRun(AttemptHandler):
         self._quiet_s = 0
         self._progress = max(self._progress, _seen_by(stored))
         self.missing.pop((stored.kind, stored.path), None)
-        if not self.missing:
+        # The job may have been cut off in its patch's first step. Only the next step shows whether it is blocked.
+        precedes_patch = any(one.replaced_steps and one.index > stored.index for one in self._unasked_patches())
+        if not self.missing and not precedes_patch:
             await self.park()
 
     async def pass_new(self, entry: Entry) -> None:
         """Return if the handler may continue after a new step or operation. Otherwise park the caller."""
         request = _Request(entry, self.site())
+        self._repeated.update(_labels_if_repeated(entry))
         # Beside other tasks, it may be an old step that was running. Those tasks then reach all stored entries.
         may_be_old = not self._job.was_suspended and not all(one.is_sequential for one in self._ahead()[:1])
         while may_be_old and self._quiet_s < self._patience_s() and not self.is_interrupted():
@@ -252,8 +268,19 @@ class DryRun(AttemptHandler):
             return [*added, *self._after_stand_in]
         if is_cut_short and missing[0] in self._ahead():
             return []
-        if new:
-            return self._added_or_renamed(new, missing)
+        findings = self._added_or_renamed(new, missing) if new else self._skipped(missing)
+        # A patch that was decided before the first missing entry explains why this code takes another branch.
+        patch = next((one for one in self._unasked_patches() if one.index < missing[0].index), None)
+        if patch is not None and findings[0].level == "error":
+            text = f"{findings[0].text}. The job has taken the new branch of {label_of(patch)}, which this code lacks"
+            findings[0] = findings[0]._replace(text=text, is_rollback=True)
+        return findings
+
+    def _unasked_patches(self) -> Iterable[Entry]:
+        return () if self.steps is None else self.steps.control.unasked_patches.values()
+
+    def _skipped(self, missing: list[Entry]) -> list[JobFinding]:
+        """Return the findings of a replay that has missing entries, but no new ones."""
         stored, site = label_of(missing[0]), self._parked[-1] if self._parked else None
         if all(map(self._follows_rerun, missing)):
             return [JobFinding("unchecked", "rerun", f"{stored} followed a failure whose step runs again", site)]
@@ -282,6 +309,19 @@ class DryRun(AttemptHandler):
         # The handler has gone on to what followed the stored entry.
         return [JobFinding("error", "skipped", f"{stored} is stored but skipped, and {label} would run instead", site)]
 
+    def _judge_arguments(self, finding: JobFinding) -> JobFinding:
+        """Return the finding, completed if it is an error about changed arguments. Only now are all names known."""
+        labels = self._changed.get((finding.kind, finding.site))
+        if labels is None or finding.level != "error":
+            return finding
+        if repeated := labels & self._repeated:
+            text = f"{finding.text}. The name of {min(repeated)} repeats, so it may get another item's outcome"
+            return finding._replace(text=text)
+        if not self._allows_changed_arguments:
+            return finding._replace(text=f"{finding.text}. If the edit is intended, pass --allow-changed-arguments")
+        text = f"{min(labels)} has other arguments now, and keeps its stored outcome; strict_replay stops such a job"
+        return finding._replace(level="note", text=text)
+
     def _follows_rerun(self, entry: Entry) -> bool:
         """Return whether the entry followed a failure that was released, so that unchanged code may not reach it."""
         return any(
@@ -295,6 +335,8 @@ class DryRun(AttemptHandler):
         """Turn a warning of the audit into a finding. As in a job, each line gets one of each kind."""
         site, kind, text = site or self.site(), doubt.name.lower(), doubt.about(name, "").text
         level: Level = "error" if doubt in _BREAKING else "note"
+        if doubt in _CHANGED_ARGUMENTS:
+            self._changed.setdefault((kind, site), set()).add(name)
         if self.is_interrupted() or any((one.kind, one.site) == (kind, site) for one in self.findings):
             return
         if any(one.text.startswith(text) for one in self._job.warnings):  # its line may have moved
@@ -305,22 +347,16 @@ class DryRun(AttemptHandler):
         else:
             self.findings.append(JobFinding(level, kind, text, site))
 
-    @override
-    def _create_steps(self, journal: Journal | None = None) -> StepRunner | None:
-        if journal is None or self.parts is None:  # only a closed attempt has no journal, and it runs no step
-            return super()._create_steps()
-        self._record.journal = journal
-        self.steps = self.running.parts = _DrySteps(self, journal, self._services.codec, self.parts, self.running.task)
-        control = self.steps.control
-        control.identities = _DryIdentities(journal, self)
-        self.steps.root.inside = control.order, control.identities
-        return self.steps
-
 
 class _DrySteps(StepRunner):
     """Lets a step or a wait continue only with a stored outcome or a stand-in."""
 
     attempt: DryRun
+
+    def __init__(self, attempt: DryRun, journal: Journal, *arguments: Any) -> None:
+        super().__init__(attempt, journal, *arguments)
+        self.control.identities = _DryIdentities(journal, attempt)
+        self.root.inside = self.control.order, self.control.identities
 
     @override
     async def begin(
@@ -328,7 +364,14 @@ class _DrySteps(StepRunner):
     ) -> tuple[Entry, Entry]:
         entry, stored = await super().begin(scope, kind, name, function)
         run = self.attempt
-        if kind == "step" and not (stored and stored.has_ended) and self.journal.entries.names_in(entry.path):
+        would_run = kind == "step" and not (stored and stored.has_ended)
+        if would_run:
+            self.control.wanted_steps.add(name)
+        if replaced := self.control.replaced_step:
+            text = f"{replaced}, so this code would block the job rather than run that step"
+            run.stop(JobFinding("error", "blocked", text, run.site(), is_rollback=True))
+            await run.park()
+        if would_run and self.journal.entries.names_in(entry.path):
             text = f"{label_of(entry)} is unfinished, and the steps inside it can't be replayed without running it"
             run.findings.append(JobFinding("unchecked", "inner_steps", text, run.site()))
             stored = stored or entry
@@ -370,7 +413,7 @@ class _DrySteps(StepRunner):
         return self.attempt.stand_in if stored is _NEW else super().outcome_of(scope, stored)
 
     @override
-    async def _admit(self, scope: Scope, entry: Entry, task: asyncio.Task[Any] | None) -> None:
+    async def admit(self, scope: Scope, entry: Entry, task: asyncio.Task[Any] | None) -> None:
         """Refuse to run a step's function, should a change of ``StepRunner`` ever lead here."""
         await self.attempt.park()
 
@@ -401,6 +444,12 @@ _NEW = Entry("step", (("", 0),), 0, outcome="done", index=-1)
 def _seen_by(entry: Entry) -> int:
     """Return the index of the last outcome that the handler had when the entry began. Release 0.3.0 stores none."""
     return entry.seen[0] if entry.seen else entry.index - 1
+
+
+def _labels_if_repeated(entry: Entry) -> list[str]:
+    """Return the labels of the entry and of the first one with its name, or nothing if it is that first one."""
+    name, count = entry.path[0]
+    return [label_of(entry), label_of(replace(entry, path=((name, 0),)))] if count else []
 
 
 def _is_open_wait(entry: Entry) -> bool:

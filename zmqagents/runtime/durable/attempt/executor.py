@@ -111,7 +111,7 @@ class Executor:
     ) -> None:
         self.is_serial = is_serial
         self._catalog = catalog
-        self._services = services
+        self.services = services
         self._view = view
         self._liveness = liveness
         self._client = client
@@ -144,7 +144,7 @@ class Executor:
             CHECK_SIGNALS.served_by(self._check_signals),
             CHILD_FINISHED.served_by(self._child_finished),
             IS_SUBMITTING.served_by(self._is_submitting),
-            JOB_PARTS.served_by(self._services.parts.read),
+            JOB_PARTS.served_by(self.services.parts.read),
         ]
 
     def __len__(self) -> int:
@@ -186,7 +186,7 @@ class Executor:
             is_refused_offer = key in self._refused and message.is_blocked
             if is_refusing_all or is_refused_offer or is_void(storage, message) or not self._returned.admit(message):
                 return message
-            attempt = Attempt(self._services, storage, message, dispatch)
+            attempt = Attempt(self.services, storage, message, dispatch)
             self._asked[key] = message
             # A new job can run in the caller's task, which was created for it, unless it would overtake an attempt
             # whose own task has yet to start.
@@ -228,7 +228,7 @@ class Executor:
         for host in others:
             if job is not None and job.is_blocked:
                 with suppress(*NO_RESPONSE):  # the next change of hosts brings another round
-                    request = RunRequest(self._services.states.store_identity, storage.name, job.header())
+                    request = RunRequest(self.services.states.store_identity, storage.name, job.header())
                     job = (await self.operations.ask(host, RUN_MESSAGE, request)).latest
         return job
 
@@ -391,7 +391,7 @@ class Executor:
             self._returned.add(self._asked[attempt.key])
 
     async def _serve_run(self, storages: dict[str, MessageStore], request: RunRequest) -> RunResponse:
-        if request.store != self._services.states.store_identity:
+        if request.store != self.services.states.store_identity:
             raise StateError(
                 f"{self._view.node.record.instance_id} doesn't use the store that holds it: give all processes that"
                 " host the agent's type the same setting `state`"

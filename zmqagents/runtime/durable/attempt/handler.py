@@ -54,6 +54,9 @@ class AttemptHandler:
     The handler can be interrupted while it is queued or running, but not while the attempt writes its record.
     """
 
+    runner_class: Callable[..., StepRunner] = StepRunner
+    """The class that runs the job's steps. A dry run replaces it."""
+
     def __init__(self, services: AttemptServices, record: AttemptRecord) -> None:
         self._services = services
         self._record = record
@@ -167,7 +170,7 @@ class AttemptHandler:
         """
         if self.steps is None and self.parts is not None:
             journal = self._record.journal = journal or self._record.new_journal(self.published_tokens)
-            self.steps = StepRunner(self, journal, self._services.codec, self.parts, self.running.task)
+            self.steps = self.runner_class(self, journal, self._services.codec, self.parts, self.running.task)
             self.running.parts = self.steps
             if self.phase in CLOSED:
                 self.steps.control.close()

@@ -292,8 +292,8 @@ async def patched(name: str, *, replaces: Collection[str] = ()) -> bool:
         TypeError: ``replaces`` is not a list of strings.
     """
     check_name(name)
-    is_list = isinstance(replaces, Collection) and not isinstance(replaces, str)
-    if not (is_list and all(isinstance(one, str) for one in replaces)):
+    given = cast("object", replaces)
+    if isinstance(given, str) or not isinstance(given, Collection) or not all(isinstance(one, str) for one in given):
         raise validation.wrong("replaces", replaces, "a list of step names, such as ['charge']")
     steps = current_steps()
     return steps is None or decide_patch(steps, name, replaces)

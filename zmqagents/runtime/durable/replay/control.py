@@ -175,8 +175,8 @@ class Control:
         self.asking: dict[object, asyncio.Task[Any] | None] = {}
         """The top-level steps and waits in progress, each mapped to the task that awaits it."""
         self.suspended_on: list[Wait] = []
-        self.unasked_patches = {one.path: one for one in journal.entries.directly_in(()) if one.replaced_steps}
-        """The stored ``patched`` notes that replace steps, as long as this attempt has not made their calls."""
+        self.unasked_patches = {one.path: one for one in journal.entries.directly_in(()) if one.is_patched}
+        """The stored ``patched`` notes with the result True, as long as this attempt has not made their calls."""
         self.wanted_steps: set[str] = set()
         """The names of the steps that the handler was about to run while ``unasked_patches`` had items."""
         self._active = 0

@@ -160,7 +160,7 @@ class StepRunner:
             if retrying is not None:
                 await self._pause(scope, retrying)
                 entry.tries = retrying.tries
-            await self._admit(scope, entry, task)
+            await self.admit(scope, entry, task)
             call = partial(self._commit, scope, entry, function) if policy.commits else function
             result, error, inner = await self._try(scope, entry, call, policy, task)
             # ``_commit`` has already stored the result, together with the agent's state.
@@ -202,7 +202,7 @@ class StepRunner:
         """Return whether the caller is in the handler's top-level code, outside all steps and graph nodes."""
         return scope is self.root and not step_prefix.get()()
 
-    async def _admit(self, scope: Scope, entry: Entry, task: asyncio.Task[Any] | None) -> None:
+    async def admit(self, scope: Scope, entry: Entry, task: asyncio.Task[Any] | None) -> None:
         """Wait until the step's function may run. Raises CancelledError if the attempt ends first."""
         if entry.has_stale_calls:
             self.attempt.warn(Doubt.STALE_RESPONSES, label_of(entry))
