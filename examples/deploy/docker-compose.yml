@@ -1,137 +1,110 @@
-# Two forwarders, a state store, three workers, an HTTP server, and a caller that runs once. See docs/deploying.md for
-# the key and the tokens.
-#   docker compose -f examples/deploy/docker-compose.yml up --build
+# A chat at http://localhost:8000, with two workers and PostgreSQL. See docs/deploying.md#containers.
+#   docker compose up
 name: zmqagents-example
 
 x-hardened: &hardened
   init: true  # a program that is still starting ends at SIGTERM, too
   read_only: true
+  tmpfs: [/tmp]
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
 
-x-forwarder: &forwarder
+x-app: &app
   <<: *hardened
-  build:
-    context: ../..
-    dockerfile: examples/deploy/forwarder.Dockerfile
-  image: zmqagents-forwarder:1
-  environment:
-    ZMQAGENTS_CLUSTER: shop
-    ZMQAGENTS_CLUSTER_KEY_FILE: /run/secrets/cluster_key
-  secrets: [cluster_key]
-  restart: unless-stopped
-  stop_grace_period: 10s  # more than the forwarder's --drain, 2 s
-  healthcheck:
-    test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:8080/healthz', timeout=2)"]
-    interval: 5s
-    timeout: 5s
-    retries: 3
-    start_period: 10s
-  deploy:
-    resources:
-      limits:
-        memory: 256M
-
-x-worker: &worker
-  <<: *hardened
-  build:
-    context: ../..
-    dockerfile: examples/deploy/worker.Dockerfile
-  image: zmqagents-worker:1
-  # No INSTANCE_ID: replicas would all have the same, and be taken for lives of one process. Each makes one of its own,
-  # which begins with the container's host name.
+  image: zmqagents-example:1
+  pull_policy: never  # the service `worker` builds it
+  # No INSTANCE_ID: replicas with one id would count as restarts of one process.
   environment: &settings
-    BROKER_URL: tcp://forwarder-1:50051,tcp://forwarder-2:50051
     ZMQAGENTS_CLUSTER: shop
-    ZMQAGENTS_CLUSTER_KEY_FILE: /run/secrets/cluster_key
+    ZMQAGENTS_CLUSTER_KEY_FILE: /run/zmqagents/cluster.key
     ZMQAGENTS_DISCOVERY: none
-  secrets: [cluster_key]
-  deploy:
-    resources:
-      limits:
-        memory: 512M
+    ZMQAGENTS_SEEDS: tcp://worker:7000  # the name resolves to every replica
+    ZMQAGENTS_STATE: postgresql://postgres@database/postgres
+    PGPASSWORD: &password ${DATABASE_PASSWORD:-unpublished}
+  volumes: ["secrets:/run/zmqagents:ro"]
+  restart: unless-stopped
 
 services:
-  forwarder-1:
-    <<: *forwarder
-
-  forwarder-2:
-    <<: *forwarder
-
-  # Where workers keep the states of their agents. It has written each change to its volume before it answers. Without a
-  # password: only the containers of this file reach it.
-  state:
-    <<: *hardened
-    image: redis:7
-    user: redis
-    command: [redis-server, --appendonly, "yes", --appendfsync, always, --save, "", --protected-mode, "no"]
-    volumes: ["states:/data"]
-    restart: unless-stopped
-    healthcheck:
-      test: [CMD, redis-cli, ping]
-      interval: 5s
-      timeout: 5s
-      retries: 3
-    deploy:
-      resources:
-        limits:
-          memory: 512M
-
   worker:
-    <<: *worker
+    <<: *app
+    build:
+      context: ../..
+      dockerfile: examples/deploy/Dockerfile
+    env_file:
+      - path: .env  # MODEL and its API key
+        required: false
     environment:
       <<: *settings
-      ZMQAGENTS_STATE: redis://state:6379
-    restart: unless-stopped
+      ZMQAGENTS_PORT: "7000"
+      ZMQAGENTS_METRICS: 0.0.0.0:9464
     stop_grace_period: 90s  # the image's --drain, plus 30 s to hand over idle agents and to kill a worker that hangs
     healthcheck:
       test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:8080/readyz', timeout=2)"]
       interval: 5s
       timeout: 5s
-      retries: 3
-      start_period: 20s
+      start_period: 60s
     deploy:
-      replicas: 3
+      replicas: 2
+      resources:
+        limits:
+          memory: 768M
+    depends_on:
+      secrets:
+        condition: service_completed_successfully
+      database:
+        condition: service_healthy
+
+  server:
+    <<: *app
+    command:
+      - zmqagents
+      - serve
+      - --conversation=support  # YOURS: the name that you pass to host()
+      - --chat
+      - --bind=0.0.0.0:8000
+      - --token-file=/run/zmqagents/tokens
+      - --allowed-host=server  # YOURS: add the name that your proxy serves
+    ports: ["127.0.0.1:8000:8000"]  # plain HTTP: put a proxy with TLS in front before you publish it further
+    stop_grace_period: 40s  # calls in flight get 20 s
+    healthcheck:
+      test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:8000/readyz', timeout=2)"]
+      interval: 5s
+      timeout: 5s
+      start_period: 60s
+    deploy:
       resources:
         limits:
           memory: 512M
     depends_on:
-      forwarder-1:
-        condition: service_healthy
-      forwarder-2:
-        condition: service_healthy
-      state:
+      worker:
         condition: service_healthy
 
-  server:
-    <<: *worker
-    command: [zmqagents, serve, --agent, worker, --bind, "0.0.0.0:8000", --token-file, /run/secrets/tokens]
-    secrets: [cluster_key, tokens]
-    ports: ["127.0.0.1:8000:8000"]  # plain HTTP: put a proxy with TLS in front before you publish it further
+  # It publishes no port. Its default password is no secret, so on a shared machine set DATABASE_PASSWORD in .env.
+  database:
+    <<: *hardened
+    image: postgres:15
+    user: postgres
+    environment:
+      POSTGRES_PASSWORD: *password
+    tmpfs: [/tmp, "/var/run/postgresql:mode=1777"]
+    volumes: ["database:/var/lib/postgresql/data"]
     restart: unless-stopped
-    stop_grace_period: 30s  # calls in flight get 20 s
+    stop_grace_period: 60s
     healthcheck:
-      test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:8000/healthz', timeout=2)"]
-      interval: 5s
+      test: [CMD, pg_isready, -h, 127.0.0.1, -U, postgres]  # by TCP, which is off while the first start sets it up
+      interval: 2s
       timeout: 5s
-      retries: 3
-      start_period: 20s
-    depends_on:
-      worker:
-        condition: service_healthy
+      start_period: 60s
 
-  caller:
-    <<: *worker
-    command: [examples.deploy.caller]
-    depends_on:
-      worker:
-        condition: service_healthy
+  # Generates the cluster key and the tokens at the first start, and exits.
+  secrets:
+    <<: *hardened
+    image: zmqagents-example:1
+    pull_policy: never
+    command: [python, make_secrets.py, --folder, /run/zmqagents]
+    volumes: ["secrets:/run/zmqagents"]
+    network_mode: none
 
 volumes:
-  states:
-
-secrets:
-  cluster_key:
-    file: ./cluster.key
-  tokens:
-    file: ./tokens
+  database:
+  secrets:

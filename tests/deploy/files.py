@@ -1,11 +1,15 @@
-"""Parses examples/deploy: the command, environment and probes of each container in each file."""
+"""Parses examples/deploy: the command, environment and probes of each container, with and without the overlay.
+
+It merges only what the overlay uses of Compose and Kustomize. tools/deploy-test runs the real programs.
+"""
 
 from __future__ import annotations
 
+import functools
 import json
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -14,12 +18,14 @@ import yaml
 
 ROOT = Path(__file__).resolve().parents[2]
 DEPLOY = ROOT / "examples" / "deploy"
-COMPOSE = DEPLOY / "docker-compose.yml"
-MANIFESTS = sorted((DEPLOY / "kubernetes").glob("*.yaml"))
-STATE = DEPLOY / "kubernetes" / "state.yaml"
-DOCKERFILES = sorted(DEPLOY.glob("*.Dockerfile"))
+KUBERNETES, OVERLAY = DEPLOY / "kubernetes", DEPLOY / "forwarders"
+COMPOSE_FILES = [DEPLOY / "docker-compose.yml", OVERLAY / "docker-compose.yml"]
+MANIFESTS = sorted(file for file in DEPLOY.glob("*/*.yaml") if file.name != "kustomization.yaml")
+DOCKERFILES = {"zmqagents-example": DEPLOY / "Dockerfile", "zmqagents-forwarder": OVERLAY / "Dockerfile"}
+VARIANTS = "compose", "compose-forwarders", "kubernetes", "kubernetes-forwarders"
 
-FROM_METADATA_NAME = "<metadata.name>"  # stands for the value of a variable that is the pod's name
+SECRETS = "/run/zmqagents"
+POD_NAME, NAMESPACE = "name-of-the-pod", "shop"
 
 _PORT = re.compile(r":(\d+)(?=$|[,/'])")
 
@@ -36,14 +42,9 @@ class Image:
         """The last instruction of that kind; empty if there is none."""
         return next((rest for word, rest in reversed(self.instructions) if word == keyword), "")
 
-    def command(self) -> tuple[list[str], list[str]]:
-        """ENTRYPOINT and CMD; ValueError if they go through a shell."""
-        return json.loads(self.last("ENTRYPOINT")), json.loads(self.last("CMD"))
-
-    def runs(self) -> tuple[str, ...]:
-        """The command of a container that doesn't override it."""
-        entrypoint, rest = self.command()
-        return (*entrypoint, *rest)
+    def command(self, arguments: Sequence[str] | None = None) -> tuple[str, ...]:
+        """What a container runs; ValueError if that goes through a shell."""
+        return (*json.loads(self.last("ENTRYPOINT") or "[]"), *(arguments or json.loads(self.last("CMD"))))
 
     def copied(self) -> list[tuple[list[str], str]]:
         """Sources in the build context, and destination, of each COPY of the last stage."""
@@ -55,10 +56,6 @@ class Image:
         """ENV of the last stage, without PATH, which is about the image's file system."""
         pairs = (item.split("=", 1) for item in shlex.split(self.last("ENV")))
         return {name: value for name, value in pairs if name != "PATH"}
-
-    def ports(self) -> set[int]:
-        """What it exposes."""
-        return {int(port) for port in self.last("EXPOSE").split()}
 
 
 @dataclass(frozen=True)
@@ -72,16 +69,17 @@ class Probe:
 
 @dataclass(frozen=True)
 class Container:
-    """One container, of a compose file or of a pod."""
+    """One container that runs an image of ours, in Compose or in a pod."""
 
     name: str
-    file: Path
+    variant: str
     image: Image
     command: tuple[str, ...]
-    """What runs: the image's entrypoint and what follows it."""
     environment: Mapping[str, str]
-    key_file: str
-    """Where the cluster key is mounted; empty if it isn't."""
+    writable: tuple[str, ...]
+    """The temporary file systems."""
+    secrets: str
+    """Where they are mounted."""
     probes: tuple[Probe, ...]
     """Readiness first."""
     ports: Mapping[str, int]
@@ -90,24 +88,17 @@ class Container:
     """From SIGTERM to SIGKILL."""
 
     def __str__(self) -> str:
-        return f"{self.file.name}:{self.name}"
+        return f"{self.variant}:{self.name}"
 
     @property
     def is_forwarder(self) -> bool:
         """Whether it runs the forwarder, not a program of agents."""
         return self.command[0] == "zmqagents-forwarder"
 
-    def ports_of_arguments(self) -> set[int]:
-        """The ports in its arguments."""
-        return {int(port) for argument in self.command for port in _PORT.findall(argument)}
-
     def listened(self) -> set[int]:
         """The ports in its arguments and settings."""
-        return self.ports_of_arguments() | {
-            int(self.environment[name])
-            for name in ("ZMQAGENTS_PORT", "ZMQAGENTS_GOSSIP_PORT")
-            if name in self.environment
-        }
+        own = self.environment.get("ZMQAGENTS_METRICS", ""), ":" + self.environment.get("ZMQAGENTS_PORT", "")
+        return ports_in([*self.command, *own])
 
     def dialled(self) -> list[tuple[str, int]]:
         """Host and port of the forwarders and seeds."""
@@ -115,113 +106,132 @@ class Container:
         return [(host, int(port)) for text in texts for host, port in re.findall(r"tcp://([^:,]+):(\d+)", text)]
 
 
+def ports_in(words: Sequence[str]) -> set[int]:
+    """The ports of the addresses among these words."""
+    return {int(port) for word in words for port in _PORT.findall(word)}
+
+
 def image(name: str) -> Image:
-    """That of ``examples/deploy/NAME.Dockerfile``."""
-    file = DEPLOY / f"{name}.Dockerfile"
+    """The image of that name, with or without a tag."""
+    file = DOCKERFILES[name.partition(":")[0]]
     lines = [line for line in file.read_text().splitlines() if not line.startswith("#")]
     text = "\n".join(lines).replace("\\\n", " ")
     words = (line.split(maxsplit=1) for line in text.splitlines() if line.strip())
     return Image(file, tuple((word, rest) for word, rest in words))
 
 
-def compose() -> dict[str, Any]:
-    """The compose file."""
-    read: dict[str, Any] = yaml.safe_load(COMPOSE.read_text())
-    return read
+@functools.cache
+def documents(file: Path) -> list[dict[str, Any]]:
+    """Those of a YAML file."""
+    return list(yaml.safe_load_all(file.read_text()))
 
 
-def objects(file: Path) -> list[dict[str, Any]]:
-    """The objects of a manifest."""
-    return [item for item in yaml.safe_load_all(file.read_text()) if item]
+def services(variant: str) -> dict[str, dict[str, Any]]:
+    """The services of a Compose project."""
+    merged: dict[str, dict[str, Any]] = {}
+    for file in COMPOSE_FILES if variant.endswith("forwarders") else COMPOSE_FILES[:1]:
+        for name, service in documents(file)[0]["services"].items():
+            base = merged.get(name, {})
+            environment = base.get("environment", {}) | service.get("environment", {})
+            merged[name] = base | service | {"environment": environment}
+    return merged
 
 
-def compose_containers() -> Iterator[Container]:
-    """One for each service that runs an image of ours."""
-    for name, service in compose()["services"].items():
-        if "build" not in service:
-            continue
-        built = image(Path(service["build"]["dockerfile"]).name.removesuffix(".Dockerfile"))
-        check = service.get("healthcheck", {}).get("test", [])
-        yield Container(
-            name=name,
-            file=COMPOSE,
-            image=built,
-            command=_command(built, None, service.get("command")),
-            environment={**built.variables(), **service["environment"]},
-            key_file=f"/run/secrets/{service['secrets'][0]}",
-            probes=(Probe(command=tuple(check[1:])),) if check else (),
-            ports={},
-            grace_s=float(service.get("stop_grace_period", "10s").removesuffix("s")),
-        )
+def kustomized(folder: Path) -> dict[tuple[str, str], dict[str, Any]]:
+    """The objects that ``kubectl apply -k`` makes, by kind and name."""
+    [kustomization] = documents(folder / "kustomization.yaml")
+    found: dict[tuple[str, str], dict[str, Any]] = {}
+    for path in ((folder / name).resolve() for name in kustomization["resources"]):
+        found |= kustomized(path) if path.is_dir() else {_key(item): item for item in documents(path)}
+    for generator in kustomization["configMapGenerator"]:
+        key = "ConfigMap", generator["name"]
+        base = found[key]["data"] if generator.get("behavior") == "merge" else {}
+        found[key] = {"data": base | dict(literal.split("=", 1) for literal in generator["literals"])}
+    for patch in (yaml.safe_load(one["patch"]) for one in kustomization.get("patches", ())):
+        assert patch["$patch"] == "delete"
+        del found[_key(patch)]
+    return found
 
 
-def pod_template(item: Mapping[str, Any]) -> dict[str, Any] | None:
-    """The pods that an object creates; None if it creates none."""
-    template: dict[str, Any] | None = item["spec"].get("template")
-    return template
+def objects(variant: str) -> dict[tuple[str, str], dict[str, Any]]:
+    """Those of a variant on Kubernetes."""
+    return kustomized(OVERLAY if variant.endswith("forwarders") else KUBERNETES)
 
 
-def runs_our_image(item: Mapping[str, Any]) -> bool:
-    """Whether an object creates pods that run one of our images."""
-    template = pod_template(item)
-    return template is not None and template["spec"]["containers"][0]["image"].startswith("zmqagents-")
+def pod_of(workload: Mapping[str, Any]) -> dict[str, Any]:
+    """The pods of a Deployment or StatefulSet."""
+    return dict(workload["spec"]["template"]["spec"])
 
 
-def manifest_containers(file: Path) -> Iterator[Container]:
-    """One for each Deployment and Job with an image of ours; all of them have one container."""
-    for item in objects(file):
-        template = pod_template(item)
-        if template is not None and runs_our_image(item):
-            [container] = template["spec"]["containers"]
-            yield _of_pod(item["metadata"]["name"], file, template["spec"], container)
+def redis_command() -> list[str]:
+    """What runs the overlay's store."""
+    return list(pod_of(kustomized(OVERLAY)["StatefulSet", "redis"])["containers"][0]["args"])
 
 
-def state_pod() -> dict[str, Any]:
-    """The pod of the store for agents' states."""
-    [pod] = [template["spec"] for item in objects(STATE) if (template := pod_template(item)) is not None]
-    return dict(pod)
+@functools.cache
+def containers(variant: str) -> dict[str, Container]:
+    """The workers, servers and forwarders, by name."""
+    if variant.startswith("compose"):
+        lasting = {name: one for name, one in services(variant).items() if name not in ("database", "secrets")}
+        return {name: _of_service(name, variant, service) for name, service in lasting.items()}
+    deployments = {name: item for (kind, name), item in objects(variant).items() if kind == "Deployment"}
+    return {name: _of_pod(name, variant, pod_of(item)) for name, item in deployments.items()}
 
 
-def state_command() -> list[str]:
-    """What runs the store."""
-    return list(state_pod()["containers"][0]["args"])
+def _key(item: Mapping[str, Any]) -> tuple[str, str]:
+    return item["kind"], item["metadata"]["name"]
 
 
-def all_containers() -> list[Container]:
-    """Those of all files."""
-    return [*compose_containers(), *(one for file in MANIFESTS for one in manifest_containers(file))]
-
-
-def _of_pod(name: str, file: Path, pod: Mapping[str, Any], container: Mapping[str, Any]) -> Container:
-    built = image(container["image"].removeprefix("zmqagents-").partition(":")[0])
-    ports = {port["name"]: int(port["containerPort"]) for port in container.get("ports", ())}
-    gets = [container[kind]["httpGet"] for kind in ("readinessProbe", "livenessProbe") if kind in container]
+def _of_service(name: str, variant: str, service: Mapping[str, Any]) -> Container:
+    built = image(service["image"])
+    [(volume, secrets, mode)] = [one.split(":") for one in service["volumes"]]
+    assert (volume, mode) == ("secrets", "ro")
     return Container(
         name=name,
-        file=file,
+        variant=variant,
         image=built,
-        command=_command(built, container.get("command"), container.get("args")),
-        environment={**built.variables(), **{one["name"]: _value(one) for one in container["env"]}},
-        key_file=_key_file(pod, container),
-        probes=tuple(Probe(path=get["path"], port=ports[get["port"]]) for get in gets),
-        ports=ports,
-        grace_s=pod.get("terminationGracePeriodSeconds", 30),
+        command=built.command(service.get("command")),
+        environment=built.variables() | service["environment"],
+        writable=tuple(service.get("tmpfs", ())),
+        secrets=secrets,
+        probes=(Probe(command=tuple(service["healthcheck"]["test"][1:])),),
+        ports={},
+        grace_s=float(service.get("stop_grace_period", "10s").removesuffix("s")),
     )
 
 
-def _command(built: Image, entrypoint: Sequence[str] | None, arguments: Sequence[str] | None) -> tuple[str, ...]:
-    first, rest = built.command()
-    return (*(entrypoint or first), *(rest if arguments is None and entrypoint is None else arguments or ()))
+def _of_pod(name: str, variant: str, pod: Mapping[str, Any]) -> Container:
+    [container] = pod["containers"]
+    built = image(container["image"])
+    environment = built.variables()
+    for source in container.get("envFrom", ()):
+        if "configMapRef" in source:
+            environment |= objects(variant)["ConfigMap", source["configMapRef"]["name"]]["data"]
+    environment |= {one["name"]: _value(one) for one in container["env"]}
+    arguments = [re.sub(r"\$\((\w+)\)", lambda found: environment[found[1]], one) for one in container.get("args", ())]
+    ports = {port["name"]: port["containerPort"] for port in container["ports"]}
+    gets = [container[kind]["httpGet"] for kind in ("readinessProbe", "livenessProbe")]
+    mounts = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
+    [secrets] = [mounts[volume["name"]] for volume in pod["volumes"] if "secret" in volume]
+    pre_stop_s = float(container["lifecycle"]["preStop"]["exec"]["command"][1]) if "lifecycle" in container else 0
+    return Container(
+        name=name,
+        variant=variant,
+        image=built,
+        command=built.command(arguments),
+        environment=environment,
+        writable=tuple(mounts[volume["name"]] for volume in pod["volumes"] if "emptyDir" in volume),
+        secrets=secrets,
+        probes=tuple(Probe(path=get["path"], port=ports[get["port"]]) for get in gets),
+        ports=ports,
+        grace_s=pod["terminationGracePeriodSeconds"] - pre_stop_s,
+    )
 
 
 def _value(variable: Mapping[str, Any]) -> str:
+    """A literal value, or what stands for one that the cluster provides."""
     if "value" in variable:
         return str(variable["value"])
-    assert variable["valueFrom"] == {"fieldRef": {"fieldPath": "metadata.name"}}
-    return FROM_METADATA_NAME
-
-
-def _key_file(pod: Mapping[str, Any], container: Mapping[str, Any]) -> str:
-    mounts = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
-    [volume] = [volume for volume in pod["volumes"] if "secret" in volume]
-    return f"{mounts[volume['name']]}/cluster.key"
+    if "secretKeyRef" in variable["valueFrom"]:
+        return "password"
+    return {"metadata.name": POD_NAME, "metadata.namespace": NAMESPACE}[variable["valueFrom"]["fieldRef"]["fieldPath"]]

@@ -21,7 +21,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.deploy.files import ROOT, Image, image
+from tests.deploy.files import DOCKERFILES, ROOT, Image, image
 from tests.timeouts import DEADLINE_S
 
 
@@ -31,7 +31,7 @@ class Place:
 
     commands: Path
     """The folder of the environment's commands."""
-    folders: Mapping[str, Path]
+    folders: Mapping[Path, Path]
     """By Dockerfile: what it has copied."""
 
 
@@ -93,12 +93,8 @@ def make_files(image: Image, folder: Path, context: Path) -> Path:
     folder.mkdir()
     for sources, destination in image.copied():
         for source in sources:
-            found, target = context / source, folder / destination
-            if found.is_dir():
-                shutil.copytree(found, target, dirs_exist_ok=True)
-            else:
-                target.mkdir(parents=True, exist_ok=True)
-                shutil.copy2(found, target)
+            for found in context.glob(source):
+                shutil.copy2(found, folder / destination)
     return folder
 
 
@@ -108,6 +104,5 @@ def made() -> Place:
     folder = Path(tempfile.mkdtemp(prefix="zmqagents-images-"))
     atexit.register(shutil.rmtree, folder, ignore_errors=True)
     context = make_context(folder / "context")
-    built = [image("forwarder"), image("worker")]
-    folders = {one.file.name: make_files(one, folder / one.file.stem, context) for one in built}
+    folders = {file: make_files(image(name), folder / name, context) for name, file in DOCKERFILES.items()}
     return Place(make_environment(folder / "venv", context), folders)

@@ -1,8 +1,8 @@
 """Runs the containers of examples/deploy as local processes, with their commands and environments.
 
 Each has its own loopback address, like a pod. Only what the container engine would provide is substituted in commands
-and variables: ``0.0.0.0`` becomes that address, ports become free ones, Service names become addresses, the key's mount
-path becomes a file of the test, and ``metadata.name`` becomes the pod's name.
+and variables: ``0.0.0.0`` becomes that address, ports become free ones, Service names become addresses, the secrets'
+mount path becomes a folder of the test, and ``metadata.name`` becomes the pod's name. A test may name another store.
 """
 
 from __future__ import annotations
@@ -21,16 +21,14 @@ from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from tests.deploy.files import FROM_METADATA_NAME, Container, Probe, state_command
+from tests.deploy.files import DOCKERFILES, POD_NAME, SECRETS, Container, Probe, redis_command
 from tests.deploy.images import made
 from tests.integration.processes import DEADLINE_S, Program
 from tests.requirements import require_tool
-from zmqagents.keys import make_key
 
 SomeSite = TypeVar("SomeSite", bound="Site")
 
-STATE_PORT = 6379
-TOKEN = "0123456789abcdef"
+REDIS_PORT = 6379
 
 _PROBE_S = 5.0
 _EVERY_S = 0.1  # between two runs of a probe
@@ -71,10 +69,6 @@ class Pod:
         status, _ = await self.get(probe)
         return 200 <= status < 400  # as Kubernetes judges
 
-    async def ready(self) -> None:
-        """Return once its first probe, which is for readiness, passes. AssertionError if it doesn't."""
-        await self.until(self.container.probes[0])
-
     async def until(self, probe: Probe) -> None:
         """Return once the probe passes. AssertionError if it doesn't."""
         loop = asyncio.get_running_loop()
@@ -91,11 +85,10 @@ class Site:
         self.names: dict[str, list[str]] = {}
         """The addresses of each Service (Kubernetes) or service (Compose)."""
         self.place = made()
-        self.key = folder / "cluster.key"
-        self.key.write_text(make_key())
-        self.key.chmod(0o400)
-        self.tokens = folder / "tokens"
-        self.tokens.write_text(f"ann {TOKEN}\n")
+        self.secrets = folder / "secrets"
+        self.secrets.mkdir()
+        self.store_url = ""
+        """If set, it replaces the containers' own."""
         self._folder = folder
         self._ports: dict[int, int] = {}
         self._pods: list[Pod] = []
@@ -131,13 +124,25 @@ class Site:
 
         return await asyncio.to_thread(fetch)
 
-    async def start_store(self) -> None:
-        """Run the store for agents' states as the pod of that name. Return once it accepts connections."""
+    def make_secrets(self, *arguments: str) -> str:
+        """Run that program of the example's image, and return its output."""
+        return subprocess.run(
+            [self.place.commands / "python", "make_secrets.py", *arguments],
+            cwd=self.place.folders[DOCKERFILES["zmqagents-example"]],
+            env={"PATH": str(self.place.commands)},
+            stdout=subprocess.PIPE,
+            text=True,
+            check=True,
+            timeout=DEADLINE_S,
+        ).stdout
+
+    async def start_redis(self, name: str) -> None:
+        """Run the overlay's store behind that name. Return once it accepts connections."""
         program = require_tool("redis-server")
-        [address] = self.give("state", 1)
-        port = self.port(STATE_PORT)
+        [address] = self.give(name, 1)
+        port = self.port(REDIS_PORT)
         placed = ["--bind", address, "--port", str(port), "--dir", str(self._folder)]
-        command = [*self.inside(address), program, *state_command()[1:], *placed]
+        command = [*self.inside(address), program, *redis_command()[1:], *placed]
         self._store = await asyncio.create_subprocess_exec(*command, stdout=subprocess.DEVNULL)
         asked = [*self.inside(address), "redis-cli", "-h", address, "-p", str(port), "ping"]
         loop = asyncio.get_running_loop()
@@ -156,14 +161,6 @@ class Site:
         self._pods.append(Pod(self, container, address, TextProgram(name, process)))
         return self._pods[-1]
 
-    async def finish(self, container: Container, address: str, name: str) -> list[str]:
-        """Run it until it ends by itself, with 0; the lines that it has printed."""
-        pod = await self.start(container, address, name)
-        code = await pod.program.exit_code()
-        assert code == 0, f"{container} ended with {code}:\n{pod.program.stderr}"
-        self._pods.remove(pod)
-        return pod.program.lines
-
     async def run(
         self, container: Container, command: Sequence[str], address: str, name: str
     ) -> asyncio.subprocess.Process:
@@ -173,7 +170,7 @@ class Site:
             *self.prefix(container, address),
             self.place.commands / first,
             *rest,
-            cwd=self.place.folders[container.image.file.name],
+            cwd=self.place.folders[container.image.file],
             env={
                 "PATH": f"{self.place.commands}:{os.environ['PATH']}",
                 "HOME": "/nonexistent",
@@ -190,20 +187,19 @@ class Site:
 
     def environment(self, container: Container, address: str, name: str) -> dict[str, str]:
         """The container's environment as it has to be here."""
-        named = {variable: name for variable, value in container.environment.items() if value == FROM_METADATA_NAME}
-        given = {variable: self.fitted(value, address) for variable, value in container.environment.items()} | named
-        given["ZMQAGENTS_CLUSTER_KEY_FILE"] = str(self.key)
-        for variable in ("ZMQAGENTS_PORT", "ZMQAGENTS_GOSSIP_PORT"):
-            if variable in given:
-                given[variable] = str(self.port(int(given[variable])))
-        if not container.is_forwarder:
-            given["ZMQAGENTS_LISTEN"] = address  # a pod has no other
-        return given
+        given = {variable: name if value == POD_NAME else value for variable, value in container.environment.items()}
+        if self.store_url and "ZMQAGENTS_STATE" in given:
+            given["ZMQAGENTS_STATE"] = self.store_url
+        return {variable: self.fitted(value, address) for variable, value in given.items()} | self.own(given, address)
+
+    def own(self, given: dict[str, str], address: str) -> dict[str, str]:
+        """The variables that keep a process to its own address and a free port."""
+        port = {"ZMQAGENTS_PORT": str(self.port(int(given["ZMQAGENTS_PORT"])))} if "ZMQAGENTS_PORT" in given else {}
+        return port | ({"ZMQAGENTS_LISTEN": address} if "ZMQAGENTS_STATE" in given else {})
 
     def fitted(self, text: str, address: str) -> str:
-        """The text with addresses and ports of this machine."""
-        if re.fullmatch(r"/run/\w+/tokens", text):
-            return str(self.tokens)
+        """The text with addresses, ports and paths of this machine."""
+        text = text.replace(SECRETS, str(self.secrets))
         text = re.sub(r"\b(?:0\.0\.0\.0|127\.0\.0\.1):(\d+)", lambda m: f"{address}:{self.port(int(m[1]))}", text)
         return re.sub(r"(tcp|redis)://([a-z][\w-]*):(\d+)", self._looked_up, text)
 
@@ -217,11 +213,6 @@ class Site:
         for pod in self._pods:
             code = await pod.program.exit_code(pod.container.grace_s)
             assert code == 0, f"{pod.container} ended with {code}:\n{pod.program.stderr}"
-
-    async def kill(self, pods: Sequence[Pod]) -> None:
-        """SIGKILL to each."""
-        await asyncio.gather(*(pod.program.end() for pod in pods))
-        self._pods = [pod for pod in self._pods if pod not in pods]
 
     async def end(self) -> None:
         """Kill what still runs."""

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import configparser
-import importlib.util
 import re
-from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -15,47 +12,46 @@ import pytest
 from tests.deploy.files import (
     DEPLOY,
     DOCKERFILES,
-    FROM_METADATA_NAME,
+    KUBERNETES,
     MANIFESTS,
+    NAMESPACE,
+    OVERLAY,
+    POD_NAME,
     ROOT,
-    STATE,
+    VARIANTS,
     Container,
-    Image,
-    all_containers,
-    compose,
-    compose_containers,
+    containers,
+    documents,
     image,
-    manifest_containers,
+    kustomized,
     objects,
-    pod_template,
-    runs_our_image,
-    state_command,
-    state_pod,
+    pod_of,
+    ports_in,
+    redis_command,
+    services,
 )
 from tests.deploy.images import in_context
-from zmqagents.cli.runner import DRAIN_S
 from zmqagents.config import RuntimeConfig, make_config
 from zmqagents.forwarder.main import _options, _parser, _settings
 from zmqagents.forwarder.settings import DEFAULT_DRAIN_S, ForwarderSettings
-from zmqagents.http.server import SHUTDOWN_S
+from zmqagents.http.server import LINGER_S, SHUTDOWN_S
 from zmqagents.keys import make_key
 from zmqagents.runner.process import UNRESPONSIVE_S
 
-GUIDE = (DEPLOY.parents[1] / "docs" / "deploying.md").read_text()
-IMAGES = [image(file.name.removesuffix(".Dockerfile")) for file in DOCKERFILES]
-CONTAINERS = all_containers()
-PODS = [(file, item) for file in MANIFESTS for item in objects(file) if runs_our_image(item)]
+GUIDE = (ROOT / "docs" / "deploying.md").read_text()
+SETUP = configparser.ConfigParser()
+SETUP.read(ROOT / "setup.cfg")
+
+CONTAINERS = [one for variant in VARIANTS for one in containers(variant).values()]
+EVERY_OBJECT = kustomized(KUBERNETES) | kustomized(OVERLAY)
+WORKLOADS = {name: item for (kind, name), item in EVERY_OBJECT.items() if kind in ("Deployment", "StatefulSet")}
 
 SPARE_S = 5.0  # for what a process does when it ends, besides draining
+FOREIGN_VARIABLES = {"PYTHONDONTWRITEBYTECODE", "PYTHONUNBUFFERED", "PGPASSWORD", "NAMESPACE"}
 
-# What Python reads, and the engine's own.
-FOREIGN_VARIABLES = {"PYTHONDONTWRITEBYTECODE", "PYTHONUNBUFFERED"}
-
-each_image = pytest.mark.parametrize("built", IMAGES, ids=lambda built: built.file.name)
 each_container = pytest.mark.parametrize("container", CONTAINERS, ids=str)
-each_pod = pytest.mark.parametrize(
-    ("file", "item"), PODS, ids=[f"{file.name}:{item['metadata']['name']}" for file, item in PODS]
-)
+each_variant = pytest.mark.parametrize("variant", VARIANTS)
+each_deployment = pytest.mark.parametrize("name", ["worker", "server", "forwarder"])
 
 
 class Recorded(dict[str, str]):
@@ -73,9 +69,7 @@ class Recorded(dict[str, str]):
 def settings_of(container: Container, key_file: Path) -> tuple[RuntimeConfig | ForwarderSettings, set[str]]:
     """The settings that the program makes of its arguments and environment, and the variables that it reads."""
     key_file.write_text(make_key())
-    own = {"ZMQAGENTS_CLUSTER_KEY_FILE": str(key_file)}
-    labelled = {name: "pod-1" for name, value in container.environment.items() if value == FROM_METADATA_NAME}
-    environment = Recorded({**container.environment, **labelled, **own})
+    environment = Recorded({**container.environment, "ZMQAGENTS_CLUSTER_KEY_FILE": str(key_file)})
     if not container.is_forwarder:
         return make_config({}, environment), environment.read
     options = _options(_parser().parse_args(container.command[1:]), environment)
@@ -84,61 +78,45 @@ def settings_of(container: Container, key_file: Path) -> tuple[RuntimeConfig | F
     return _settings(options, environment), environment.read
 
 
-def services() -> dict[str, dict[str, Any]]:
-    """The Services of all manifests."""
-    every = (item for file in MANIFESTS for item in objects(file))
-    return {item["metadata"]["name"]: item for item in every if item["kind"] == "Service"}
-
-
-def deployments_behind(service: dict[str, Any]) -> Iterator[dict[str, Any]]:
-    for _, item in PODS:
-        template = pod_template(item)
-        if template is not None and service["spec"]["selector"].items() <= template["metadata"]["labels"].items():
-            yield item
+def installed_by(name: str) -> list[str]:
+    """The quoted requirements in an image's first RUN."""
+    return re.findall(r'"([^"]+)"', next(rest for word, rest in image(name).instructions if word == "RUN"))
 
 
 # -- images --------------------------------------------------------------------------------------------------------
 
 
-@each_image
-def test_image_runs_a_command_that_exists(built: Image) -> None:
-    metadata = configparser.ConfigParser()
-    metadata.read(ROOT / "setup.cfg")
-    scripts = {line.split(" = ")[0] for line in metadata["options.entry_points"]["console_scripts"].split("\n") if line}
-    entrypoint, _ = built.command()
-    assert entrypoint == ["python", "-m"] or (len(entrypoint) == 1 and entrypoint[0] in scripts)
-
-
-@each_container
-def test_module_that_a_container_runs_exists(container: Container) -> None:
-    if container.command[:2] == ("python", "-m"):
-        assert importlib.util.find_spec(container.command[2]) is not None
-
-
-@each_image
-def test_image_runs_as_a_numbered_user_other_than_root(built: Image) -> None:
-    assert re.fullmatch(r"[1-9]\d*:[1-9]\d*", built.last("USER"))
+def test_image_has_the_extras_that_the_containers_use() -> None:
+    extras = set(installed_by("zmqagents-example")[0].strip(".[]").split(","))
+    stores = {one.environment["ZMQAGENTS_STATE"].partition(":")[0] for one in CONTAINERS if not one.is_forwarder}
+    assert extras == {"http", "prometheus", "pydantic-ai", *stores}
+    assert extras <= set(SETUP["options.extras_require"])
 
 
 def test_forwarder_image_has_the_versions_that_the_package_requires() -> None:
-    metadata = configparser.ConfigParser()
-    metadata.read(ROOT / "setup.cfg")
-    [installs] = [rest for word, rest in image("forwarder").instructions if word == "RUN"]
-    asked = re.findall(r'"([^"]+)"', installs)
-    assert asked
-    assert set(asked) <= set(metadata["options"]["install_requires"].split())
+    assert set() < set(installed_by("zmqagents-forwarder")) <= set(SETUP["options"]["install_requires"].split())
 
 
-def test_builder_gets_no_key_and_no_history() -> None:
-    assert not in_context("examples/deploy/tokens")
-    for path in ("examples/deploy/cluster.key", "cluster.key", ".git/config", ".venv/pyvenv.cfg", "tests/unit/a.py"):
+@pytest.mark.parametrize("name", DOCKERFILES)
+def test_guide_builds_each_image_under_the_name_that_the_files_use(name: str) -> None:
+    file = DOCKERFILES[name].relative_to(ROOT).as_posix()
+    [tag] = {one["image"] for one in services("compose-forwarders").values() if one["image"].startswith(name)}
+    [entry] = documents((KUBERNETES if name == "zmqagents-example" else OVERLAY) / "kustomization.yaml")[0]["images"]
+    assert (entry["name"], f"{entry['newName']}:{entry['newTag']}") == (name, tag)
+    assert f"docker build -f {file} -t {tag} ." in DOCKERFILES[name].read_text()
+    assert f"-t {tag} " in GUIDE
+
+
+def test_builder_gets_no_secret_and_no_history() -> None:
+    for path in ("examples/deploy/.env", "examples/deploy/cluster.key", ".env", ".git/config", ".venv/pyvenv.cfg"):
         assert not in_context(path), path
-    for path in ("zmqagents/cli/main.py", "zmqagents/protocol/SPEC.md", "examples/deploy/worker.py", "setup.cfg"):
+    for path in ("zmqagents/cli/main.py", "zmqagents/protocol/SPEC.md", "examples/deploy/app.py", "setup.cfg"):
         assert in_context(path), path
 
 
-def test_key_beside_the_compose_file_is_not_committed() -> None:
-    assert {"/examples/deploy/cluster.key", "/examples/deploy/tokens"} <= set((ROOT / ".gitignore").read_text().split())
+def test_api_key_is_not_committed() -> None:
+    assert "/examples/deploy/.env" in (ROOT / ".gitignore").read_text().split()
+    assert re.findall(r"^\w*(?:KEY|PASSWORD)=(.*)", (DEPLOY / ".env.example").read_text(), re.MULTILINE) == [""]
 
 
 # -- what holds for all containers ---------------------------------------------------------------------------------
@@ -146,92 +124,71 @@ def test_key_beside_the_compose_file_is_not_committed() -> None:
 
 @each_container
 def test_container_settings_are_read_and_accepted_by_its_program(container: Container, tmp_path: Path) -> None:
-    _, read = settings_of(container, tmp_path / "cluster.key")
+    settings, read = settings_of(container, tmp_path / "cluster.key")
     assert set(container.environment) - FOREIGN_VARIABLES <= read
-
-
-@each_container
-def test_container_needs_no_multicast(container: Container, tmp_path: Path) -> None:
-    settings, _ = settings_of(container, tmp_path / "cluster.key")
+    assert container.environment["ZMQAGENTS_CLUSTER_KEY_FILE"] == f"{container.secrets}/cluster.key"
     if isinstance(settings, RuntimeConfig):
         assert settings.discovery == "none"
-        assert settings.seeds or settings.forwarders()
+        assert bool(settings.seeds) != bool(settings.forwarders())
+
+
+@each_variant
+def test_containers_agree_on_the_cluster_and_the_store(variant: str) -> None:
+    found = containers(variant)
+    assert len({one.environment["ZMQAGENTS_CLUSTER"] for one in found.values()}) == 1
+    assert found["server"].environment["ZMQAGENTS_STATE"] == found["worker"].environment["ZMQAGENTS_STATE"]
+    [host] = re.findall(r"://(?:\w+@)?(\w+)", found["worker"].environment["ZMQAGENTS_STATE"])
+    assert host in services(variant) if variant.startswith("compose") else ("Service", host) in objects(variant)
 
 
 @each_container
-def test_container_reads_the_key_where_it_is_mounted(container: Container) -> None:
-    assert container.environment["ZMQAGENTS_CLUSTER_KEY_FILE"] == container.key_file
+def test_container_grace_period_exceeds_its_drain_timeout(container: Container) -> None:
+    if container.name == "worker":
+        drain_s = float(container.command[container.command.index("--drain") + 1]) + UNRESPONSIVE_S
+    else:
+        drain_s = DEFAULT_DRAIN_S if container.is_forwarder else LINGER_S + SHUTDOWN_S
+    assert container.grace_s >= drain_s + SPARE_S
 
 
 @each_container
-def test_container_grace_period_exceeds_its_drain_timeout(container: Container, tmp_path: Path) -> None:
-    settings, _ = settings_of(container, tmp_path / "cluster.key")
-    drain_s = DRAIN_S + UNRESPONSIVE_S if isinstance(settings, RuntimeConfig) else DEFAULT_DRAIN_S
-    if "serve" in container.command:
-        drain_s = SHUTDOWN_S
-    if "--drain" in container.command:
-        assert float(container.command[container.command.index("--drain") + 1]) == DRAIN_S
-    if container.probes:  # a caller that has asked has nothing to drain
-        assert container.grace_s >= drain_s + SPARE_S
-
-
-@each_container
-def test_container_listens_at_the_ports_that_it_declares(container: Container) -> None:
+def test_container_listens_at_the_ports_that_it_declares_and_probes(container: Container) -> None:
     assert set(container.ports.values()) in (set(), container.listened())
-    if container.command == container.image.runs():
-        assert container.image.ports() == container.ports_of_arguments()
+    for probe in container.probes:
+        [port] = ports_in(probe.command) or {probe.port}
+        assert port in ports_in(container.command)
 
 
 @each_container
-def test_container_probes_target_its_health_endpoint(container: Container) -> None:
-    for probe in container.probes:
-        asked = replace(container, command=probe.command).ports_of_arguments() if probe.command else {probe.port}
-        assert len(asked) == 1
-        assert asked <= container.ports_of_arguments()
+def test_container_dials_ports_that_others_listen_at(container: Container) -> None:
+    for name, port in container.dialled():
+        assert port in containers(container.variant)[name].listened()
 
 
-# -- the store for states ------------------------------------------------------------------------------------------
+@each_variant
+def test_workers_and_servers_have_a_temporary_folder(variant: str) -> None:
+    assert containers(variant)["worker"].writable == containers(variant)["server"].writable == ("/tmp",)
 
 
-def test_workers_use_the_configured_store_and_callers_use_none() -> None:
-    [service] = [service for name, service in services().items() if name == "state"]
-    [port] = [port["port"] for port in service["spec"]["ports"]]
-    assert "state" in compose()["services"]
-    for container in CONTAINERS:
-        expected = f"redis://state:{port}" if container.name.startswith("worker") else None
-        assert container.environment.get("ZMQAGENTS_STATE") == expected
-
-
-def test_store_loses_nothing_in_a_crash_and_is_the_same_in_both_files() -> None:
-    command = state_command()
-    assert command == compose()["services"]["state"]["command"]
+def test_redis_loses_nothing_in_a_crash_and_is_the_same_in_both_files() -> None:
+    command = redis_command()
+    assert command == services("compose-forwarders")["database"]["command"]
     options = dict(zip(command[1::2], command[2::2], strict=True))
     assert (options["--appendonly"], options["--appendfsync"]) == ("yes", "always")
-
-
-def test_store_is_confined_and_only_workers_reach_it() -> None:
-    pod = state_pod()
-    assert pod["securityContext"]["runAsNonRoot"] is True
-    assert pod["containers"][0]["securityContext"] == {
-        "allowPrivilegeEscalation": False,
-        "readOnlyRootFilesystem": True,
-        "capabilities": {"drop": ["ALL"]},
-    }
-    [policy] = [item["spec"] for item in objects(STATE) if item["kind"] == "NetworkPolicy"]
-    [allowed] = policy["ingress"][0]["from"]
-    labels = {item["spec"]["template"]["metadata"]["labels"]["app"] for _, item in PODS if item["kind"] == "Deployment"}
-    assert set(allowed["podSelector"]["matchExpressions"][0]["values"]) == labels - {"forwarder", "server"}
 
 
 # -- Kubernetes ----------------------------------------------------------------------------------------------------
 
 
-@each_pod
-def test_pod_is_confined(file: Path, item: dict[str, Any]) -> None:
-    pod = item["spec"]["template"]["spec"]
+def test_every_manifest_is_applied() -> None:
+    assert all(item in EVERY_OBJECT.values() for file in MANIFESTS for item in documents(file))
+
+
+@pytest.mark.parametrize("name", WORKLOADS)
+def test_pod_is_confined(name: str) -> None:
+    pod = pod_of(WORKLOADS[name])
     [container] = pod["containers"]
     assert pod["securityContext"]["runAsNonRoot"] is True
-    assert pod["automountServiceAccountToken"] is False
+    assert (pod["automountServiceAccountToken"], pod["enableServiceLinks"]) == (False, False)
     assert container["securityContext"] == {
         "allowPrivilegeEscalation": False,
         "readOnlyRootFilesystem": True,
@@ -241,85 +198,75 @@ def test_pod_is_confined(file: Path, item: dict[str, Any]) -> None:
     assert "memory" in container["resources"]["limits"]
 
 
-@each_pod
-def test_pod_runs_as_the_user_of_its_image(file: Path, item: dict[str, Any]) -> None:
-    pod = item["spec"]["template"]["spec"]
-    [container] = [one for one in manifest_containers(file) if one.name == item["metadata"]["name"]]
+@pytest.mark.parametrize("name", WORKLOADS)
+def test_service_and_workload_select_the_same_pods_and_ports(name: str) -> None:
+    service, workload = EVERY_OBJECT["Service", name]["spec"], WORKLOADS[name]["spec"]
+    assert service["selector"] == workload["selector"]["matchLabels"] == workload["template"]["metadata"]["labels"]
+    ports = {port["name"]: port["containerPort"] for port in pod_of(WORKLOADS[name])["containers"][0]["ports"]}
+    for port in service["ports"]:
+        assert ports[port["targetPort"]] == port["port"]  # a headless Service doesn't translate ports
+
+
+@each_deployment
+def test_pod_runs_as_the_user_of_its_image_who_alone_reads_the_secret(name: str) -> None:
+    pod = pod_of(WORKLOADS[name])
     user = pod["securityContext"]
-    assert f"{user['runAsUser']}:{user['runAsGroup']}" == container.image.last("USER")
+    assert f"{user['runAsUser']}:{user['runAsGroup']}" == image(pod["containers"][0]["image"]).last("USER")
+    assert user["fsGroup"] == user["runAsGroup"]
+    assert pod["volumes"][0]["secret"] == {"secretName": "zmqagents", "defaultMode": 0o400}
 
 
-@each_pod
-def test_pod_mounts_the_key_for_its_user_alone(file: Path, item: dict[str, Any]) -> None:
-    pod = item["spec"]["template"]["spec"]
-    [volume] = pod["volumes"]
-    assert volume["secret"]["defaultMode"] == 0o400
-    assert pod["securityContext"]["fsGroup"] == pod["securityContext"]["runAsGroup"]
+@each_deployment
+def test_replicas_are_spread_and_disrupted_one_at_a_time(name: str) -> None:
+    deployment, budget = WORKLOADS[name]["spec"], EVERY_OBJECT["PodDisruptionBudget", name]["spec"]
+    [spread] = pod_of(WORKLOADS[name])["topologySpreadConstraints"]
+    assert deployment["replicas"] >= 2
+    assert budget == {"maxUnavailable": 1, "selector": deployment["selector"]}
+    assert spread["labelSelector"] == deployment["selector"]
 
 
-@each_pod
-def test_pod_references_the_secret_that_the_guide_creates(file: Path, item: dict[str, Any]) -> None:
-    [made] = re.findall(r"kubectl create secret generic (\S+) --from-file=(?:\S*/)?(\S+)", GUIDE)
-    [volume] = item["spec"]["template"]["spec"]["volumes"]
-    [container] = [one for one in manifest_containers(file) if one.name == item["metadata"]["name"]]
-    assert (volume["secret"]["secretName"], Path(container.key_file).name) == made
+def test_names_of_seeds_and_forwarders_resolve_to_every_pod() -> None:
+    seeds, forwarders = (EVERY_OBJECT["Service", name]["spec"] for name in ("worker", "forwarder"))
+    assert seeds["clusterIP"] == forwarders["clusterIP"] == "None"
+    assert seeds["publishNotReadyAddresses"] is True
 
 
-@each_pod
-def test_pod_gets_no_environment_variables_from_service_links(file: Path, item: dict[str, Any]) -> None:
-    assert item["spec"]["template"]["spec"]["enableServiceLinks"] is False
+def test_server_accepts_each_name_of_its_service() -> None:
+    names = ["server", f"server.{NAMESPACE}", f"server.{NAMESPACE}.svc", f"server.{NAMESPACE}.svc.cluster.local"]
+    assert {f"--allowed-host={name}" for name in names} <= set(containers("kubernetes")["server"].command)
 
 
-@each_pod
-def test_pod_is_labelled_with_its_own_name(file: Path, item: dict[str, Any]) -> None:
-    [container] = [one for one in manifest_containers(file) if one.name == item["metadata"]["name"]]
-    assert container.is_forwarder or container.environment["INSTANCE_ID"] == FROM_METADATA_NAME
+def test_server_keeps_serving_while_its_service_drops_it() -> None:
+    command, seconds = pod_of(WORKLOADS["server"])["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
+    assert command == "sleep"
+    assert float(seconds) >= 5
 
 
-@each_pod
-def test_pod_labels_match_the_deployment_selector(file: Path, item: dict[str, Any]) -> None:
-    if item["kind"] == "Deployment":
-        assert item["spec"]["selector"]["matchLabels"].items() <= item["spec"]["template"]["metadata"]["labels"].items()
-        assert item["spec"]["replicas"] >= 2
+def test_worker_is_labelled_with_its_pods_name() -> None:
+    assert containers("kubernetes")["worker"].environment["INSTANCE_ID"] == POD_NAME
 
 
-@pytest.mark.parametrize("container", [one for one in CONTAINERS if one.file in MANIFESTS], ids=str)
-def test_pods_dial_a_name_that_resolves_to_all_backing_pods(container: Container) -> None:
-    assert container.dialled() or container.is_forwarder
-    for name, port in container.dialled():
-        service = services()[name]
-        assert service["spec"]["clusterIP"] == "None"
-        [target] = [one["targetPort"] for one in service["spec"]["ports"] if one["port"] == port]
-        [behind] = deployments_behind(service)
-        [file] = [file for file, item in PODS if item is behind]
-        [dialled] = [one for one in manifest_containers(file) if one.name == behind["metadata"]["name"]]
-        assert dialled.ports[target] == port  # a headless Service doesn't translate ports
-        assert dialled.is_forwarder or service["spec"]["publishNotReadyAddresses"] is True
+def test_only_workers_and_servers_reach_redis() -> None:
+    [allowed] = EVERY_OBJECT["NetworkPolicy", "redis"]["spec"]["ingress"][0]["from"]
+    assert allowed["podSelector"]["matchExpressions"][0]["values"] == ["worker", "server"]
 
 
 # -- Compose -------------------------------------------------------------------------------------------------------
 
 
-def test_services_dial_services_at_ports_that_they_listen_at() -> None:
-    containers = {container.name: container for container in compose_containers()}
-    for container in containers.values():
-        for name, port in container.dialled():
-            assert port in containers[name].listened()
-
-
-def test_services_use_secrets_that_come_from_the_ignored_file() -> None:
-    read = compose()
-    assert read["secrets"] == {"cluster_key": {"file": "./cluster.key"}, "tokens": {"file": "./tokens"}}
-    for name, service in read["services"].items():
-        assert "build" not in service or service["secrets"] == ["cluster_key", *["tokens"] * (name == "server")]
-
-
-def test_services_are_confined() -> None:
-    for service in compose()["services"].values():
+def test_services_are_confined_and_publish_only_the_chat_on_loopback() -> None:
+    found = services("compose-forwarders")
+    for service in found.values():
         assert (service["read_only"], service["cap_drop"]) == (True, ["ALL"])
         assert service["security_opt"] == ["no-new-privileges:true"]
+    assert [port for service in found.values() for port in service.get("ports", ())] == ["127.0.0.1:8000:8000"]
+
+
+def test_one_service_builds_each_image() -> None:
+    builders = [one for one in services("compose-forwarders").values() if "build" in one]
+    built = [(one["image"].partition(":")[0], ROOT / one["build"]["dockerfile"]) for one in builders]
+    assert built == list(DOCKERFILES.items())
 
 
 def test_replicas_do_not_share_one_label() -> None:
-    for container in compose_containers():
-        assert "INSTANCE_ID" not in container.environment
+    assert "INSTANCE_ID" not in containers("compose")["worker"].environment

@@ -1,22 +1,23 @@
 """The manifests of examples/deploy, unmodified, on a network whose hosts are the pods.
 
 Each pod has its own address and the manifest's ports; Service names resolve to the addresses of all pods behind them;
-the key is mounted at the manifest's path; the root file system is read-only, and the process has no capabilities.
-Unlike a real pod it runs as root, because the tests' Python may be accessible only to root.
+the secrets are mounted at the manifest's path; the root file system is read-only, and the process has no capabilities.
+Unlike a real pod it runs as root, because the tests' Python may be accessible only to root. The store is
+always Redis, because the tests' PostgreSQL doesn't listen on a network.
 """
 
 from __future__ import annotations
 
 import asyncio
 import subprocess
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
-from tests.deploy.files import DEPLOY, FROM_METADATA_NAME, Container, Probe, manifest_containers
-from tests.deploy.pods import Site, new_site
-from tests.deploy.stories import meet_at_forwarders, meet_without_forwarders
+from tests.deploy.files import Container, Probe, containers
+from tests.deploy.pods import REDIS_PORT, Site, new_site
+from tests.deploy.stories import serve_a_customer
 from tests.effort import soak
 from tests.network.namespaces import Lab, lan
 from tests.requirements import require_tool
@@ -25,14 +26,13 @@ pytestmark = [pytest.mark.network, pytest.mark.integration]
 
 HOSTS = ("a", "b", "c", "d", "e", "f")
 
-# In a mount namespace of its own; $1 is the key's file, $2 where it is mounted, $3 the names.
+# In a mount namespace of its own; $1 is the folder of secrets, $2 where it is mounted, $3 the names.
 CONFINE = """
 set -e
 mount --bind "$3" /etc/hosts
 mount -t tmpfs -o mode=0755 tmpfs /run
-mkdir -p "$(dirname "$2")"
-cp "$1" "$2"
-chmod 0400 "$2"
+cp -r "$1" "$2"
+chmod 0400 "$2"/*
 mount -o remount,ro /run
 mount -o remount,bind,ro /
 shift 3
@@ -80,12 +80,9 @@ class NetworkSite(Site):
         """The same."""
         return text
 
-    def environment(self, container: Container, address: str, name: str) -> dict[str, str]:
-        """What the manifest says."""
-        return {
-            variable: name if value == FROM_METADATA_NAME else value
-            for variable, value in container.environment.items()
-        }
+    def own(self, given: dict[str, str], address: str) -> dict[str, str]:
+        """None."""
+        return {}
 
     def inside(self, address: str) -> list[str]:
         """On the pod's host."""
@@ -93,7 +90,7 @@ class NetworkSite(Site):
 
     def prefix(self, container: Container, address: str) -> list[str]:
         """On the pod's host, confined."""
-        confined = ["unshare", "--mount", "sh", "-c", CONFINE, "sh", str(self.key), container.key_file]
+        confined = ["unshare", "--mount", "sh", "-c", CONFINE, "sh", str(self.secrets), container.secrets]
         return [*self.inside(address), *confined, str(self._names)]
 
     async def get(self, address: str, probe: Probe) -> tuple[int, str]:
@@ -120,13 +117,16 @@ async def site(tmp_path: Path) -> AsyncIterator[NetworkSite]:
             yield made
 
 
-@pytest.mark.parametrize("story", soak(meet_at_forwarders, meet_without_forwarders))
-async def test_manifests_work_unmodified(site: NetworkSite, story: Callable[[Site], Awaitable[None]]) -> None:
-    await story(site)
+@pytest.mark.parametrize("variant", soak("kubernetes", "kubernetes-forwarders"))
+async def test_manifests_work_unmodified(site: NetworkSite, variant: str) -> None:
+    await site.start_redis("redis")
+    site.store_url = f"redis://redis:{REDIS_PORT}"
+    await serve_a_customer(site, variant, workers=2)
 
 
 async def test_pod_of_the_lab_can_write_nothing_to_its_root_file_system(site: NetworkSite) -> None:
-    [container] = manifest_containers(DEPLOY / "kubernetes" / "forwarder.yaml")
+    container = containers("kubernetes-forwarders")["forwarder"]
+    (site.secrets / "cluster.key").touch()
     [address] = site.give("forwarder", 1)
     writing = ("python", "-c", "open('/written', 'w')")
     process = await site.run(container, writing, address, "forwarder-0")

@@ -1,10 +1,20 @@
-# HTTP servers in front of the workers of worker.yaml. They hold no state, so any of them serves any request.
+# The HTTP servers and their chat page. They hold no state, so any of them serves any request.
+apiVersion: v1
+kind: Service
+metadata:
+  name: server
+spec:
+  selector:
+    app: server
+  ports:
+    - name: http
+      port: 8000
+      targetPort: http
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: server
-  labels:
-    app: server
 spec:
   replicas: 2
   strategy:
@@ -21,38 +31,60 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false  # a Service named "zmqagents" would set ZMQAGENTS_PORT=tcp://..., which is a setting
-      terminationGracePeriodSeconds: 30  # calls in flight get 20 s; streams end at once, and clients resume elsewhere
+      terminationGracePeriodSeconds: 45  # preStop, and 20 s for calls in flight; clients resume streams elsewhere
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
         runAsGroup: 10001
-        fsGroup: 10001  # gives the secret's files, which are root's, to this group despite their mode
+        fsGroup: 10001  # gives the Secret's files, which are root's, to this group despite their mode
         seccompProfile:
           type: RuntimeDefault
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app: server
+          matchLabelKeys: [pod-template-hash]  # or the pods that a rollout is about to delete would count
       containers:
         - name: server
-          image: zmqagents-worker:1
-          args: [zmqagents, serve, --agent, worker, --bind, "0.0.0.0:8000", --token-file, /run/zmqagents/tokens,
-                 --allowed-host, server]
+          image: zmqagents-example
+          args:
+            - zmqagents
+            - serve
+            - --conversation=support  # YOURS: the name that you pass to host()
+            - --chat
+            - --bind=0.0.0.0:8000
+            - --token-file=/run/zmqagents/tokens
+            - --allowed-host=server  # YOURS: add the name that your Ingress serves
+            - --allowed-host=server.$(NAMESPACE)
+            - --allowed-host=server.$(NAMESPACE).svc
+            - --allowed-host=server.$(NAMESPACE).svc.cluster.local
+          envFrom:
+            - configMapRef:
+                name: settings  # with the store, so that it accepts turns while no worker runs
           env:
-            - name: INSTANCE_ID
+            - name: NAMESPACE
               valueFrom:
                 fieldRef:
-                  fieldPath: metadata.name
-            - name: BROKER_URL
-              value: tcp://forwarder:50051
-            - name: ZMQAGENTS_CLUSTER
-              value: shop
-            - name: ZMQAGENTS_CLUSTER_KEY_FILE
-              value: /run/zmqagents/cluster.key
-            - name: ZMQAGENTS_DISCOVERY
-              value: none
+                  fieldPath: metadata.namespace
+            - name: PGPASSWORD
+              valueFrom:
+                secretKeyRef:
+                  name: zmqagents
+                  key: database.password
           ports:
             - name: http
               containerPort: 8000
+          lifecycle:
+            preStop:  # new connections arrive until every node has dropped this pod from the Service
+              exec:
+                command: [sleep, "5"]
+          # Ready: it has seen a worker. So a server that can't join stops the rollout.
           readinessProbe:
             httpGet:
-              path: /healthz
+              path: /readyz
               port: http
             periodSeconds: 2
             timeoutSeconds: 2
@@ -75,23 +107,25 @@ spec:
             limits:
               memory: 512Mi
           volumeMounts:
-            - name: key
+            - name: secrets
               mountPath: /run/zmqagents
               readOnly: true
+            - name: tmp
+              mountPath: /tmp
       volumes:
-        - name: key
+        - name: secrets
           secret:
-            secretName: zmqagents-key
+            secretName: zmqagents
             defaultMode: 0400
+        - name: tmp
+          emptyDir: {}
 ---
-apiVersion: v1
-kind: Service
+apiVersion: policy/v1
+kind: PodDisruptionBudget
 metadata:
   name: server
 spec:
+  maxUnavailable: 1
   selector:
-    app: server
-  ports:
-    - name: http
-      port: 8000
-      targetPort: http
+    matchLabels:
+      app: server

@@ -1,16 +1,33 @@
-# Workers that meet at the forwarders of forwarder.yaml, and a caller.
+# The workers, which run app.py.
+apiVersion: v1
+kind: Service
+metadata:
+  name: worker
+spec:
+  clusterIP: None  # headless: the name resolves to every pod, and each is a seed
+  publishNotReadyAddresses: true  # they must meet before they are ready, and be found while they hand over
+  selector:
+    app: worker
+  ports:
+    - name: calls
+      port: 7000
+      targetPort: calls
+    - name: metrics
+      port: 9464
+      targetPort: metrics
+---
 apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: worker
-  labels:
-    app: worker
 spec:
-  replicas: 3
+  replicas: 2
   strategy:
     rollingUpdate:
       maxUnavailable: 0  # a new worker is ready before an old one hands its agents over
       maxSurge: 1
+  # Cluster DNS may cache the seeds for 30 s. A faster rollout could leave a new worker only with seeds that are gone.
+  minReadySeconds: 15
   selector:
     matchLabels:
       app: worker
@@ -18,42 +35,60 @@ spec:
     metadata:
       labels:
         app: worker
+      annotations:
+        prometheus.io/scrape: "true"
+        prometheus.io/port: "9464"
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false  # a Service named "zmqagents" would set ZMQAGENTS_PORT=tcp://..., which is a setting
-      # --drain, plus 30 s to hand over idle agents and to kill a worker that hangs.
+      # The image's --drain, plus 30 s to hand over idle agents and to kill a worker that hangs.
       terminationGracePeriodSeconds: 90
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
         runAsGroup: 10001
-        fsGroup: 10001  # gives the key file, which is root's, to this group: readable though its mode is 0400
+        fsGroup: 10001  # gives the Secret's files, which are root's, to this group despite their mode
         seccompProfile:
           type: RuntimeDefault
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: kubernetes.io/hostname
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app: worker
+          matchLabelKeys: [pod-template-hash]  # or the pods that a rollout is about to delete would count
       containers:
         - name: worker
-          image: zmqagents-worker:1
-          args: [zmqagents, run, "examples.deploy.worker:setup", --health, "0.0.0.0:8080",
-                 --drain, "60", --stall-timeout, "300"]
+          image: zmqagents-example
+          envFrom:
+            - configMapRef:
+                name: settings
+            - secretRef:
+                name: model  # MODEL and its API key
+                optional: true
           env:
             - name: INSTANCE_ID
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
-            - name: BROKER_URL
-              value: tcp://forwarder:50051
-            - name: ZMQAGENTS_CLUSTER
-              value: shop
-            - name: ZMQAGENTS_CLUSTER_KEY_FILE
-              value: /run/zmqagents/cluster.key
-            - name: ZMQAGENTS_DISCOVERY
-              value: none
-            - name: ZMQAGENTS_STATE
-              value: redis://state:6379
+            - name: PGPASSWORD
+              valueFrom:
+                secretKeyRef:
+                  name: zmqagents
+                  key: database.password
+            - name: ZMQAGENTS_PORT
+              value: "7000"
+            - name: ZMQAGENTS_METRICS
+              value: 0.0.0.0:9464
           ports:
+            - name: calls
+              containerPort: 7000
             - name: probes
               containerPort: 8080
-          # Ready: joined, store writable, forwarder reached. That paces rolling updates; calls bypass Services.
+            - name: metrics
+              containerPort: 9464
+          # Ready: it has joined, and can write to the store. That paces rollouts; messages bypass Services.
           readinessProbe:
             httpGet:
               path: /readyz
@@ -77,75 +112,29 @@ spec:
           resources:
             requests:
               cpu: 100m
-              memory: 192Mi
+              memory: 384Mi
             limits:
-              memory: 512Mi
+              memory: 768Mi
           volumeMounts:
-            - name: key
+            - name: secrets
               mountPath: /run/zmqagents
               readOnly: true
+            - name: tmp
+              mountPath: /tmp
       volumes:
-        - name: key
+        - name: secrets
           secret:
-            secretName: zmqagents-key
+            secretName: zmqagents
             defaultMode: 0400
+        - name: tmp
+          emptyDir: {}
 ---
-apiVersion: batch/v1
-kind: Job
+apiVersion: policy/v1
+kind: PodDisruptionBudget
 metadata:
-  name: caller
+  name: worker
 spec:
-  backoffLimit: 2
-  ttlSecondsAfterFinished: 3600
-  template:
-    metadata:
-      labels:
-        app: caller
-    spec:
-      restartPolicy: Never
-      automountServiceAccountToken: false
-      enableServiceLinks: false  # a Service named "zmqagents" would set ZMQAGENTS_PORT=tcp://..., which is a setting
-      securityContext:
-        runAsNonRoot: true
-        runAsUser: 10001
-        runAsGroup: 10001
-        fsGroup: 10001  # gives the key file, which is root's, to this group: readable though its mode is 0400
-        seccompProfile:
-          type: RuntimeDefault
-      containers:
-        - name: caller
-          image: zmqagents-worker:1
-          args: [examples.deploy.caller]
-          env:
-            - name: INSTANCE_ID
-              valueFrom:
-                fieldRef:
-                  fieldPath: metadata.name
-            - name: BROKER_URL
-              value: tcp://forwarder:50051
-            - name: ZMQAGENTS_CLUSTER
-              value: shop
-            - name: ZMQAGENTS_CLUSTER_KEY_FILE
-              value: /run/zmqagents/cluster.key
-            - name: ZMQAGENTS_DISCOVERY
-              value: none
-          securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            capabilities:
-              drop: [ALL]
-          resources:
-            requests:
-              cpu: 100m
-              memory: 128Mi
-            limits:
-              memory: 512Mi
-          volumeMounts:
-            - name: key
-              mountPath: /run/zmqagents
-              readOnly: true
-      volumes:
-        - name: key
-          secret:
-            secretName: zmqagents-key
-            defaultMode: 0400
+  maxUnavailable: 1
+  selector:
+    matchLabels:
+      app: worker

@@ -11,9 +11,8 @@ import json
 import random
 import secrets
 from base64 import b64decode
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from langchain.agents import create_agent
@@ -31,13 +30,11 @@ from tools.chaos_program.day.terms import (
     FINISHED,
     GRAPH,
     GROUP,
-    INBOX,
     PYDANTIC,
     RECEIPT,
     TOOLS_FOR,
     photo_id,
 )
-from tools.chaos_program.journal import Journal
 from zmqagents import ZmqAgentRuntime
 from zmqagents.conversations import TurnEnded, host
 from zmqagents.conversations.replay.recording import LOST_RESULT
@@ -70,26 +67,26 @@ class Customer:
 
 
 class Support:
-    """What both agents do, in one worker."""
+    """What both agents do, in one worker. ``record`` writes to its journal, and ``mail`` to the approver's inbox."""
 
-    def __init__(self, folder: Path, worker: str, seed: int) -> None:
-        self._inbox = folder / INBOX
-        self._journal = Journal(str(folder), worker)
-        self._random = random.Random(f"{seed} {worker}")
+    def __init__(self, record: Callable[..., None], mail: Callable[[str], None], seed: str) -> None:
+        self._record = record
+        self._mail = mail
+        self._random = random.Random(seed)
 
     async def respond(self, prompt: Sequence[Said]) -> AsyncIterator[str | ToolUse]:
         """Call the next tool that the last message needs, or else list the prompt. Some calls fail halfway."""
         last = max(index for index, said in enumerate(prompt) if said.role == "user")
         message, wish, *_ = prompt[last].text.split()
         results = [said.text for said in prompt[last:] if said.role == "tool"]
-        self._journal.write("prompted", message=message, results=results)
+        self._record("prompted", message=message, results=results)
         await asyncio.sleep(self._random.uniform(0, MODEL_S / 2))
         remaining = TOOLS_FOR[wish][len(results) :]
         if not remaining:
             yield "Done:"
         await asyncio.sleep(self._random.uniform(0, MODEL_S / 2))
         if self._random.random() < FAILING_SHARE:
-            self._journal.write("model failed", message=message, results=results)
+            self._record("model failed", message=message, results=results)
             raise ConnectionError("the provider is overloaded")
         if remaining:
             yield ToolUse(remaining[0], json.dumps({"message": message}), secrets.token_hex(6))
@@ -103,19 +100,19 @@ class Support:
     async def use(self, tool: str, message: str, customer: Customer | None = None) -> str:
         """Run a tool, and return its receipt."""
         receipt = f"{RECEIPT}{tool}-{secrets.token_hex(4)}"
-        self._journal.write("began", tool=tool, message=message, receipt=receipt, deps=customer and customer.receipts)
+        self._record("began", tool=tool, message=message, receipt=receipt, deps=customer and customer.receipts)
         await asyncio.sleep(self._random.uniform(0, TOOL_S))
         if customer is not None:
             customer.receipts.append(receipt)
-        self._journal.write("ended", tool=tool, message=message, receipt=receipt)
+        self._record("ended", tool=tool, message=message, receipt=receipt)
         return receipt
 
     async def notify(self, ended: TurnEnded) -> None:
         """Mail the approver the id of each request, with its message and its deadline."""
-        self._journal.write("notified", turn=ended.turn_id)
+        self._record("notified", turn=ended.turn_id)
         for request in ended.requests:
             expires_s = request.expires and request.expires.timestamp()
-            (self._inbox / f"{request.approval_id} {request.arguments['message']} {expires_s}").touch()
+            self._mail(f"{request.approval_id} {request.arguments['message']} {expires_s}")
 
 
 def _pydantic_agent(support: Support, instructions: str) -> Agent[Customer, str]:

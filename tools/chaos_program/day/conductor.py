@@ -22,9 +22,9 @@ import httpx
 import psutil
 
 from tools.chaos_program.day.audit import audit
-from tools.chaos_program.day.people import POLL_S, Visitor, approve
+from tools.chaos_program.day.people import POLL_S, Browser, VisitError, Visitor, approve
 from tools.chaos_program.day.processes import PRELOADED, serve_http, work
-from tools.chaos_program.day.terms import INBOX
+from tools.chaos_program.day.terms import APPROVER, INBOX
 from tools.chaos_program.journal import Journal, read
 from tools.chaos_program.pipeline.conductor import FINISH_S
 from tools.chaos_program.pipeline.network import Host
@@ -68,7 +68,7 @@ class Day:
         try:
             with self._listener:
                 await self._run()
-        except ChaosError as error:
+        except (ChaosError, VisitError) as error:
             return [str(error)]
         finally:
             await asyncio.gather(*(one.end(signal.SIGKILL) for one in self._running), return_exceptions=True)
@@ -105,7 +105,7 @@ class Day:
         await asyncio.gather(*(self._start(role, release=1) for role in ("server", "worker", "worker")))
         base_url = f"http://127.0.0.1:{self._listener.getsockname()[1]}"
         async with httpx.AsyncClient(base_url=base_url, timeout=VISIT_S, trust_env=False) as http:
-            approver = asyncio.create_task(approve(http, self._journal, self._folder / INBOX))
+            approver = asyncio.create_task(approve(Browser(http, APPROVER), self._journal, self._folder / INBOX))
             others = [asyncio.create_task(self._receive_users(http)) for _ in range(AT_ONCE)]
             others.append(asyncio.create_task(self._disturb()))
             try:
@@ -122,8 +122,9 @@ class Day:
         while self._arrived < self._users:
             self._arrived += 1
             name = f"u{self._arrived}"
+            visitor = Visitor(Browser(http, name), self._journal, name, self._seed)
             try:
-                await asyncio.wait_for(Visitor(http, self._journal, name, self._seed).visit(), VISIT_S)
+                await asyncio.wait_for(visitor.visit(), VISIT_S)
             except asyncio.TimeoutError:
                 raise ChaosError(f"{name} is still waiting after {VISIT_S:g} s") from None
             if self._spared is not None:

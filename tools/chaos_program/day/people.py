@@ -17,9 +17,8 @@ from typing import Any
 
 import httpx
 
-from tools.chaos_program.day.terms import APPROVER, GRAPH, PYDANTIC, RECEIPT, photo_id
+from tools.chaos_program.day.terms import GRAPH, PYDANTIC, RECEIPT, photo_id
 from tools.chaos_program.journal import Entry, Journal
-from tools.chaos_program.site import ChaosError
 
 logger = logging.getLogger("chaos")
 
@@ -33,6 +32,10 @@ BUTTONS = "", "", "", "", "reload", "reload", "stop", "keep"
 """What a user presses during a turn; the last is Stop with ``keep=true``."""
 REACTIONS = "retry", "retry", "retry", "retry", "keep", "discard"
 """To a failed turn."""
+
+
+class VisitError(Exception):
+    """A person has seen something that no fault explains."""
 
 
 @dataclass
@@ -52,12 +55,12 @@ class Seen:
 class Browser:
     """One person's requests. All are idempotent, so each is repeated while the server or a host is away."""
 
-    def __init__(self, http: httpx.AsyncClient, user: str) -> None:
+    def __init__(self, http: httpx.AsyncClient, token: str) -> None:
         self._http = http
-        self._headers = {"Authorization": f"Bearer {user}"}
+        self._headers = {"Authorization": f"Bearer {token}"}
 
     async def request(self, method: str, path: str, body: Any = None, *, accepted: int = 0) -> httpx.Response:
-        """Return the response. Raises ChaosError for an error other than the status ``accepted``."""
+        """Return the response. Raises VisitError for an error other than the status ``accepted``."""
         while True:
             with suppress(httpx.TransportError):
                 response = await self._http.request(method, path, json=body, headers=self._headers)
@@ -87,18 +90,18 @@ def _check_transient(response: httpx.Response) -> None:
     problem = f"{response.request.method} {response.url.path} has got {response.status_code}: {response.text}"
     logger.info("%s", problem)
     if response.status_code not in (httpx.codes.BAD_GATEWAY, httpx.codes.SERVICE_UNAVAILABLE):
-        raise ChaosError(problem)
+        raise VisitError(problem)
 
 
 class Visitor:
-    """A user who sends a few messages to one of the agents. Its coroutines raise ChaosError."""
+    """A user who sends a few messages to one of the agents. Its coroutines raise VisitError."""
 
-    def __init__(self, http: httpx.AsyncClient, journal: Journal, name: str, seed: int) -> None:
-        self._browser = Browser(http, name)
+    def __init__(self, browser: Browser, journal: Journal, name: str, seed: int) -> None:
+        self._browser = browser
         self._journal = journal
         self._name = name
         self._random = random.Random(f"{seed} {name}")
-        self._chat = f"/conversations/{self._random.choice([PYDANTIC, GRAPH])}/chat"
+        self._chat = f"/conversations/{self._random.choice([PYDANTIC, GRAPH])}/{name}"
 
     async def visit(self) -> None:
         """Chat, and reload the page after each message."""
@@ -118,6 +121,10 @@ class Visitor:
             entries = page["history"] + entries
         turns = [_turn_of(*pair) for pair in zip(entries[::2], entries[1::2], strict=True) if not pair[1]["cancelled"]]
         self._journal.write("reloaded", user=self._name, turns=turns)
+
+    async def delete(self) -> None:
+        """Delete the conversation."""
+        await self._browser.request("DELETE", self._chat)
 
     async def _load(self, query: str) -> Any:
         return (await self._browser.request("GET", f"{self._chat}?{query}")).json()
@@ -161,7 +168,7 @@ class Visitor:
             shown += (entry["turn_id"] for entry in page["history"] if entry["role"] == "user")
             is_answered = any(entry["answers"] for entry in page["history"])
             if seen.message not in shown and not is_answered:
-                raise ChaosError(f"after a reload, the page lacks {seen.message}: it has {shown}")
+                raise VisitError(f"after a reload, the page lacks {seen.message}: it has {shown}")
             return
         keep = button == "keep"
         response = await self._browser.request("DELETE", f"{turn}?keep={json.dumps(keep)}", accepted=CONFLICT)
@@ -173,7 +180,7 @@ class Visitor:
         seen.failures += 1
         failed = (await self._load("last=0")).get("failed_turn")
         if failed is None or failed["id"] != seen.message or (seen.receipts and not failed["has_finished_tools"]):
-            raise ChaosError(f"{seen.message} has failed after {seen.receipts}, but a reload shows {failed!s:.200}")
+            raise VisitError(f"{seen.message} has failed after {seen.receipts}, but a reload shows {failed!s:.200}")
         if reaction == "retry":
             self._journal.write("pressed", button=reaction, message=seen.message)
             clicks = [self._browser.request("POST", f"{turn}/retry", {}) for _ in range(2)]
@@ -200,9 +207,8 @@ def _turn_of(sent: Entry, reply: Entry) -> Entry:
     }
 
 
-async def approve(http: httpx.AsyncClient, journal: Journal, inbox: Path) -> None:
-    """Open the request of each mail, and do what the user's message says. Raises ChaosError, and never returns."""
-    browser = Browser(http, APPROVER)
+async def approve(browser: Browser, journal: Journal, inbox: Path) -> None:
+    """Open the request of each mail, and do what the user's message says. Raises VisitError, and never returns."""
     while True:
         for mail in sorted(inbox.iterdir()):  # noqa: ASYNC240 - a few local files
             approval, message, expires_s = mail.name.split()

@@ -10,7 +10,8 @@ from multiprocessing.connection import Connection
 
 from starlette.requests import Request
 
-from tools.chaos_program.day.terms import APPROVER, GRAPH, GROUP, PYDANTIC
+from tools.chaos_program.day.terms import APPROVER, GRAPH, GROUP, INBOX, PYDANTIC
+from tools.chaos_program.journal import Journal
 from tools.chaos_program.pipeline.worker import DRAIN_S, Setup
 from zmqagents import User, ZmqAgentRuntime
 from zmqagents.http import create_app
@@ -25,7 +26,7 @@ async def work(seed: int, setup: Setup, conductor: Connection) -> None:
     from tools.chaos_program.day.agents import Support, register  # noqa: PLC0415 - only workers need the frameworks
 
     os.environ["LANGSMITH_TRACING_V2"] = "false"  # it overrides the other variables that enable tracing
-    name = setup.log.stem
+    folder, name = setup.log.parent, setup.log.stem
     runtime = ZmqAgentRuntime(
         cluster=setup.cluster,
         instance_id=name,
@@ -33,7 +34,8 @@ async def work(seed: int, setup: Setup, conductor: Connection) -> None:
         drain_timeout_s=DRAIN_S,
         max_idle_bytes=MAX_IDLE_BYTES,
     )
-    await register(runtime, Support(setup.log.parent, name, seed), setup.release)
+    support = Support(Journal(str(folder), name).write, lambda mail: (folder / INBOX / mail).touch(), f"{seed} {name}")
+    await register(runtime, support, setup.release)
     async with runtime:
         await _announce(conductor).wait()
 

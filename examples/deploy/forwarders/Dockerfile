@@ -1,5 +1,5 @@
-# The forwarder, without AutoGen: of zmqagents' dependencies it needs these three. From the root of the repository:
-#   docker build -f examples/deploy/forwarder.Dockerfile -t zmqagents-forwarder:1 .
+# The forwarder, without AutoGen: of zmqagents' dependencies it needs these two. From the root of the repository:
+#   docker build -f examples/deploy/forwarders/Dockerfile -t zmqagents-forwarder:1 .
 FROM python:3.13-slim AS build
 WORKDIR /src
 COPY pyproject.toml setup.cfg README.md LICENSE ./

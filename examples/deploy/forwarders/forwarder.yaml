@@ -27,7 +27,8 @@ spec:
     rollingUpdate:
       maxUnavailable: 1  # the other one goes on, and no call is lost
       maxSurge: 0
-  minReadySeconds: 10  # names are looked up every 5 s: all are attached to the new one before the next goes
+  # DNS may cache the name for 30 s, and it is looked up every 5 s. All must find the new one before the next goes.
+  minReadySeconds: 40
   selector:
     matchLabels:
       app: forwarder
@@ -56,8 +57,7 @@ spec:
               app: forwarder
       containers:
         - name: forwarder
-          image: zmqagents-forwarder:1
-          args: [--bind, "tcp://0.0.0.0:50051", --health, "0.0.0.0:8080", --log-format, json]
+          image: zmqagents-forwarder
           env:
             - name: ZMQAGENTS_CLUSTER
               value: shop
@@ -94,13 +94,13 @@ spec:
             limits:
               memory: 256Mi
           volumeMounts:
-            - name: key
+            - name: secrets
               mountPath: /run/zmqagents
               readOnly: true
       volumes:
-        - name: key
+        - name: secrets
           secret:
-            secretName: zmqagents-key
+            secretName: zmqagents
             defaultMode: 0400
 ---
 apiVersion: policy/v1

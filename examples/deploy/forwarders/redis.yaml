@@ -1,11 +1,11 @@
-# Where workers keep the states of their agents: a Redis that has written each change to its volume before it answers.
+# A Redis that writes each change to its volume before it responds.
 apiVersion: v1
 kind: Service
 metadata:
-  name: state
+  name: redis
 spec:
   selector:
-    app: state
+    app: redis
   ports:
     - name: redis
       port: 6379
@@ -14,19 +14,19 @@ spec:
 apiVersion: apps/v1
 kind: StatefulSet
 metadata:
-  name: state
+  name: redis
   labels:
-    app: state
+    app: redis
 spec:
-  serviceName: state
+  serviceName: redis
   replicas: 1
   selector:
     matchLabels:
-      app: state
+      app: redis
   template:
     metadata:
       labels:
-        app: state
+        app: redis
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
@@ -38,7 +38,7 @@ spec:
         seccompProfile:
           type: RuntimeDefault
       containers:
-        - name: state
+        - name: redis
           image: redis:7
           # It has no password: the NetworkPolicy below says who gets in.
           args: [redis-server, --appendonly, "yes", --appendfsync, always, --save, "", --protected-mode, "no"]
@@ -61,13 +61,13 @@ spec:
             readOnlyRootFilesystem: true
             capabilities:
               drop: [ALL]
-          # All states are in memory, too, and twice while the file is written anew.
+          # All data is in memory, with users' files, and up to twice while the log is rewritten.
           resources:
             requests:
               cpu: 100m
-              memory: 128Mi
+              memory: 256Mi
             limits:
-              memory: 512Mi
+              memory: 2Gi
           volumeMounts:
             - name: data
               mountPath: /data
@@ -83,11 +83,11 @@ spec:
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
-  name: state
+  name: redis
 spec:
   podSelector:
     matchLabels:
-      app: state
+      app: redis
   policyTypes: [Ingress]
   ingress:
     - from:
@@ -95,6 +95,6 @@ spec:
             matchExpressions:
               - key: app
                 operator: In
-                values: [worker, worker-brokerless]
+                values: [worker, server]
       ports:
         - port: redis
