@@ -28,6 +28,11 @@ LOOPBACK = ("127.0.0.1",)
 ALL = ("all",)
 MAX_LABEL_BYTES = 255  # SPEC.md section 6.1
 MAX_HEARTBEAT_S = 1_000  # ZMTP sends the TTL, three intervals, in 16 bits as tenths of a second
+DEFAULT_ZMTP_HEARTBEAT_S = 0.75
+MAX_STRETCH = 4.0  # enough for round trips of 3 s; a heartbeat of minutes, as for a debugger, must not stall a start
+SLOW_LINK_ADVICE = (
+    "on a slow or busy link, raise zmtp_heartbeat_s (ZMQAGENTS_ZMTP_HEARTBEAT_S=5) in all processes and forwarders"
+)
 DEFAULT_MESSAGE_BYTES = 128 << 20
 DEFAULT_IDLE_BYTES = 32 << 20  # in memory they take two to three times as much, which suits a container of 512 MiB
 DEFAULT_RETENTION_S = float(86_400)  # compared by identity, to tell an omitted retention_s from an explicit day
@@ -47,7 +52,7 @@ _NUMBERS = {  # with what an error tells the user to write
     "max_idle_bytes": "a whole number of bytes, 0 or more",
 }
 _KEYS = ("cluster_key", "other_cluster_key")
-_SECONDS = ("drain_timeout_s", "idle_s")
+_SECONDS = ("drain_timeout_s", "idle_s", "zmtp_heartbeat_s")
 _OTHERS = ("insecure_lan", *_SECONDS)
 VARIABLES = {name: f"ZMQAGENTS_{name.upper()}" for name in (*_TEXTS, *_LISTS, *_NUMBERS, *_KEYS, *_OTHERS)} | {
     "instance_id": "INSTANCE_ID",
@@ -204,7 +209,7 @@ class RuntimeConfig:
     longer time bridges slow starts and restarts; a shorter one reports typos sooner."""
     join_timeout_s: float = 3.0
     """How long ``start`` waits for the discovered peers to send their membership tables. Then it continues, and logs
-    which ones did not respond."""
+    which ones did not respond. If it is not set, it grows with ``zmtp_heartbeat_s``."""
     settle_s: float | None = None
     """How long ``start`` waits for the first mDNS responses. None means the measured default of the mDNS module."""
     call_timeout_s: float | None = None
@@ -297,8 +302,13 @@ class RuntimeConfig:
     """The largest serialized message. Use the same value in all processes of a cluster."""
     heartbeat_s: float = 1.0
     """The interval of gossip heartbeats. Lost gossip is repaired within about two of them."""
-    zmtp_heartbeat_s: float = 0.75
-    """The interval of ZMTP PINGs. If one gets no response before the next is due, the connection counts as lost."""
+    zmtp_heartbeat_s: float = DEFAULT_ZMTP_HEARTBEAT_S
+    """The interval of ZMTP PINGs. If one gets no response before the next is due, the connection counts as lost.
+    Environment: ``ZMQAGENTS_ZMTP_HEARTBEAT_S``.
+
+    On a slow link, set it to about three times the longest round trip, in all processes and forwarders. The time limits
+    for connecting and joining grow in proportion, up to fourfold. A frozen or cut-off process is then noticed later.
+    """
 
     def __post_init__(self) -> None:
         for name, value in _normalized(self).items():
@@ -495,7 +505,14 @@ def make_config(settings: Mapping[str, Any], environment: Mapping[str, str] | No
     for name in ("cluster", "instance_id", "discovery", "broker_url"):
         if not isinstance(merged.get(name) or "", str):
             raise ConfigError(f"{name}={quoted(merged[name])}: write a string")
-    return RuntimeConfig(**merged)
+    config = RuntimeConfig(**merged)
+    join_timeout_s = merged.get("join_timeout_s", config.join_timeout_s * stretch_of(config.zmtp_heartbeat_s))
+    return config if join_timeout_s == config.join_timeout_s else replace(config, join_timeout_s=join_timeout_s)
+
+
+def stretch_of(zmtp_heartbeat_s: float) -> float:
+    """The factor for time limits that span round trips. A longer heartbeat declares that these may be longer."""
+    return min(max(zmtp_heartbeat_s / DEFAULT_ZMTP_HEARTBEAT_S, 1.0), MAX_STRETCH)
 
 
 def _normalized(config: RuntimeConfig) -> dict[str, Any]:

@@ -354,3 +354,11 @@ def test_max_idle_bytes_comes_from_the_environment():
     assert make_config({}, {"ZMQAGENTS_MAX_IDLE_BYTES": "0"}).max_idle_bytes == 0
     with pytest.raises(ConfigError, match="ZMQAGENTS_MAX_IDLE_BYTES='32M': write a whole number of bytes, 0 or more"):
         make_config({}, {"ZMQAGENTS_MAX_IDLE_BYTES": "32M"})
+
+
+@pytest.mark.parametrize(("heartbeat", "join_timeout_s"), [("0.1", 3), ("0.75", 3), ("1.5", 6), ("1000", 12)])
+def test_heartbeat_variable_stretches_the_join_unless_that_is_set(heartbeat: str, join_timeout_s: float) -> None:
+    environment = {"ZMQAGENTS_ZMTP_HEARTBEAT_S": heartbeat}
+    config = make_config({}, environment)
+    assert (config.zmtp_heartbeat_s, config.join_timeout_s) == (float(heartbeat), join_timeout_s)
+    assert make_config({"join_timeout_s": 3}, environment).join_timeout_s == 3

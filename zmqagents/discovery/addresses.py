@@ -27,12 +27,15 @@ from collections.abc import Callable, Sequence
 from functools import cache
 from typing import NamedTuple
 
+from zmqagents._logging import get_logger
 from zmqagents._platform.threads import resolve_tcp
 from zmqagents._secrets import quoted
 from zmqagents.discovery.advert import MAX_ENDPOINTS
 from zmqagents.discovery.interfaces import MAX_INTERFACES, TUNNEL_PREFIXES, VIRTUAL_PREFIXES, NetworkInterface
 from zmqagents.endpoints import Endpoint, ip_or_none, parse_endpoint
 from zmqagents.errors import ConfigError
+
+logger = get_logger()
 
 LOOPBACK = "127.0.0.1"
 _ANY = ("0.0.0.0", "::")  # noqa: S104 - the user may write it
@@ -127,7 +130,16 @@ async def _look_up(name: str) -> list[str]:
             f"advertise={quoted(name)}: the name can't be looked up ({error}): write a name that others can look up"
             " too, or an address"
         ) from None
-    return list(dict.fromkeys(str(answer[4][0]) for answer in answers))
+    addresses = list(dict.fromkeys(str(answer[4][0]) for answer in answers))
+    # Debian and Ubuntu map a machine's own name to 127.0.1.1.
+    if name.lower() != "localhost" and all(ipaddress.ip_address(one).is_loopback for one in addresses):
+        logger.warning(
+            "advertise=%s resolves only to loopback here (%s), so other machines can't connect to it: write this"
+            " machine's network address, correct /etc/hosts, or leave advertise out",
+            quoted(name),
+            ", ".join(addresses),
+        )
+    return addresses
 
 
 def _parse(text: str) -> tuple[str, int | None]:

@@ -16,7 +16,7 @@ from zmqagents._input import strip_quotes
 from zmqagents._platform.signals import EXIT_SIGNALS, signals_handled
 from zmqagents._secrets import quoted, without_arguments
 from zmqagents._version import __version__
-from zmqagents.config import insecure_lan_from, keys_from_environment, keys_from_file
+from zmqagents.config import DEFAULT_ZMTP_HEARTBEAT_S, insecure_lan_from, keys_from_environment, keys_from_file
 from zmqagents.errors import ConfigError
 from zmqagents.forwarder.service import Forwarder
 from zmqagents.forwarder.settings import (
@@ -38,14 +38,15 @@ _EPILOG = """\
 examples:
   zmqagents-forwarder                                     loopback only
   zmqagents keygen > cluster.key                          generate a cluster key
-  zmqagents-forwarder --bind tcp://0.0.0.0:50051 --key-file cluster.key
+  zmqagents-forwarder --bind tcp://0.0.0.0:50051 --cluster shop --key-file cluster.key
   zmqagents-forwarder --bind tcp://0.0.0.0:50051 --health 0.0.0.0:8080 --log-format json
-  BROKER_URL=tcp://10.0.0.5:50051 ZMQAGENTS_CLUSTER_KEY_FILE=cluster.key python worker.py
+  BROKER_URL=tcp://10.0.0.5:50051 ZMQAGENTS_CLUSTER=shop ZMQAGENTS_CLUSTER_KEY_FILE=cluster.key python worker.py
 
 environment (options take precedence):
   ZMQAGENTS_CLUSTER_KEY, ZMQAGENTS_CLUSTER_KEY_FILE       the key; never an argument, which other users can see
   ZMQAGENTS_OTHER_CLUSTER_KEY                             a second key, during key rotation
   ZMQAGENTS_CLUSTER                                       --cluster
+  ZMQAGENTS_ZMTP_HEARTBEAT_S                              --zmtp-heartbeat
   ZMQAGENTS_FORWARDER_BIND (separated by commas), ZMQAGENTS_FORWARDER_MAX_PEERS, ZMQAGENTS_FORWARDER_HEALTH,
   ZMQAGENTS_FORWARDER_LOG_FORMAT, ZMQAGENTS_FORWARDER_LOG_LEVEL, ZMQAGENTS_FORWARDER_DRAIN, ZMQAGENTS_INSECURE_LAN=1
 
@@ -59,6 +60,7 @@ _VARIABLES = {
     "--health": "ZMQAGENTS_FORWARDER_HEALTH",
     "--max-peers": "ZMQAGENTS_FORWARDER_MAX_PEERS",
     "--drain": "ZMQAGENTS_FORWARDER_DRAIN",
+    "--zmtp-heartbeat": "ZMQAGENTS_ZMTP_HEARTBEAT_S",
     "--log-format": "ZMQAGENTS_FORWARDER_LOG_FORMAT",
     "--log-level": "ZMQAGENTS_FORWARDER_LOG_LEVEL",
 }
@@ -120,6 +122,8 @@ def _parser() -> argparse.ArgumentParser:
     add("--health", metavar="ADDRESS:PORT", help="serve /healthz and /metrics at this address (default: off)")
     drain = f"grace period at shutdown (default: {DEFAULT_DRAIN_S:g})"
     add("--drain", dest="drain_s", type=float, metavar="SECONDS", help=drain)
+    heartbeat = f"the nodes' zmtp_heartbeat_s; raise it on slow links (default: {DEFAULT_ZMTP_HEARTBEAT_S:g})"
+    add("--zmtp-heartbeat", dest="zmtp_heartbeat_s", type=float, metavar="SECONDS", help=heartbeat)
     add("--log-format", type=str.lower, choices=LOG_FORMATS, help="text, or one JSON object per line (default: text)")
     add("--log-level", type=str.lower, choices=LOG_LEVELS, help="debug logs each node's arrival (default: info)")
     add("--version", action="version", version=f"zmqagents-forwarder {__version__}")

@@ -39,7 +39,11 @@ class Forwarder:
         self._emptied = asyncio.Event()
         limits = RelayLimits(max_nodes=settings.max_peers)
         self.relay = Relay(self.forwarder_id, settings.cluster, limits, now_s=self.started_s)
-        self._socket = RelaySocket(settings.bind, self, TransportOptions(curve_secrets=settings.curve_secrets()))
+        heartbeat_ms = max(int(settings.zmtp_heartbeat_s * 1_000), 1)
+        options = TransportOptions(
+            zmtp_heartbeat_ms=heartbeat_ms, zmtp_timeout_ms=heartbeat_ms, curve_secrets=settings.curve_secrets()
+        )
+        self._socket = RelaySocket(settings.bind, self, options)
 
     # -- lifecycle ---------------------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 
 from zmqagents._input import listen_address, split_endpoints, strip_quotes
 from zmqagents._secrets import quoted
-from zmqagents.config import warn_of_literal_name
+from zmqagents.config import DEFAULT_ZMTP_HEARTBEAT_S, MAX_HEARTBEAT_S, warn_of_literal_name
 from zmqagents.errors import ConfigError
 from zmqagents.keys import check_key, curve_secret
 
@@ -43,6 +43,8 @@ class ForwarderSettings:
     """``ADDRESS:PORT`` for ``/healthz`` and ``/metrics``; None turns them off."""
     drain_s: float = DEFAULT_DRAIN_S
     """How long it keeps relaying after SIGTERM, so that nodes can fail over to other paths."""
+    zmtp_heartbeat_s: float = DEFAULT_ZMTP_HEARTBEAT_S
+    """The nodes' setting. A connection ends if nothing that is sent on it is acknowledged for twice this time."""
 
     def __post_init__(self) -> None:
         endpoints = (one for text in self.bind for one in split_endpoints(text) or (text,))
@@ -76,6 +78,9 @@ class ForwarderSettings:
             raise ConfigError(f"--max-peers {self.max_peers}: write a number from 1 to {MAX_PEERS:,}")
         if not 0 <= self.drain_s <= 3_600:  # not NaN either
             raise ConfigError(f"--drain {self.drain_s}: write a number of seconds from 0 to 3600")
+        if not 0 < self.zmtp_heartbeat_s <= MAX_HEARTBEAT_S:
+            rule = f"write a number of seconds above 0, and at most {MAX_HEARTBEAT_S:,}"
+            raise ConfigError(f"--zmtp-heartbeat {self.zmtp_heartbeat_s}: {rule}")
         if self.health is not None:
             parse_health(self.health)
 

@@ -173,7 +173,7 @@ class PeerRefused(Effect, frozen=True):
 
 
 class PeerUnreachable(Effect, frozen=True):
-    """To report: messages have waited for a connection with this member for ``NodeLimits.host_wait_s``."""
+    """To report: messages have waited for a connection with this member for ``NodeLimits.host_wait_s``, stretched."""
 
     peer: NodeId
 

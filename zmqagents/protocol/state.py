@@ -8,6 +8,7 @@ from typing import Any
 
 from msgspec import Struct
 
+from zmqagents.config import SLOW_LINK_ADVICE
 from zmqagents.protocol.effects import CallEnded, CallersLost, CallFailure, Effect, Publish
 from zmqagents.protocol.link.calls import Adoption, CallLimits, PendingCalls, ServedCalls
 from zmqagents.protocol.link.events import EventInbox, EventLimits, EventOutbox, Sent
@@ -34,6 +35,8 @@ class NodeLimits:
     events: EventLimits = field(default_factory=EventLimits)
     max_payload_bytes: int = DEFAULT_MAX_PAYLOAD_BYTES
     heartbeat_s: float = 1.0
+    stretch: float = 1.0
+    """The factor for the time limits that span round trips, such as that of a first connection; see ``stretch_of``."""
     host_wait_s: float = 0.0
     """How long an event waits for a host of its recipient's type, and a subscription outlives its node."""
     reach_wait_s: float = 30.0
@@ -192,7 +195,8 @@ class NodeState:
             f"{self.label(node_id)} is a member, but this process can't connect to it ({endpoints or 'no address'}),"
             " nor the reverse. If NAT, a firewall or client isolation is between them, run a forwarder that both can"
             " reach, and set broker_url in both. A worker that holds the GIL, as in a long call of a C extension,"
-            " can't accept a connection either: move that work to a process pool"
+            " can't accept a connection either: move that work to a process pool. Long round trips have the same"
+            f" effect: {SLOW_LINK_ADVICE}"
         )
 
     def violation_of(self, node_id: NodeId) -> str:

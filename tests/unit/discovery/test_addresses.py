@@ -119,6 +119,19 @@ async def test_names_are_resolved_before_they_are_advertised() -> None:
 
 
 @pytest.mark.parametrize(
+    ("name", "addresses", "warnings"),
+    [("node1", ["127.0.1.1", "::1"], 1), ("node1", ["127.0.1.1", "192.0.2.7"], 0), ("localhost", ["127.0.1.1"], 0)],
+)
+async def test_name_of_a_machine_that_has_only_loopback_addresses_causes_a_warning(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, name: str, addresses: list[str], warnings: int
+) -> None:
+    answers = [(0, 0, 0, "", (address, 0)) for address in addresses]
+    monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: answers)
+    assert await resolved([name]) == tuple(addresses)
+    assert ["127.0.1.1" in text for text in caplog.messages] == [True] * warnings
+
+
+@pytest.mark.parametrize(
     ("text", "reason"),
     [
         ("no.such.name.invalid", "the name can't be looked up"),

@@ -52,6 +52,7 @@ def test_environment_fills_in_what_the_arguments_leave_open(served: list[Forward
         "ZMQAGENTS_FORWARDER_MAX_PEERS": "9",
         "ZMQAGENTS_FORWARDER_HEALTH": "0.0.0.0:8080",
         "ZMQAGENTS_FORWARDER_DRAIN": "0.5",
+        "ZMQAGENTS_ZMTP_HEARTBEAT_S": "5",
         "ZMQAGENTS_FORWARDER_LOG_FORMAT": "json",
         "ZMQAGENTS_INSECURE_LAN": "1",
     }
@@ -65,6 +66,7 @@ def test_environment_fills_in_what_the_arguments_leave_open(served: list[Forward
             max_peers=9,
             health="0.0.0.0:8080",
             drain_s=0.5,
+            zmtp_heartbeat_s=5,
         )
     ]
 
@@ -92,6 +94,6 @@ def test_invalid_variable_exits_with_2(
 def test_help_shows_how_to_start_it_and_never_a_key_as_an_argument() -> None:
     command = [sys.executable, "-m", "zmqagents.forwarder", "--help"]
     text = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=True).stdout
-    assert "zmqagents-forwarder --bind tcp://0.0.0.0:50051 --key-file cluster.key" in text
+    assert "zmqagents-forwarder --bind tcp://0.0.0.0:50051 --cluster shop --key-file cluster.key" in text
     assert "exit status" in text
     assert "--key " not in text

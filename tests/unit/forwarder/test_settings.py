@@ -80,6 +80,8 @@ def test_keys_are_checked_and_not_shown() -> None:
         ("max_peers", 65_537),
         ("drain_s", -1.0),
         ("drain_s", float("nan")),
+        ("zmtp_heartbeat_s", 0.0),
+        ("zmtp_heartbeat_s", float("nan")),
         ("bind", ()),
     ],
 )

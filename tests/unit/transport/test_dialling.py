@@ -41,6 +41,9 @@ class DiallingSocket:
         if option == zmq.CURVE_SERVERKEY and isinstance(value, bytes):
             self._key = value
 
+    def get(self, option: int) -> int:
+        return {zmq.HANDSHAKE_IVL: 3_000}[option]
+
     def connect(self, endpoint: str) -> None:
         self.calls.append("connect " + endpoint)
         self.keys.append(self._key)
@@ -230,7 +233,7 @@ async def test_unanswered_handshake_is_reported_only_for_a_peer_that_never_compl
     dialled.said.clear()
     dialled.hear((CONNECTED, 7))
     now = asyncio.get_running_loop().time()
-    monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now + 2)
+    monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: now + 3)
     dialled.hear((int(zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL), 111))
     assert len(dialled.said) == (not was_up)
     assert all("another program listens there" in line for line in dialled.said)

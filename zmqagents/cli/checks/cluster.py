@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from zmqagents.admin.monitor import POLL_ERRORS
 from zmqagents.cli.checks.findings import Finding, fail, ok, warn
 from zmqagents.cli.target import Target
-from zmqagents.config import RuntimeConfig
+from zmqagents.config import SLOW_LINK_ADVICE, RuntimeConfig
 from zmqagents.protocol.connections.greeting import VERSIONS
 from zmqagents.runtime.cluster.membership import HostedAgents, PeerInfo
 from zmqagents.runtime.runtime import ZmqAgentRuntime
@@ -103,7 +103,7 @@ def check_cluster(config: RuntimeConfig, view: ClusterSurvey) -> Finding:
         return fail(
             CLUSTER,
             f"{count}, of which this host can't reach {_names(unreachable)}{logged}",
-            "allow TCP between the hosts, and check the addresses that `zmqagents peers` shows",
+            f"allow TCP between the hosts, and check the addresses that `zmqagents peers` shows; {SLOW_LINK_ADVICE}",
         )
     seen = f"{count}: {_names(_label(peer) for peer in view.peers)}{logged}"
     return warn(CLUSTER, seen, "see the log") if other else ok(CLUSTER, seen)
@@ -117,7 +117,8 @@ def check_pairs(view: ClusterSurvey) -> Finding:
     return fail(
         PAIRS,
         f"no connection between {_names(sorted(pairs))}",
-        "let one of each pair dial the other, or run a forwarder that they can reach, and set BROKER_URL in both",
+        "let one of each pair dial the other, or run a forwarder that they can reach, and set BROKER_URL in both;"
+        f" {SLOW_LINK_ADVICE}",
     )
 
 

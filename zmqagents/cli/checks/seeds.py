@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from zmqagents.cli.checks.findings import Finding, fail, ok, warn
-from zmqagents.config import RuntimeConfig
+from zmqagents.config import SLOW_LINK_ADVICE, RuntimeConfig, stretch_of
 from zmqagents.discovery.static import resolve
 from zmqagents.endpoints import Endpoint, parse_endpoint
 from zmqagents.runtime.cluster.membership import PeerInfo
@@ -32,8 +32,9 @@ class _Probe(NamedTuple):
 async def check_seeds(config: RuntimeConfig, peers: Sequence[PeerInfo]) -> list[Finding]:
     """One finding for the seeds and one for the forwarders, if there are any."""
     members = {endpoint: peer.instance_id or peer.node_id[:8] for peer in peers for endpoint in peer.endpoints}
-    seeds = await asyncio.gather(*(_try(seed) for seed in config.seeds))
-    forwarders = await asyncio.gather(*(_try(forwarder) for forwarder in config.forwarders()))
+    wait_s = WAIT_S * stretch_of(config.zmtp_heartbeat_s)
+    seeds = await asyncio.gather(*(_try(seed, wait_s) for seed in config.seeds))
+    forwarders = await asyncio.gather(*(_try(forwarder, wait_s) for forwarder in config.forwarders()))
     findings = []
     if seeds:
         seen = [f"{one.endpoint}: {_members_at(one, members)}" for one in seeds]
@@ -47,7 +48,7 @@ async def check_seeds(config: RuntimeConfig, peers: Sequence[PeerInfo]) -> list[
 def _members_at(seed: _Probe, members: Mapping[str, str]) -> str:
     """The members at a seed; it may lead to one at an address that it doesn't advertise, so this may stay open."""
     if seed.reached and not members:
-        return "the process that listens there is not in this cluster"
+        return "the process that listens there is not in this cluster, or responds too slowly"
     return next((f"{members[one]} is there" for one in seed.reached if one in members), seed.outcome)
 
 
@@ -55,34 +56,34 @@ def _finding(check: str, seen: Sequence[str], good: Sequence[bool], other: str) 
     text = "; ".join(seen)
     if all(good):
         return ok(check, text)
-    advice = f"start the seed process, or correct the address; see also {other}"
+    advice = f"start the seed process, or correct the address; {SLOW_LINK_ADVICE}; see also {other}"
     return warn(check, text, advice) if any(good) else fail(check, text, advice)
 
 
-async def _try(endpoint: str) -> _Probe:
+async def _try(endpoint: str, wait_s: float) -> _Probe:
     host, port = parse_endpoint(endpoint)
     try:
-        addresses = await asyncio.wait_for(resolve(host, port), WAIT_S)
+        addresses = await asyncio.wait_for(resolve(host, port), wait_s)
     except (OSError, UnicodeError, asyncio.TimeoutError) as error:
         return _Probe(endpoint, [], f"the name does not resolve ({str(error) or 'no response'})")
-    outcomes = await asyncio.gather(*(_connect(address, port) for address in addresses[:MAX_ADDRESSES]))
+    outcomes = await asyncio.gather(*(_connect(address, port, wait_s) for address in addresses[:MAX_ADDRESSES]))
     reached = [str(Endpoint(address, port)) for address, why in zip(addresses, outcomes, strict=False) if not why]
     return _Probe(endpoint, reached, "somebody listens there" if reached else outcomes[-1])
 
 
-async def _connect(address: str, port: int) -> str:
+async def _connect(address: str, port: int, wait_s: float) -> str:
     """Why no ZeroMQ socket can be reached there; empty if one can."""
     try:
-        reader, writer = await asyncio.wait_for(asyncio.open_connection(address, port), WAIT_S)
+        reader, writer = await asyncio.wait_for(asyncio.open_connection(address, port), wait_s)
     except ConnectionRefusedError:
         return "nothing is listening there (connection refused)"
     except asyncio.TimeoutError:
-        return f"no response within {WAIT_S:g} s: the host is down, or a firewall drops the packets"
+        return f"no response within {wait_s:g} s: the host is down, a firewall drops the packets, or the link is slow"
     except OSError as error:
         return f"it can't be reached ({error.strerror or error})"
     first_byte = b""
     with contextlib.suppress(OSError, asyncio.TimeoutError):
-        first_byte = await asyncio.wait_for(reader.read(1), WAIT_S)
+        first_byte = await asyncio.wait_for(reader.read(1), wait_s)
     writer.close()
     with contextlib.suppress(OSError):
         await writer.wait_closed()

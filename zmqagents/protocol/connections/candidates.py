@@ -51,7 +51,7 @@ RULES = {
     Reason.DEAD: _Rule(64, 2.0, 16.0),
     Reason.LOST: _Rule(4, 16.0, 16.0, try_s=5.0),  # few, because hosts that are gone for good stay in the table
     Reason.MOVED: _Rule(16, try_s=5.0),
-    Reason.FORWARDED: _Rule(16, 5.0, 60.0, try_s=5.0),  # 5 s: two handshakes of 2 s
+    Reason.FORWARDED: _Rule(16, 5.0, 60.0, try_s=5.0),  # 5 s: a connection, its handshake and a PING
 }
 
 
@@ -176,7 +176,7 @@ class Candidates:
             if not peer.met_by_forwarder:
                 continue
             dial = self._data.dial_to(peer.node_id)
-            late = dial is not None and not dial.up and now_s - dial.since_s >= RULES[Reason.FORWARDED].try_s
+            late = dial is not None and not dial.up and now_s - dial.since_s >= self._try_s(Reason.FORWARDED)
             if late and peer.forwarded is not None:
                 self.leave_direct(peer, now_s)
             self.go_direct(peer, now_s)
@@ -185,8 +185,11 @@ class Candidates:
 
     def _attempt(self, candidate: Candidate, endpoints: tuple[str, ...], now_s: float) -> None:
         candidate.connection = self._data.open(endpoints, now_s, sought=candidate.node_id)
-        candidate.dial_at_s = now_s + RULES[candidate.reason].try_s
+        candidate.dial_at_s = now_s + self._try_s(candidate.reason)
         self._direct_attempts += candidate.reason is Reason.FORWARDED
+
+    def _try_s(self, reason: Reason) -> float:
+        return self._state.limits.stretch * RULES[reason].try_s
 
     def _postpone(self, candidate: Candidate, now_s: float, *, soon: bool = False) -> None:
         """End the attempt and schedule the next one, with exponential backoff unless ``soon``."""

@@ -89,6 +89,8 @@ class Attachments:
         self._newcomers: dict[NodeId, float] = {}
         """When recent members joined."""
         self._greet_at_s = math.inf
+        self._roster_delay_s = state.limits.stretch * ROSTER_DELAY_S
+        self._silent_after_s = state.limits.stretch * SILENT_AFTER_S
 
     def __len__(self) -> int:
         return len(self._all)
@@ -113,12 +115,12 @@ class Attachments:
 
         Or its ROSTER doesn't list the newcomer yet.
         """
-        if now_s - self._newcomers.get(node_id, -math.inf) < ROSTER_DELAY_S:
+        if now_s - self._newcomers.get(node_id, -math.inf) < self._roster_delay_s:
             return True
         peer = self._state.peers.get(node_id)
         if peer is None or peer.unforwarded_s is None or peer.reported_gone:
             return False
-        return now_s - peer.unforwarded_s < NEVER_UP_AFTER_S
+        return now_s - peer.unforwarded_s < self._state.limits.stretch * NEVER_UP_AFTER_S
 
     def joined(self, node_id: NodeId, now_s: float) -> None:
         """The node has become a member; a ROSTER that lists it may be in transit."""
@@ -397,7 +399,7 @@ class Attachments:
         """Repeat ATTACH, detach from silent forwarders, greet nodes that are still unknown."""
         if self._newcomers:
             self._newcomers = {
-                node_id: at_s for node_id, at_s in self._newcomers.items() if now_s - at_s < ROSTER_DELAY_S
+                node_id: at_s for node_id, at_s in self._newcomers.items() if now_s - at_s < self._roster_delay_s
             }
         for one in list(self._all.values()):
             if one.withdrawn and not one.attached:
@@ -406,8 +408,8 @@ class Attachments:
             elif one.path is None:
                 if not any(other.forwarder_id == one.forwarder_id for other in self._serving):
                     self._dial(one)
-            elif one.attached and now_s - one.heard_s > SILENT_AFTER_S:
-                self._detach(one, f"it has said nothing for {SILENT_AFTER_S:g} s", now_s)
+            elif one.attached and now_s - one.heard_s > self._silent_after_s:
+                self._detach(one, f"it has said nothing for {self._silent_after_s:g} s", now_s)
                 self._send_attach(one, now_s)
             elif one.attached and now_s - max(one.heard_s, one.pinged_s) > PING_AFTER_S:
                 one.pinged_s = now_s

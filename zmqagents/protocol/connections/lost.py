@@ -139,6 +139,7 @@ class LostConnections:
         self._dialling.tick(now_s)
 
     def _check_all(self, now_s: float) -> None:
+        stretch = self._state.limits.stretch
         for node_id in self._gossip.nodes():
             gossip = self._gossip.dial_to(node_id)
             if gossip is not None and not gossip.up:
@@ -148,7 +149,7 @@ class LostConnections:
             owner, dial = connection.node_id, connection.dial
             if owner is None or dial.up:
                 continue
-            if self._state.membership.get(owner) is not None or is_out_of_reach([dial], 0.0, now_s):
+            if self._state.membership.get(owner) is not None or is_out_of_reach([dial], 0.0, now_s, stretch=stretch):
                 self._check_or_forget(owner, now_s)
             self.detector.seeking.seek(owner, dial, now_s)
         for peer in list(self._state.peers.values()):
@@ -156,7 +157,7 @@ class LostConnections:
                 self.detector.check(peer.node_id, now_s)
             if self._state.membership.get(peer.node_id) is not None:
                 self.detector.check_link(peer, now_s)
-            elif peer.dialled is None and peer.forwarded is None and now_s - peer.heard_s >= NEVER_UP_AFTER_S:
+            elif peer.dialled is None and peer.forwarded is None and now_s - peer.heard_s >= stretch * NEVER_UP_AFTER_S:
                 self.forget(peer.node_id)
             self.redundant.check(peer, now_s)
 

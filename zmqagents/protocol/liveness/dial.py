@@ -74,11 +74,11 @@ class Dial:
         self.met = True
         self.moves = self.mistakes = 0
 
-    def is_overdue(self, now_s: float, silent_after_s: float = math.inf) -> bool:
+    def is_overdue(self, now_s: float, silent_after_s: float = math.inf, *, stretch: float = 1.0) -> bool:
         """Whether the next endpoint is to be tried: this one is silent, or is up and the target was not heard there."""
         if len(self.endpoints) < 2 or (self.up and self.met):
             return False
-        wait_s = silent_after_s if self.up else TRY_S
+        wait_s = stretch * (silent_after_s if self.up else TRY_S)
         return now_s - self.tried_s >= wait_s * (1 << min(self.moves // len(self.endpoints), MAX_DOUBLINGS))
 
     def move(self, now_s: float) -> None:

@@ -40,7 +40,7 @@ def lost_since_s(dials: list[Dial]) -> float:
     return max(dial.since_s for dial in [dial for dial in dials if dial.complete] or dials)
 
 
-def is_out_of_reach(dials: list[Dial], heard_s: float, now_s: float) -> bool:
+def is_out_of_reach(dials: list[Dial], heard_s: float, now_s: float, *, stretch: float = 1.0) -> bool:
     """Whether a member seems dead, by its connections and the time of its last message."""
     if not dials or any(dial.up for dial in dials):
         return False
@@ -50,4 +50,4 @@ def is_out_of_reach(dials: list[Dial], heard_s: float, now_s: float) -> bool:
         return False
     if any(dial.refused for dial in dials):
         return True
-    return now_s - max(lost_s, heard_s) >= (LOST_AFTER_S if complete else NEVER_UP_AFTER_S)
+    return now_s - max(lost_s, heard_s) >= (LOST_AFTER_S if complete else stretch * NEVER_UP_AFTER_S)

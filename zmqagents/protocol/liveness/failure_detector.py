@@ -1,8 +1,9 @@
 """The failure detector: checks members whose connections are down, and suspects some (SPEC.md section 6.4).
 
-Two guarantees. No frame waits for a path for longer than STUCK_AFTER_S, plus one check; its sender then decides whether
-to try again. And a node whose process was suspended suspects nobody for that: the silence may have been its own, so it
-restarts all timeouts, and only counts refusals that are newer (Lifeguard: Dadgar, Phillips, Currey 2018).
+Two guarantees. No frame waits for a path for longer than STUCK_AFTER_S, stretched, plus one check; its sender then
+decides whether to try again. And a node whose process was suspended suspects nobody for that: the silence may have been
+its own, so it restarts all timeouts, and only counts refusals that are newer (Lifeguard: Dadgar, Phillips, Currey
+2018).
 
 A frozen process behind NAT or a forwarder can look busy until it resumes, because its kernel still acknowledges
 traffic.
@@ -80,6 +81,8 @@ class FailureDetector:
         self._dials = dials
         self.suspicions = Suspicions(state, self, dials.reach, declare_dead)
         self.seeking = ReverseDialler(state, self.suspicions.helpers, dials.reach)
+        self._stuck_s = min(state.limits.stretch * STUCK_AFTER_S, max(STUCK_AFTER_S, state.limits.reach_wait_s))
+        """On a slow link, a first connection takes longer; but that must not make a sender exceed its own limit."""
         self._check_at_s: float | None = None
         self._checked_s = 0.0
         self._awake_at_s: float | None = None
@@ -109,7 +112,8 @@ class FailureDetector:
         peer = self._state.peers.get(node_id)
         if peer is not None and _has_disconnected(peer, dials, now_s):
             return True
-        if not is_out_of_reach(dials, peer.heard_s if peer is not None else 0.0, now_s):
+        heard_s = peer.heard_s if peer is not None else 0.0
+        if not is_out_of_reach(dials, heard_s, now_s, stretch=self._state.limits.stretch):
             return False
         return peer is None or self._try_accepted(peer, dials, now_s) is False
 
@@ -240,7 +244,7 @@ class FailureDetector:
         self._dials.reach(peer, record.endpoints, now_s)
         if peer.liveness.stuck_since_s is None:
             peer.liveness.stuck_since_s = now_s
-        elif now_s - peer.liveness.stuck_since_s >= (UNREACHABLE_STUCK_AFTER_S if peer.unreachable else STUCK_AFTER_S):
+        elif now_s - peer.liveness.stuck_since_s >= (UNREACHABLE_STUCK_AFTER_S if peer.unreachable else self._stuck_s):
             peer.liveness.stuck_since_s = None
             peer.unreachable = True  # also if it isn't suspected, because only its PUB can be reached
             self._state.reset_link(peer)
@@ -254,7 +258,8 @@ class FailureDetector:
         elif liveness.needed_since_s is None:
             liveness.needed_since_s = now_s if waits else None
         elif peer.is_cut_off and not liveness.is_reported:
-            liveness.is_reported = now_s - liveness.needed_since_s >= self._state.limits.host_wait_s
+            limits = self._state.limits
+            liveness.is_reported = now_s - liveness.needed_since_s >= limits.stretch * limits.host_wait_s
             if liveness.is_reported:
                 self._state.effects.append(PeerUnreachable(peer.node_id))
 

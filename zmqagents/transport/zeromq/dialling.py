@@ -35,9 +35,10 @@ import zmq
 from msgspec import Struct
 from zmq import Event
 
+from zmqagents.config import SLOW_LINK_ADVICE
 from zmqagents.endpoints import Endpoint
 from zmqagents.transport.zeromq.curve import KeyPair, secure_dialled
-from zmqagents.transport.zeromq.options import HANDSHAKE_FAILURES, HANDSHAKE_MS, use_family
+from zmqagents.transport.zeromq.options import HANDSHAKE_FAILURES, HANDSHAKE_MS, get_int, use_family
 from zmqagents.transport.zeromq.refusal import RefusalProbe
 
 _NO_FD = -1
@@ -50,11 +51,12 @@ _KEYED_PERHAPS = (
     f"ended the handshake: it has a cluster key and this process has none, or it is another program; {_ADVICE}"
 )
 _SILENT = (
-    "accepts connections, but does not respond like a zmqagents process: another program listens there, or the process"
-    " is stopped"
+    "accepts connections, but does not respond like a zmqagents process in time: another program listens there, the"
+    f" process is stopped, or round trips take too long; {SLOW_LINK_ADVICE}"
 )
+_ENDED_LATE = f"ended a slow handshake: round trips take too long for it, or the keys differ; {SLOW_LINK_ADVICE}"
 
-_TIMED_OUT_S = 0.9 * HANDSHAKE_MS / 1_000  # libzmq doesn't say whether it has given up
+_TIMED_OUT = 0.9  # of a handshake's time limit; libzmq doesn't say whether either side has given up
 
 _MISMATCH = int(zmq.PROTOCOL_ERROR_ZMTP_MECHANISM_MISMATCH)
 
@@ -163,14 +165,17 @@ class Connection:
             self._callbacks.down()
 
     def _handshake_failed(self, event: int, value: int) -> None:
+        taken_ms = 1_000 * (self._loop.time() - self._connected_s)
         if event == Event.HANDSHAKE_FAILED_AUTH:
             self._rejection = f"does not admit this process's cluster key; {_ADVICE}"
         elif event == Event.HANDSHAKE_FAILED_PROTOCOL and value == _MISMATCH:
             self._rejection = self._mismatch = _NOT_KEYED if self._pairs else _KEYED
         elif event == Event.HANDSHAKE_FAILED_PROTOCOL:
             self._report_once(event, f"breaks ZMTP (error {value:#x})")
-        elif self._loop.time() - self._connected_s < _TIMED_OUT_S:
+        elif taken_ms < _TIMED_OUT * HANDSHAKE_MS:
             self._rejection = _OTHER_KEY if self._pairs else _KEYED_PERHAPS
+        elif taken_ms < _TIMED_OUT * get_int(self._socket, zmq.HANDSHAKE_IVL):  # the peer's limit may be the shortest
+            self._rejection = _ENDED_LATE
         elif not self._was_up:
             self._callbacks.rejected(f"{self.endpoint} {_SILENT}")
         # else a known peer is stopped for a while

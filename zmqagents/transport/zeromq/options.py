@@ -6,6 +6,7 @@ import sys
 
 import zmq
 
+from zmqagents.config import stretch_of
 from zmqagents.protocol.wire.codec import GOSSIP_PREFIX
 from zmqagents.protocol.wire.ids import NodeId
 from zmqagents.transport.base import TransportOptions
@@ -13,10 +14,11 @@ from zmqagents.transport.zeromq.curve import OVERHEAD_BYTES, KeyPair, secure_bou
 
 _MAX_SOCKETS = 32_768  # a DEALER and both ends of its monitor for each of the 8,192 nodes of a table, and some more
 
-# After this time, a connection attempt or a handshake that a silent peer leaves unfinished starts again: twice within
-# the 5 s after which a peer counts as dead (SPEC.md section 6.4), and long enough for CURVE over a slow network.
+# After this time, a connection attempt or a handshake that a silent peer leaves unfinished starts again, before the
+# 5 s after which a peer counts as dead (SPEC.md section 6.4). All of these grow with the heartbeat; see ``stretch_of``.
 _CONNECT_MS = 2_000
 HANDSHAKE_MS = 2_000
+_CURVE_HANDSHAKE_MS = 3_000  # up to four round trips, each of which may take as long as the heartbeat allows
 
 _BACKLOG = 1_024  # a whole cluster reconnects to a node that restarts; the kernel reduces this to its own limit
 
@@ -69,6 +71,7 @@ def prepare(
     overhead = OVERHEAD_BYTES if pairs else 0
     gossip = kind in {zmq.PUB, zmq.SUB}
     queue = options.gossip_queue_messages if gossip else options.queue_messages
+    stretch = stretch_of(options.zmtp_heartbeat_ms / 1_000)
     for option, value in (
         (zmq.SNDHWM, queue),
         # No limit: at the limit libzmq stops reading, and a reset can then abort the process (``monitor.py``).
@@ -82,8 +85,8 @@ def prepare(
         *_heartbeats(kind, options),
         (zmq.RECONNECT_IVL, options.reconnect_ms),
         (zmq.RECONNECT_IVL_MAX, options.reconnect_max_ms),
-        (zmq.CONNECT_TIMEOUT, _CONNECT_MS),
-        (zmq.HANDSHAKE_IVL, HANDSHAKE_MS),
+        (zmq.CONNECT_TIMEOUT, round(stretch * _CONNECT_MS)),
+        (zmq.HANDSHAKE_IVL, round(stretch * (_CURVE_HANDSHAKE_MS if pairs else HANDSHAKE_MS))),
         (zmq.BACKLOG, _BACKLOG),
         (zmq.TCP_KEEPALIVE, 1),
         (zmq.TCP_KEEPALIVE_CNT, _KEEPALIVE_PROBES),

@@ -109,6 +109,11 @@ def test_only_endpoint_is_never_overdue() -> None:
     assert not make_dial(1).is_overdue(NOW_S + 1_000)
 
 
+def test_endpoint_gets_more_time_on_a_slow_link() -> None:
+    assert not make_dial(2).is_overdue(NOW_S + 3 * TRY_S, stretch=4)
+    assert make_dial(2).is_overdue(NOW_S + 4 * TRY_S, stretch=4)
+
+
 def test_connected_endpoint_is_overdue_only_if_the_target_must_still_respond() -> None:
     dial = make_dial(2)
     dial.succeeded()

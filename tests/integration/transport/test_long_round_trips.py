@@ -1,0 +1,73 @@
+"""Handshakes with a cluster key that take longer than 2 s, through a proxy that delays everything."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from tests.integration.agents import Echo, agent
+from tests.integration.clusters import endpoint_of, eventually, within
+from tests.integration.forwarders import new_lab
+from tests.integration.messages import Text
+from tests.timeouts import DEADLINE_S
+from zmqagents.endpoints import parse_endpoint
+from zmqagents.keys import make_key
+
+pytestmark = [pytest.mark.integration, pytest.mark.slow]
+
+KEY = make_key()
+SETTINGS = {"cluster_key": KEY, "discovery_timeout_s": DEADLINE_S, "drain_timeout_s": 0.1}
+ROUND_TRIP_S = 1.2
+DELAYED_S = 4.0  # of each connection: the tests are about its start
+
+
+@contextlib.asynccontextmanager
+async def distant(endpoint):
+    """Yields an endpoint that leads to this one."""
+    now_s = asyncio.get_running_loop().time
+    tasks = []
+
+    async def carry(reader, writer):
+        until_s = now_s() + DELAYED_S
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            while data := await reader.read(1 << 16):
+                await asyncio.sleep(ROUND_TRIP_S / 2 if now_s() < until_s else 0)
+                writer.write(data)
+
+    async def accept(reader, writer):
+        far_reader, far_writer = await asyncio.open_connection(*parse_endpoint(endpoint))
+        tasks.extend(map(asyncio.create_task, (carry(reader, far_writer), carry(far_reader, writer))))
+
+    server = await asyncio.start_server(accept, "127.0.0.1", 0)
+    try:
+        yield f"tcp://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    finally:
+        server.close()
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+async def test_heartbeat_variable_lets_a_process_join_through_a_distant_seed(cluster, monkeypatch):
+    monkeypatch.setenv("ZMQAGENTS_ZMTP_HEARTBEAT_S", "5")
+    worker = await cluster.host(Echo, **SETTINGS)
+    async with distant(endpoint_of(worker)) as seed:
+        caller = await cluster.host(seeds=[seed], **SETTINGS)
+        assert await within(caller.send_message(Text("hi"), agent("echo"))) == Text("hi")
+
+
+async def test_process_attaches_to_a_distant_forwarder_with_the_same_heartbeat(cluster):
+    async with new_lab() as lab:
+        forwarder = await lab.forwarder(cluster=cluster.name, cluster_key=KEY, zmtp_heartbeat_s=5)
+        async with distant(forwarder.endpoints[0]) as broker_url:
+            await cluster.host(broker_url=broker_url, zmtp_heartbeat_s=5, **SETTINGS)
+            await eventually(lambda: forwarder.relay.attached)
+
+
+@pytest.mark.parametrize("heartbeat_s", [0.75, 5], ids=["neither has it", "the seed lacks it"])
+async def test_slow_handshake_is_reported_with_the_setting(cluster, caplog, monkeypatch, heartbeat_s):
+    monkeypatch.setattr("zmqagents.transport.zeromq.dialling._QUICK_S", ())  # report the first failure
+    worker = await cluster.host(**SETTINGS)
+    async with distant(endpoint_of(worker)) as seed:
+        await cluster.host(seeds=[seed], zmtp_heartbeat_s=heartbeat_s, join_timeout_s=0, **SETTINGS)
+        await eventually(lambda: "ZMQAGENTS_ZMTP_HEARTBEAT_S" in caplog.text)
