@@ -91,7 +91,14 @@ class DevServer:
         """Serve until the event is set, or a part fails."""
         close_requested = asyncio.Event()
         serving = create_task(
-            serve(self._app, listener, close_requested, access_log=self._application.verbose, shutdown_s=SHUTDOWN_S)
+            serve(
+                self._app,
+                listener,
+                close_requested,
+                access_log=self._application.verbose,
+                shutdown_s=SHUTDOWN_S,
+                linger_s=0,
+            )
         )
         tasks = [create_task(work) for work in (self._supervisor.run(), self._sources.watch(), stop_requested.wait())]
         try:

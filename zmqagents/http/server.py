@@ -5,15 +5,16 @@ from __future__ import annotations
 import asyncio
 import gc
 import socket
-from collections.abc import Coroutine, Iterator
-from contextlib import contextmanager
+from collections.abc import Awaitable, Coroutine, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from importlib.util import find_spec
 from typing import Any
 
 import uvicorn
 from sse_starlette.sse import AppStatus
-from starlette.types import ASGIApp
+from starlette.datastructures import MutableHeaders
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from zmqagents._logging import get_logger
 from zmqagents._platform.memory import has_default_collector
@@ -23,6 +24,9 @@ from zmqagents.http.event_stream import SEND_TIMEOUT_S
 logger = get_logger()
 
 SHUTDOWN_S = 20  # for calls in flight; below the 30 s after which Kubernetes kills a pod
+LINGER_S = 2.0  # before that, for a client's next request on a connection that it keeps alive
+LINGER_POLL_S = 0.02
+KEEP_ALIVE_S = 10  # clients must give up an idle connection first; httpx does so after 5 s, which is Uvicorn's default
 IDLE_S = 15.0  # to send a request's headers, or the rest of a body that was refused
 SWEEP_S = 1.0
 YOUNG_OBJECTS = 20_000  # more than a hundred open requests hold, which then end before a collection sees them
@@ -31,9 +35,36 @@ YOUNG_OBJECTS = 20_000  # more than a hundred open requests hold, which then end
 class _StoppableServer(uvicorn.Server):
     """Uvicorn would raise the signal again once it has stopped, before the runtime has left the cluster."""
 
+    linger_s = 0.0
+
     @contextmanager
     def capture_signals(self) -> Iterator[None]:
         yield
+
+    async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
+        """Uvicorn closes idle connections at once, which fails a request that is already on its way."""
+        now_s = asyncio.get_running_loop().time
+        deadline_s = now_s() + self.linger_s
+        with suppress(AttributeError):  # a release of Uvicorn has changed its internals
+            for listening in self.servers:
+                listening.close()
+            while self.server_state.connections and now_s() < deadline_s:  # noqa: ASYNC110 - it has no event for this
+                await asyncio.sleep(LINGER_POLL_S)
+        await super().shutdown(sockets)
+
+
+def _closing_after(stop_requested: asyncio.Event, app: ASGIApp) -> ASGIApp:
+    """Once the event is set, each response tells its client not to use the connection again."""
+
+    async def serve_request(scope: Scope, receive: Receive, send: Send) -> None:
+        def send_with_notice(message: Message) -> Awaitable[None]:
+            if stop_requested.is_set() and message["type"] == "http.response.start":
+                MutableHeaders(scope=message)["connection"] = "close"
+            return send(message)
+
+        await app(scope, receive, send_with_notice)
+
+    return serve_request
 
 
 @dataclass
@@ -115,11 +146,13 @@ async def serve(
     root_path: str = "",
     access_log: bool,
     shutdown_s: int | None = None,
+    linger_s: float = LINGER_S,
 ) -> None:
     """Serve until the event is set. Then streams end, so that clients resume elsewhere, and calls may finish."""
     require_names("uvicorn", {uvicorn.Server: "capture_signals should_exit"})  # a clean stop has no fallback
     config = uvicorn.Config(
-        app,
+        _closing_after(stop_requested, app),
+        timeout_keep_alive=KEEP_ALIVE_S,
         log_level="info" if access_log else "warning",
         access_log=access_log,
         timeout_graceful_shutdown=SHUTDOWN_S if shutdown_s is None else shutdown_s,
@@ -130,6 +163,7 @@ async def serve(
         server_header=False,
     )
     server = _StoppableServer(config)
+    server.linger_s = linger_s
     serving = asyncio.create_task(server.serve([listener]))
     serving.add_done_callback(lambda _: stop_requested.set())
     closing = asyncio.create_task(_close_stalled(server))

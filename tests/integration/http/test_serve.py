@@ -9,17 +9,20 @@ import pytest
 from a2a.client import A2AClientError
 from a2a.types import a2a_pb2 as pb
 from playwright.async_api import async_playwright, expect
+from sse_starlette.sse import AppStatus
+from starlette.responses import Response
 from typer.testing import CliRunner
 
-from tests.integration.clusters import within
+from tests.integration.clusters import eventually, within
 from tests.integration.commands import command, ended
 from tests.integration.http.a2a_clients import TaskTracker, connect, message
 from tests.integration.http.ag_ui_clients import ag_ui_client, shown, texts
 from tests.integration.http.servers import all_events, stream
 from tests.integration.http.shop import setup
 from tests.requirements import require_tool
-from tests.timeouts import DEADLINE_S
+from tests.timeouts import DEADLINE_S, NEVER_S
 from zmqagents.cli.main import app
+from zmqagents.http.server import serve
 
 TOKEN = "0123456789abcdef"
 
@@ -100,11 +103,29 @@ async def test_command_imports_its_authentication_hook(cluster, worker, tmp_path
         assert (await all_events(client, f"{turn}/events", headers=ann))[-1].data["response"]["text"] == "Turn 1"
 
 
+async def test_stopping_server_answers_on_a_kept_alive_connection_and_announces_its_end(monkeypatch):
+    monkeypatch.setattr(AppStatus, "should_exit", False)
+    monkeypatch.setattr("uvicorn.Config.configure_logging", lambda _: None)
+    stop, request = asyncio.Event(), b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        serving = asyncio.create_task(serve(Response("hi"), listener, stop, access_log=False, linger_s=NEVER_S))
+        reader, writer = await asyncio.open_connection(*listener.getsockname())
+        with contextlib.closing(writer):
+            writer.write(request)
+            assert b"close" not in await within(reader.readuntil(b"hi"))
+            stop.set()
+            await eventually(lambda: listener.fileno() == -1)
+            writer.write(request)
+            assert (await within(reader.read())).endswith(b"connection: close\r\n\r\nhi")
+        await within(serving)
+
+
 async def sign_in(page, token):
     await page.get_by_label("Token").fill(token)
     await page.keyboard.press("Enter")
 
 
+@pytest.mark.slow
 async def test_chat_page_lets_one_token_ask_and_another_approve(cluster, worker, tmp_path):
     (tmp_path / "tokens").write_text(f"ann {TOKEN} groups=managers\nbob {TOKEN[::-1]} groups=managers\n")
     options = "--chat", "--token-file", str(tmp_path / "tokens")
