@@ -7,6 +7,7 @@ or disconnects.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
@@ -48,7 +49,7 @@ from zmqagents.runtime.tasks import Tasks
 RELEASE_S = 2.0  # at a stop, for interrupted handlers to end and for their messages to be queued again
 RELEASE_PAUSES_S = (0.01, 0.02, 0.1, 0.5, 0.02, 2.0, 0.02)
 STALL_CHECK_S = 0.1  # during a drain
-MAX_REFUSED = 100_000  # keys of jobs whose patches this process lacks; a full set is cleared
+MAX_REFUSED = 10_000  # the latest jobs whose patches this process lacks; an offer of an earlier one is replayed
 CANCEL_S = 5.0  # for a cancelled handler to end; after that its job is cancelled in the store, and it can't commit
 
 
@@ -97,6 +98,7 @@ class Executor:
     """Runs jobs and reminders in this process, with at most one attempt per message at a time."""
 
     operations: Operations
+    """Sends offers to other hosts. The wiring sets it."""
 
     def __init__(
         self,
@@ -128,7 +130,7 @@ class Executor:
 
         Tasks begin in creation order, so None means that every attempt's task has begun.
         """
-        self._refused: set[str] = set()
+        self._refused: deque[str] = deque(maxlen=MAX_REFUSED)
         """The keys of the jobs whose patches this process lacks, so that an offer of one costs no further replay."""
         self._closed = False
 
@@ -183,7 +185,7 @@ class Executor:
                 await asyncio.wait([under_way])
                 return await storage.get(key)
             is_refusing_all = self._closed or self._view.is_ceded
-            is_refused_offer = key in self._refused and message.is_blocked
+            is_refused_offer = message.is_blocked and key in self._refused
             if is_refusing_all or is_refused_offer or is_void(storage, message) or not self._returned.admit(message):
                 return message
             attempt = Attempt(self.services, storage, message, dispatch)
@@ -205,9 +207,7 @@ class Executor:
         attempt, task = self._attempts[key]
         latest = await asyncio.shield(task)
         if attempt.lacks_patch and self._view.is_keyless(message.agent):
-            if len(self._refused) >= MAX_REFUSED:
-                self._refused.clear()
-            self._refused.add(key)
+            self._refused.append(key)
             # A scheduler sends no blocked job, so that would be an offer, whose sender goes on to the next host.
             if not message.is_blocked:
                 return await self._offer_to_others(storage, message.agent, latest)
