@@ -20,7 +20,7 @@ SUMMARY_PREFIX = "crash_test passed"
 
 
 class CrashTestWarning(UserWarning):
-    """A crash test has passed, but has not tried or compared everything."""
+    """A crash test has passed, but has not tried or compared everything, or has found what may be a mistake."""
 
 
 async def crash_test(
@@ -41,7 +41,9 @@ async def crash_test(
     A test that passes prints a summary. It issues a ``CrashTestWarning`` if it saw no ``effect``, left out crashes, or
     could not compare a value, and a ``ReplayWarning`` for each warning of a job.
 
-    Killed code runs on until it suspends or calls ``effect``. With concurrent work, ``only`` may hit another point than
+    Killed code runs on until it suspends or calls ``effect``. Where the worker's own task or thread calls ``effect``,
+    two more kills raise there, just before and just after the effect. What only these find fails the test if the effect
+    has ``apply``, and is otherwise a ``CrashTestWarning``. With concurrent work, ``only`` may hit another point than
     the reported run did.
 
     Args:
@@ -52,10 +54,11 @@ async def crash_test(
         ignore: Paths of values not to compare, such as ``"result[*]['created']"``. The special value
             ``"no_effects"`` only silences the warning about a scenario without effects.
         faults: The greatest number of crashes in one run.
-        max_runs: The limit for each number of crashes. Beyond it, a random sample is tried.
+        max_runs: The limit for each number of crashes. Beyond it, a random sample is tried. Runs with a kill that
+            raises in ``effect`` are counted separately.
         seed: Chooses that sample.
         only: Repeats one run from a report, such as ``"kill@after-effect-1"``.
-        timeout_s: The limit for one run, in real time.
+        timeout_s: The limit for one run, in real time. The first call of ``setup`` has a further minute for imports.
         **settings: Settings for the workers and the client, except ``state``.
 
     Raises:

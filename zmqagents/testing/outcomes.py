@@ -24,7 +24,10 @@ class CrashOutcome:
     result: Any
     """What the scenario returned."""
     effects: dict[str, list[tuple[Any, ...]]]
-    """The details of each ``effect`` by name, in order and without repeats of a key. Other names give an empty list."""
+    """The details of each ``effect`` by name, in order. Other names give an empty list.
+
+    It omits the repeats of a key, and those that ``may_repeat`` allows.
+    """
     states: dict[str, Any]
     """The persisted state of each agent, by ids such as ``"shop/ann"``. For a conversation, its history."""
     failures: list[str]

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import inspect
 import logging
+import sys
 import threading
 import traceback
-from collections import Counter, defaultdict
-from collections.abc import Awaitable, Callable, Coroutine, Hashable
-from contextlib import AsyncExitStack, suppress
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
+from contextlib import AsyncExitStack, contextmanager, suppress
 from copy import deepcopy
 from datetime import timedelta
 from functools import partial
@@ -17,19 +18,37 @@ from pathlib import Path
 from typing import Any, NamedTuple, cast
 
 from zmqagents._logging import get_logger
-from zmqagents._tasks import cancel_and_wait, create_task
+from zmqagents._tasks import cancel_and_wait, create_task, setting
 from zmqagents.errors import PeerLost
 from zmqagents.runtime.durable.introspection import suspended_frames
+from zmqagents.runtime.durable.service import DurableService
 from zmqagents.runtime.durable.time_skipping import POLL_S
 from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
 from zmqagents.state import file_of
 from zmqagents.state.sqlite import SqliteStore
 from zmqagents.testing import effects
 from zmqagents.testing.cluster import AgentCluster
-from zmqagents.testing.outcomes import CrashOutcome, plain, snapshot
+from zmqagents.testing.effects import Effect
+from zmqagents.testing.ledger import Ledger
+from zmqagents.testing.outcomes import CrashOutcome, snapshot
 from zmqagents.testing.store import ObservedStore, read_messages, read_states
-from zmqagents.testing.timeline import Timeline, report, source_lines
-from zmqagents.testing.worker import Worker, current_worker, freezable_loop
+from zmqagents.testing.timeline import KEPT_LOCKS, Timeline, report, source_lines
+from zmqagents.testing.worker import Worker, current_worker, effect_caller, freezable_loop, is_cut_off
+
+FIRST_SETUP_TIMEOUT_S = 60.0  # enough to import a framework
+_CUT_ADVICE = (
+    "This kill raises CancelledError in effect(). Unlike a real one, it lets finally and bare except blocks run until"
+    " they await."
+)
+
+
+def has_cut(schedule: tuple[str, ...]) -> bool:
+    """Return whether one of the faults is a kill that raises in ``effect``."""
+    return any(fault.startswith("cut@") for fault in schedule)
+
+
+class _WorkerDownError(Exception):
+    """Interrupts the skipping of time."""
 
 
 class CrashSubject(NamedTuple):
@@ -62,11 +81,12 @@ class CrashRun(AgentCluster):
         self.next_faults: list[str] = []
         """The faults that could have followed the last of ``schedule``."""
         self.job_warnings: list[str] = []
+        self.has_outlived_cut = False
+        """Whether killed code has caught the exception and gone on, so that the run says nothing about a real kill."""
         self._timeline = Timeline(self._skipped)
         self._passed: Counter[str] = Counter()
-        self._effects: dict[str, list[tuple[Any, ...]]] = defaultdict(list)
-        self._requests: dict[tuple[str, Hashable], object] = {}
-        self._conflict = ""
+        self._ledger = Ledger()
+        self._running_effects = 0
         self._lock = threading.RLock()  # effects come from any thread
         self._workers: list[Worker] = []
         self._worker_store: ObservedStore
@@ -75,6 +95,7 @@ class CrashRun(AgentCluster):
         self._target: Worker | None = None
         """The worker that a fault would hit; None while it is being replaced."""
         self._struck = asyncio.Event()
+        self._is_set_up: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._is_over = False
         self._path = cast("Path", file_of(self.store))
         self._client_store = SqliteStore(self._path, durable=False)
@@ -94,7 +115,10 @@ class CrashRun(AgentCluster):
             await client.start()
             tasks = [create_task(self._supervise()), create_task(self._play_scenario(client))]
             stack.push_async_callback(cancel_and_wait, *tasks)
-            await asyncio.wait(tasks, timeout=self._subject.timeout_s, return_when=asyncio.FIRST_COMPLETED)
+            wait = partial(asyncio.wait, return_when=asyncio.FIRST_COMPLETED)
+            if not self.schedule:  # the first call of ``setup`` may import a framework, which is no part of the run
+                await wait([*tasks, self._is_set_up], timeout=FIRST_SETUP_TIMEOUT_S)
+            await wait(tasks, timeout=self._subject.timeout_s)
             self._is_over = True
             self.job_warnings += dict.fromkeys(text for text, _ in self._job_warnings)
             self._judge(tasks)
@@ -104,25 +128,21 @@ class CrashRun(AgentCluster):
         for text in self.job_warnings:
             self._timeline.add("warning", text)
         struck = self.schedule[: len(self.schedule) - len(self.pending)]
+        advice = f"{advice}\n{_CUT_ADVICE}".strip() if has_cut(struck) else advice
         return AssertionError(report(problem, self._timeline, advice, struck))
 
     def _judge(self, tasks: list[asyncio.Task[None]]) -> None:
         __tracebackhide__ = True
-        if self._conflict:
-            raise self.failure(
-                self._conflict,
-                "A real service would refuse or drop the second request. Give each action its own key, and compute"
-                " timestamps and random values in an earlier step.",
-            )
+        for problem, advice in self._ledger.violations(faults=len(self.schedule) - len(self.pending)):
+            raise self.failure(problem, advice)
         ended = next((task for task in tasks if task.done()), None)
         if ended is None:
             frames = [*reversed(suspended_frames(tasks[1])), *self._workers[-1].frames()]
             self._timeline.add("STUCK", "at the timeout", source_lines((one, one.f_lineno) for one in frames))
             raise self.failure(
                 f"the run did not end within timeout_s={self._subject.timeout_s:g}",
-                "Skip durable waits with cluster.advance(). Create locks and connection pools in setup, since a killed"
-                " worker never releases those that it shares with the next. Nor does it close its connections, so a"
-                " fake server must accept several at once, as ThreadingHTTPServer does.",
+                f"Skip durable waits with cluster.advance().\n{KEPT_LOCKS}\nIts connections to a fake server stay open"
+                " too, so that must accept several at once, as ThreadingHTTPServer does.",
             )
         if (error := ended.exception()) is None:
             return
@@ -130,9 +150,8 @@ class CrashRun(AgentCluster):
             raise error
         self._timeline.add("RAISED", type(error).__name__, source_lines(traceback.walk_tb(error.__traceback__)))
         advice = "A call fails with its worker. Use submit(), or retry with the same message_id or turn_id."
-        raise self.failure(
-            f"after a crash, {type(error).__name__}: {error}", advice if isinstance(error, PeerLost) else ""
-        )
+        advice = advice if isinstance(error, PeerLost) else "" if isinstance(error, AssertionError) else KEPT_LOCKS
+        raise self.failure(f"after a crash, {type(error).__name__}: {error}", advice)
 
     async def _end(self) -> None:
         self._is_over = True
@@ -152,13 +171,14 @@ class CrashRun(AgentCluster):
         __tracebackhide__ = True
         for agent_type in await (await self._live_worker()).started:
             await client.wait_for_agents(agent_type)
+        self._is_set_up.set_result(None)
         result = await self._subject.scenario(client, self)
         await self._settle(client)
         self._is_over = True
         states, histories = await read_states(self._client_store)
         failed = [one for one in await read_messages(self._client_store) if one.status == "failed"]
         failures = sorted(f"{one.kind.value} of {one.agent}: {one.error}" for one in failed)
-        self.outcome = CrashOutcome(result, self._effects.copy(), states | histories, failures)
+        self.outcome = CrashOutcome(result, self._ledger.effects.copy(), states | histories, failures)
         self.snapshot = snapshot(self.outcome)
         self.has_conversations = bool(histories)
         if self._subject.check is not None:
@@ -184,10 +204,19 @@ class CrashRun(AgentCluster):
         until_us = self._skipped.total_us + remaining_s * 1e6
         while True:
             worker = await self._live_worker()
-            await _race(super().advance(remaining_s, timeout_s=timeout_s), self._struck.wait())
+            with suppress(_WorkerDownError):
+                await _race(super().advance(remaining_s, timeout_s=timeout_s), self._struck.wait())
             if worker is self._target:
                 return
             remaining_s = max(until_us - self._skipped.total_us, 0) / 1e6
+
+    def _services(self) -> list[DurableService]:
+        services = super()._services()
+        # A kill from a thread removes the worker's service before ``_struck`` is set. Its jobs would then seem to have
+        # no host, and would not hold up the clock.
+        if self._target is None:
+            raise _WorkerDownError
+        return services
 
     async def _settle(self, client: ZmqAgentRuntime) -> None:
         """Wait until all work has ended or waits. ``advance`` alone doesn't see calls and plain events."""
@@ -229,6 +258,8 @@ class CrashRun(AgentCluster):
             await self._struck.wait()
             if not worker.is_dead:
                 await worker.stop()
+            while self._running_effects:  # noqa: ASYNC110 - the next worker must see what another thread is applying
+                await asyncio.sleep(POLL_S)
             self._replaced.add(node_id)
             self._timeline.add("started", "a new worker")
 
@@ -244,39 +275,57 @@ class CrashRun(AgentCluster):
                 self._pass_point(place, "after that write" if side == "after" else f"before storing {text}")
         await worker.halt_if_frozen()
 
-    def _on_effect(self, name: str, details: tuple[object, ...], key: Hashable) -> None:
+    @contextmanager
+    def _on_effect(self, effect: Effect) -> Iterator[None]:
+        """Count an effect, and surround its ``apply`` with the points before and after it."""
         with suppress(Exception):  # the caller may change the details later, but not every object can be copied
-            details = deepcopy(details)
+            effect = effect._replace(details=deepcopy(effect.details))
+        place = "apply" if effect.has_apply else "effect"
         with self._lock:
-            if _is_caller_dead():  # a thread, or a task that has not been suspended since the kill
-                raise asyncio.CancelledError("the worker is dead")
+            self._refuse_if_dead(effect)
+            self._pass_cut(f"before-{place}", f"before the effect {effect}")
             if not self._is_over:
-                remark = self._apply_effect(name, details, key)
-                self._timeline.add("effect", f"{name}({', '.join(map(repr, details)):.200}) {remark}")
+                self._timeline.add("effect", f"{effect} {self._ledger.record(effect)}")
+            self._running_effects += 1
+        try:
+            # The fake's lines are the service's, so they outlive the worker. They may block, and so run unlocked.
+            with setting(current_worker, None), setting(effect_caller, None):
+                yield
+        finally:
+            with self._lock:
+                self._running_effects -= 1
                 self._pass_point("after-effect", "after that effect", kinds=("kill", "stop"))
+                self._pass_cut(f"after-{place}", "after that effect, before the next line")
 
-    def _apply_effect(self, name: str, details: tuple[object, ...], key: Hashable) -> str:
-        """Act as a service with idempotency keys does, and return a remark for the timeline."""
-        request = plain(details)
-        if key is None or (name, key) not in self._requests:
-            self._requests[name, key] = request
-            self._effects[name].append(details)
-            return "without a key" if key is None else f"with key {key!r}"
-        if self._requests[name, key] == request:
-            return f"with key {key!r}: a repeat, which the service ignores"
-        self._conflict = f"effect {name!r} got two different requests with the key {key!r}"
-        return f"with key {key!r}: ANOTHER REQUEST HAD THIS KEY"
-
-    def _pass_point(self, place: str, text: str, kinds: tuple[str, ...] = ("kill",)) -> None:
-        """Count a place at which the worker can die, and inject the next fault if it is due here."""
-        if (worker := self._target) is None:
+    def _refuse_if_dead(self, effect: Effect) -> None:
+        """Raise in a thread of a dead worker, or in a task that has not been suspended since the kill."""
+        if is_cut_off.get() and not isinstance(sys.exc_info()[1], asyncio.CancelledError):
+            # This is no clean-up, but a retry after a bare ``except``. If it raised again, that loop might never end.
+            self.has_outlived_cut |= not self._is_over
             return
-        self._passed[place] += 1
-        faults = [f"{kind}@{place}-{self._passed[place]}" for kind in kinds]
+        # Without a cut or ``apply``, a pool's thread runs on: tests written for 0.6.0 may rely on that.
+        is_strict = effect.has_apply or has_cut(self.schedule)
+        if (caller := (effect_caller if is_strict else current_worker).get()) is not None and caller.is_dead:
+            is_cut_off.set(is_cut_off.get() or has_cut(self.schedule))
+            raise asyncio.CancelledError("the worker is dead")
+
+    def _pass_cut(self, place: str, text: str) -> None:
+        """Pass a point at which the worker's own code can be cut off. A fake server's thread must not be."""
+        if effect_caller.get() is self._target and self._pass_point(place, text, kinds=("cut",)):
+            is_cut_off.set(True)
+            raise asyncio.CancelledError("the worker is dead")
+
+    def _pass_point(self, place: str, text: str, kinds: tuple[str, ...] = ("kill",)) -> bool:
+        """Count a place at which the worker can die, inject the next fault if it is due here, and return whether so."""
+        if (worker := self._target) is None or self._is_over:
+            return False
+        names = [f"{kind}@{place}" for kind in kinds]
+        self._passed.update(names)
+        faults = [f"{name}-{self._passed[name]}" for name in names]
         if not self.pending:
             self.next_faults += faults
         elif self.pending[0] in faults:
-            is_kill = self.pending.pop(0).startswith("kill")
+            is_kill = not self.pending.pop(0).startswith("stop")
             self._target = None
             self._passed.clear()
             if is_kill:
@@ -284,6 +333,7 @@ class CrashRun(AgentCluster):
             sources = source_lines((frame, frame.f_lineno) for frame in worker.frames())
             self._timeline.add("KILLED" if is_kill else "STOPPED", text, sources)
             worker.main.get_loop().call_soon_threadsafe(self._struck.set)
+        return self._target is None
 
 
 def _is_caller_dead() -> bool:

@@ -6,6 +6,11 @@ fewer and earlier faults come first, so the first failure is the simplest, and n
 
 Effects, writes of steps and other writes are numbered separately. How many other writes there are depends on timing,
 since a job may start without being queued, and a short wait is not suspended. That must not shift the other points.
+
+An application also writes to its own database, which no test observes. So a *cut* kills the worker just before or after
+an effect, and skips the synchronous lines that follow. If the effect has ``apply``, as in ``cut@after-apply-1``, those
+lines are the application's. Otherwise, as in ``cut@after-effect-1``, they may be a correct fake's, so a finding is only
+a warning. Runs with cuts come last, so that whatever they leave behind in the process can't fail another run.
 """
 
 from __future__ import annotations
@@ -13,12 +18,14 @@ from __future__ import annotations
 import random
 import re
 from collections.abc import Iterator, Sequence
+from itertools import product
 
 from zmqagents.testing.outcomes import Comparison, masked
-from zmqagents.testing.run import CrashRun, CrashSubject
+from zmqagents.testing.run import CrashRun, CrashSubject, has_cut
 from zmqagents.testing.timeline import advice_for, describe
 
 CONFIRMATIONS = 2  # further undisturbed runs, before a difference is blamed on the crash
+_DOUBTFUL_CUTS = ("cut@before-effect", "cut@after-effect")
 
 
 class Search:
@@ -33,21 +40,22 @@ class Search:
         self._crashed_runs = 0
         self._unreached: list[str] = []
         self._gaps: list[str] = []
+        self._has_doubtful_finding = False
         self.job_warnings: dict[str, str] = {}
         """The warnings that jobs got in any run, by their text without random ids."""
 
     async def explore(self, faults: int, max_runs: int, seed: int) -> None:
         """Try each single fault, then each fault after each of those, and so on."""
         __tracebackhide__ = True
-        schedules = await self._play_baseline()
-        for count in range(1, faults + 1):
-            if (total := len(schedules)) > max_runs:
-                self._gaps.append(f"only {max_runs} of {total} runs with faults={count} were tried: raise max_runs")
+        untried = await self._play_baseline()
+        for with_cuts, count in product((False, True), range(1, faults + 1)):
+            schedules = [one for one in untried if (has_cut(one), len(one)) == (with_cuts, count)]
+            if (total := len(schedules)) > max_runs:  # cuts have a sample of their own, so they displace no other run
+                kind = f"faults={count}" + " that raise in effect()" * with_cuts
+                self._gaps.append(f"only {max_runs} of {total} runs with {kind} were tried: raise max_runs")
                 schedules = [schedules[index] for index in sorted(random.Random(seed).sample(range(total), max_runs))]
-            longer = []
             for schedule in schedules:
-                longer += await self._try(schedule)
-            schedules = longer
+                untried += await self._try(schedule)
 
     async def repeat(self, only: str) -> None:
         """Try the one schedule that a report has named."""
@@ -61,7 +69,7 @@ class Search:
     async def _play_baseline(self) -> list[tuple[str, ...]]:
         """Play the undisturbed run, and return the schedules with one fault."""
         __tracebackhide__ = True
-        self._baseline = await self._play(())
+        self._baseline = await self._play(CrashRun(self._subject, ()))
         self._comparison = Comparison(self._baseline.snapshot, self._ignore)
         if not self._baseline.next_faults:
             raise AssertionError(
@@ -73,13 +81,34 @@ class Search:
     async def _try(self, schedule: tuple[str, ...]) -> list[tuple[str, ...]]:
         """Play and judge a schedule, and return the schedules that have one more fault."""
         __tracebackhide__ = True
-        run = await self._play(schedule)
+        is_doubtful = any(fault.startswith(_DOUBTFUL_CUTS) for fault in schedule)
+        if is_doubtful and self._has_doubtful_finding:
+            return []
+        run = CrashRun(self._subject, schedule)
+        try:
+            await self._play(run)
+            if self._subject.check is None and not run.has_outlived_cut:
+                await self._compare(run)
+        except Exception as error:  # also that of an undisturbed run, which the cut may have spoiled
+            if not (is_doubtful or run.has_outlived_cut):
+                raise
+            if not run.has_outlived_cut:
+                self._has_doubtful_finding = True
+                self._gaps.append(
+                    f"{error}\n\nThis is only a warning, since the kill may have skipped lines of your fake. Pass those"
+                    " as effect(..., apply=lambda: ...), or apply=lambda: None if there are none. The test then passes"
+                    " or fails."
+                )
+        if run.has_outlived_cut:
+            self._gaps.append(
+                "some kills were not judged, since the killed code caught the CancelledError of effect() and went on."
+                " Replace the bare except with `except Exception`"
+            )
+            return []
         if run.pending:
             self._unreached.append(" ".join(schedule))
         else:
             self._crashed_runs += 1
-        if self._subject.check is None:
-            await self._compare(run)
         return [(*schedule, fault) for fault in run.next_faults]
 
     async def _compare(self, run: CrashRun) -> None:
@@ -88,7 +117,7 @@ class Search:
             if not self._comparison.differences(run.snapshot):
                 return
             # Only a run that comes after this one reveals a value that changes slowly, such as the time in seconds.
-            control = await self._play(())
+            control = await self._play(CrashRun(self._subject, ()))
             self._comparison.learn(control.snapshot)
             if found := self._comparison.differences(control.snapshot):
                 raise control.failure(
@@ -99,25 +128,26 @@ class Search:
         if found := self._comparison.differences(run.snapshot):
             raise run.failure(describe(found), advice_for(found[0]))
 
-    async def _play(self, schedule: tuple[str, ...]) -> CrashRun:
+    async def _play(self, run: CrashRun) -> CrashRun:
         __tracebackhide__ = True
-        run = CrashRun(self._subject, schedule)
         await run.play()
         self.job_warnings |= {masked(text): text for text in run.job_warnings}
         return run
 
     def gaps(self) -> Iterator[str]:
         """Yield a warning for each thing that the search has left unproven, with the way to close or accept the gap."""
-        yield from self._gaps
+        yield from dict.fromkeys(self._gaps)
         if {"effects", "no_effects"}.isdisjoint(self._ignore) and not self._baseline.snapshot["effects"]:
             yield (
                 "no fake called effect(), so a repeated or lost external action would go unnoticed. If the scenario has"
                 " none, pass ignore=['no_effects']; an effect after a crash then still fails the test"
             )
-        if all(fault.startswith(("kill@after-effect", "stop")) for fault in self._baseline.next_faults):
+        if all(fault.startswith(("kill@after-effect", "stop", "cut")) for fault in self._baseline.next_faults):
             yield "the worker stored nothing, so no recovery was tested: submit a job, or use a persisted agent"
         # The number of other writes depends on timing, so a fault at one of those may come after the last effect.
-        if missed := [faults for faults in self._unreached if "effect" in faults and "write" not in faults]:
+        if missed := [
+            faults for faults in self._unreached if re.search("effect|apply", faults) and "write" not in faults
+        ]:
             yield f"{missed} were not tried, since those runs had fewer effects: does the scenario reset its fakes?"
         if paths := sorted({re.sub(r"\[\d+](?=\[)", "[*]", path) for path in self._comparison.varying}):
             yield (

@@ -16,6 +16,10 @@ from zmqagents.state.clock import SkippedTime
 from zmqagents.testing.outcomes import Difference
 
 MAX_DIFFERENCES = 5
+KEPT_LOCKS = (
+    "A killed worker keeps its locks, also in an SQL database. In setup, close the previous worker's connections, and"
+    " create new locks and connection pools."
+)
 _EFFECT_PATH = re.compile(r"effects\[([^]]*)]")
 
 
@@ -57,7 +61,7 @@ def describe(differences: Sequence[Difference]) -> str:
     lines = []
     for path, expected, actual in differences[:MAX_DIFFERENCES]:
         if (name := _EFFECT_PATH.fullmatch(path)) is not None:
-            lines.append(f"effect {name[1]} happened {_times(len(actual))} instead of {_times(len(expected))}")
+            lines.append(f"effect {name[1]} happened {times(len(actual))} instead of {times(len(expected))}")
         else:
             lines += [f"{path} differs", *_contrast(expected, actual)]
     if len(differences) > MAX_DIFFERENCES:
@@ -65,7 +69,8 @@ def describe(differences: Sequence[Difference]) -> str:
     return "\n".join(lines)
 
 
-def _times(count: int) -> str:
+def times(count: int) -> str:
+    """Return a count as an adverb, such as "twice"."""
     return {1: "once", 2: "twice"}.get(count, f"{count} times")
 
 
@@ -87,6 +92,10 @@ def advice_for(difference: Difference) -> str:
                 " tool from current_turn().idempotency_key."
             ),
             "Code outside steps runs again. Put effects, calls to agents, timestamps and random values into steps.",
+            (
+                "The service has no idempotency keys, as with mail. If a repeat with equal details does no harm, pass"
+                " may_repeat=True to effect()."
+            ),
         ]
     else:
         causes = [
@@ -97,6 +106,7 @@ def advice_for(difference: Difference) -> str:
             ),
             "Data was only in memory. Return it from save_state, and in a step change it with commit=True.",
         ]
+        causes += [KEPT_LOCKS] if path.startswith("failures") else []
     lines = ["Common causes:", *(f"- {cause}" for cause in causes)]
     return "\n".join([*lines, "If both outcomes are correct, pass check= or ignore=."])
 

@@ -3,6 +3,10 @@
 Sharing the loop lets mocks, threads and sockets work as in any test. But asyncio can't end a task without running its
 ``except`` and ``finally`` blocks, which a real kill skips. So a killed worker is frozen instead: every step of a task
 is scheduled with ``call_soon``, and those in the worker's context are held back until the run has been judged.
+
+Synchronous code can't be frozen, since it may hold the loop's thread. It runs on, or ``effect`` *cuts* it off by
+raising. That rolls back its transactions and releases its locks, as a real kill does, but also runs its ``finally``
+blocks.
 """
 
 from __future__ import annotations
@@ -12,6 +16,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import AsyncExitStack, contextmanager
 from contextvars import Context, ContextVar, copy_context
 from functools import partial
@@ -21,7 +26,7 @@ from typing import Any
 from unittest import mock
 
 from zmqagents._platform.memory import reading_other_stacks
-from zmqagents._tasks import cancel_and_wait, create_task
+from zmqagents._tasks import cancel_and_wait, create_task, setting
 from zmqagents.runner.loading import enter_setup
 from zmqagents.runtime.durable.introspection import suspended_frames
 from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
@@ -29,6 +34,10 @@ from zmqagents.runtime.runtime import ZmqAgentRuntime, internals_of
 _LOOPS = ("asyncio.base_events", "asyncio.runners", "uvloop")  # the frames beyond these belong to the test runner
 
 current_worker: ContextVar[Worker | None] = ContextVar("zmqagents_crash_worker", default=None)
+effect_caller: ContextVar[Worker | None] = ContextVar("zmqagents_crash_effect_caller", default=None)
+"""As ``current_worker``, but also set in the work of thread pools, which pass on no context."""
+is_cut_off: ContextVar[bool] = ContextVar("zmqagents_crash_is_cut_off", default=False)
+"""Whether ``effect`` has raised in this task or thread, in a run with a cut."""
 
 
 class Worker:
@@ -49,6 +58,7 @@ class Worker:
 
     async def _serve(self, runtime: ZmqAgentRuntime, setup: Callable[..., Any]) -> None:
         current_worker.set(self)
+        effect_caller.set(self)
         self.internals.skip_crash_pauses()
         async with AsyncExitStack() as stack:
             await enter_setup(stack, setup, runtime, "setup")
@@ -110,9 +120,12 @@ class Worker:
 
 @contextmanager
 def freezable_loop() -> Iterator[None]:
-    """Route the callbacks that the running loop schedules in a worker's context through that worker."""
+    """Route the callbacks that the running loop schedules in a worker's context through that worker.
+
+    Also pass ``effect_caller`` on to the work of thread pools, including that of ``run_in_executor``.
+    """
     loop = asyncio.get_running_loop()
-    call_soon = loop.call_soon
+    call_soon, submit = loop.call_soon, ThreadPoolExecutor.submit
 
     def route(callback: Callable[..., object], *arguments: object, context: Context | None = None) -> asyncio.Handle:
         context = copy_context() if context is None else context
@@ -120,5 +133,13 @@ def freezable_loop() -> Iterator[None]:
             return call_soon(callback, *arguments, context=context)
         return call_soon(worker.run_or_hold, context, callback, *arguments, context=context)
 
-    with mock.patch.object(loop, "call_soon", route):
+    def hand_over(pool: ThreadPoolExecutor, work: Callable[..., Any], /, *arguments: Any, **named: Any) -> Future[Any]:
+        return submit(pool, _call_for, effect_caller.get(), partial(work, *arguments, **named))
+
+    with mock.patch.object(loop, "call_soon", route), mock.patch.object(ThreadPoolExecutor, "submit", hand_over):
         yield
+
+
+def _call_for(worker: Worker | None, work: Callable[[], object]) -> object:
+    with setting(effect_caller, worker), setting(is_cut_off, value=False):  # the thread serves other workers later
+        return work()
