@@ -97,7 +97,8 @@ class Failovers:
             oracle.check(now[: len(ids)] == ids, "failover undoes an effect", f"{agent}: {ids}, then {now}")
         for job in jobs:
             now = oracle.messages.get(job.key, job)
-            is_final = job.id not in oracle.resumable and not job.is_cleaning_up
+            is_redone = job.id in oracle.redone and now.planned_ms > job.planned_ms
+            is_final = job.id not in oracle.resumable and not job.is_cleaning_up and not is_redone
             oracle.check(now.version == job.version or not is_final, "failover revives a job", job.label)
 
 
