@@ -60,6 +60,7 @@ VALUES = {
     "traces": "autogen",
     "drain_timeout_s": "60",
     "idle_s": "600",
+    "zmtp_heartbeat_s": "5",
     "max_idle_bytes": "1000000",
 }
 
@@ -113,7 +114,7 @@ def test_option_of_the_forwarder_has_the_default_and_the_variable_of_its_guide(n
     default, variable = (cell.strip("`") for cell in OPTIONS[name][:2])
     named = {"--bind": DEFAULT_BIND, "--max-peers": str(DEFAULT_MAX_PEERS), "--drain": f"{DEFAULT_DRAIN_S:g}"}
     assert default == named.get(option, default)
-    attribute = {"--drain": "drain_s"}.get(option, option[2:].replace("-", "_"))
+    attribute = {"--drain": "drain_s", "--zmtp-heartbeat": "zmtp_heartbeat_s"}.get(option, option[2:].replace("-", "_"))
     options = _options(_parser().parse_args([]), {})
     if options.get(attribute):
         assert default == options[attribute]

@@ -8,7 +8,6 @@ from typing import Any
 
 from msgspec import Struct
 
-from zmqagents.config import SLOW_LINK_ADVICE
 from zmqagents.protocol.effects import CallEnded, CallersLost, CallFailure, Effect, Publish
 from zmqagents.protocol.link.calls import Adoption, CallLimits, PendingCalls, ServedCalls
 from zmqagents.protocol.link.events import EventInbox, EventLimits, EventOutbox, Sent
@@ -195,8 +194,8 @@ class NodeState:
             f"{self.label(node_id)} is a member, but this process can't connect to it ({endpoints or 'no address'}),"
             " nor the reverse. If NAT, a firewall or client isolation is between them, run a forwarder that both can"
             " reach, and set broker_url in both. A worker that holds the GIL, as in a long call of a C extension,"
-            " can't accept a connection either: move that work to a process pool. Long round trips have the same"
-            f" effect: {SLOW_LINK_ADVICE}"
+            " can't accept a connection either: move that work to a process pool. On a slow or busy link, raise"
+            " zmtp_heartbeat_s (ZMQAGENTS_ZMTP_HEARTBEAT_S=5) in all processes and forwarders"
         )
 
     def violation_of(self, node_id: NodeId) -> str:
