@@ -46,7 +46,7 @@ async def check_jobs(
     prefix: str,
     timeout_s: float,
     as_json: bool,
-    allows_changed_arguments: bool = False,
+    allows_changed_arguments: bool,
 ) -> None:
     """Check the jobs of a store or an export, and print the findings. Raises typer.Exit if a job would break."""
     async with AsyncExitStack() as stack:

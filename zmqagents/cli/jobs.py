@@ -209,6 +209,10 @@ def check_jobs(
         str | None, typer.Option(metavar="FILE", help="Read this output of `state export`; - for the standard input.")
     ] = None,
     timeout: Annotated[float, typer.Option(metavar="S", min=0.5, help="Seconds for each replay.")] = 30.0,
+    allow_changed_arguments: Annotated[
+        bool,
+        typer.Option("--allow-changed-arguments", help="Only note changed arguments, unless the step's name repeats."),
+    ] = False,
     app_dir: AppDir = Path(),
     url: StoreUrl = None,
     cluster: Cluster = None,
@@ -218,7 +222,7 @@ def check_jobs(
     """Check whether new code would break unfinished jobs.
 
     Replays each job on a private copy, up to its last stored step or wait. Fails if a stored step is skipped or has
-    other arguments, a value no longer loads, or the handler raises.
+    other arguments, a value no longer loads, the handler raises, or the job would be blocked for lack of its patch.
 
     It runs no step, sends nothing, joins no cluster and writes nothing to the store. But the setup function and all
     code outside steps DO run, including `finally` blocks. If the last stored step or wait was removed, so does the
@@ -231,7 +235,7 @@ def check_jobs(
     step, and what follows a failed step that runs again, a call outside steps or the timeout.
 
     It misses code that a job has yet to reach, a renamed field with a default, and a changed job_id of a child that
-    isn't awaited.
+    isn't awaited. --allow-changed-arguments can't see that a name repeats in a loop which is still at its first item.
     """
     from zmqagents.cli import job_check
     from zmqagents.cli.store import StoreTarget
@@ -240,7 +244,14 @@ def check_jobs(
         raise typer.BadParameter("pass either --export or --state")
     target = StoreTarget(url, cluster)
     work = job_check.check_jobs(
-        setup, app_dir.resolve(), target, export=export, prefix=prefix, timeout_s=timeout, as_json=as_json
+        setup,
+        app_dir.resolve(),
+        target,
+        export=export,
+        prefix=prefix,
+        timeout_s=timeout,
+        as_json=as_json,
+        allows_changed_arguments=allow_changed_arguments,
     )
     run(work, as_json=as_json, verbose=verbose)
 

@@ -312,9 +312,7 @@ class Services:
             create_legacy=RowReminders,
             send_as_call=send_as_call,
         )
-        durable = registry.wire_durable(core)
-        durable.executor.operations = self.operations
-        return durable
+        return registry.wire_durable(core)
 
     def _wire_events(self) -> None:
         config = self._config

@@ -74,6 +74,11 @@ def test_finding_names_the_changed_line(changed, workflow):
     assert "V2" in linecache.getline(finding["file"], finding["line"])
 
 
+def test_changed_arguments_can_be_allowed(store):
+    ended = check("other_arguments/", "--state", store, "--allow-changed-arguments", DEPLOYED="1")
+    assert (ended.status, ended.stdout.split()[0]) == (0, "note")
+
+
 def test_export_is_checked(store, tmp_path):
     export = asyncio.run(run("state", "export", "--state", store)).stdout
     (file := tmp_path / "backup.jsonl").write_text(export)

@@ -177,6 +177,7 @@ class _Wiring:
             attempts,
             core.view,
             core.client,
+            operations=core.operations,
             liveness=self._liveness,
             catalog=core.catalog,
             is_serial=core.limiter.is_serial,

@@ -470,8 +470,7 @@ class Attempt:
         reason = f"{replaced_step}, but its worker's code would run that step: deploy code that has the patched() call"
         if self._blocked is None:
             logger.warning("%s is blocked: %s", self.record.message.label, reason)
-        error = StateVersionError(reason)  # every host has its default version, so a change of hosts unblocks the job
-        return self._apply(self.record.message, t.NoCapableHost(error, self._blocked_until_ms()))
+        return self._apply(self.record.message, t.NoCapableHost(None, self._blocked_until_ms(), reason))
 
     def _blocked_until_ms(self) -> int:
         retention_ms = self._services.announcements.retention_ms

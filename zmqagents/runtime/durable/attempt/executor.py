@@ -97,15 +97,13 @@ class _Admission(NamedTuple):
 class Executor:
     """Runs jobs and reminders in this process, with at most one attempt per message at a time."""
 
-    operations: Operations
-    """Sends offers to other hosts. The wiring sets it."""
-
     def __init__(
         self,
         services: AttemptServices,
         view: ClusterView,
         client: RpcClient,
         *,
+        operations: Operations,
         liveness: Liveness,
         catalog: Catalog,
         is_serial: Callable[[AgentKey], bool],
@@ -117,6 +115,7 @@ class Executor:
         self._view = view
         self._liveness = liveness
         self._client = client
+        self._operations = operations
         self._tasks = tasks
         self._loop = asyncio.get_running_loop()
         self._attempts: dict[str, tuple[Attempt, asyncio.Future[DurableMessage | None]]] = {}
@@ -222,14 +221,14 @@ class Executor:
         those that refuse jobs at once.
         """
         view = self._view
-        # Hosts before release 0.7.0, which brought REDOES too, would run the replaced step.
+        # A host without that feature would run the replaced step.
         others = [host for host in view.hosts(agent_type_of(agent)) if host != view.own and view.supports(host, REDOES)]
         environment.current.random.shuffle(others)
         for host in others:
             if job is not None and job.is_blocked:
                 with suppress(*NO_RESPONSE):  # the next change of hosts brings another round
                     request = RunRequest(self.services.states.store_identity, storage.name, job.header())
-                    job = (await self.operations.ask(host, RUN_MESSAGE, request)).latest
+                    job = (await self._operations.ask(host, RUN_MESSAGE, request)).latest
         return job
 
     def _attempt_before_detaching(self, occurrence: DurableMessage) -> asyncio.Future[DurableMessage | None] | None:

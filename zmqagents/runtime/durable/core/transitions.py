@@ -437,15 +437,16 @@ class NoCapableHost(JobEvent, frozen=True):
     """Blocks a message because no live host can run it.
 
     If ``until_ms`` has already passed, the message becomes a dead letter instead. ``error`` is set if no host can load
-    the agent's state. ``error`` is None if no host has a handler for the message.
+    the agent's state. ``reason`` is set if the code lacks a job's patch. Otherwise no host has a handler for it.
     """
 
     error: StateVersionError | None
     until_ms: int
+    reason: str = ""
 
     def happen(self, message: DurableMessage, now_ms: int, jitter: float) -> Transition:
         error = self.error
-        reason = f"no host that can take the agent handles {message.type_name!r}" if error is None else str(error)
+        reason = self.reason or str(error or f"no host that can take the agent handles {message.type_name!r}")
         decision = decide(message.work, Cause.NO_CAPABLE_HOST, History(is_overdue=self.until_ms <= now_ms))
         if decision.action is Action.DEAD_LETTER:
             return Transition(_dead_lettered(message, f"it was blocked for event_retention_s: {reason}", now_ms))
