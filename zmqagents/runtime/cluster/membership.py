@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from zmqagents._platform import environment
 from zmqagents._text import closest_first, printable
-from zmqagents.config import RuntimeConfig
+from zmqagents.config import SLOW_LINK_ADVICE, RuntimeConfig, stretch_of
 from zmqagents.discovery import CombinedDiscovery, DiscoveredPeer, Discovery, StaticDiscovery
 from zmqagents.driver import Driver
 from zmqagents.keys import warn_if_key_file_exposed
@@ -213,6 +213,7 @@ class Cluster:
         limits = NodeLimits(
             max_payload_bytes=config.max_message_bytes,
             heartbeat_s=config.heartbeat_s,
+            stretch=stretch_of(config.zmtp_heartbeat_s),
             host_wait_s=config.discovery_timeout_s,
             reach_wait_s=config.send_timeout_s,
             is_on_subnet=self._presence.is_on_subnet,
@@ -369,7 +370,9 @@ class Cluster:
             return "Is the process that registers it running, in the same cluster?"
         clues = list(map(printable, clues))  # peers wrote some of it
         more = f"; and {len(clues) - MAX_CLUES} more" if len(clues) > MAX_CLUES else ""
-        return f"Seen from here: {'; '.join(clue[:MAX_CLUE_CHARS] for clue in clues[:MAX_CLUES])}{more}."
+        seen = f"Seen from here: {'; '.join(clue[:MAX_CLUE_CHARS] for clue in clues[:MAX_CLUES])}{more}"
+        may_be_slow = any(silent.values()) and not mentioned  # else a refusal explains the silence, or has the advice
+        return f"{seen}; {SLOW_LINK_ADVICE}." if may_be_slow else f"{seen}."
 
     def warn_of_absent(self, agent_type: str) -> None:
         """Log that something still waits for a process that hosts the type, if none does: each minute at most."""

@@ -32,6 +32,7 @@ from pydantic_core import PydanticCustomError
 
 from zmqagents import errors
 from zmqagents._text import printable, traceback_of
+from zmqagents.config import SLOW_LINK_ADVICE
 from zmqagents.errors import CallTimeoutError, ConfigError, PeerLost, RemoteCallError, SerializationError
 from zmqagents.protocol.wire.frames import Error, ErrorCode
 from zmqagents.runtime.serialization.names import is_class, loaded_by_key, may_have_moved
@@ -375,11 +376,12 @@ def unreachable(agent: str, peer: str, why: str, *, in_doubt: str = "") -> Undel
 def peer_lost(agent: str, peer: str, violation: str = "") -> PeerLost:
     """The error for a call whose target's process was lost, or whose link was closed for that mistake."""
     what = f"broke the protocol ({printable(violation)})" if violation else "went away"
+    advice = "" if violation else f" If that process still runs, its connection broke: {SLOW_LINK_ADVICE}."
     if not agent:  # an operation of the runtime, which decides itself whether to repeat it
         return PeerLost(f"the process {peer} {what} before it responded", peer=peer)
     return PeerLost(
         f"the process {peer} {what} while it was handling a call to {agent}: whether the handler ran is unknown."
-        " Retry only if it is idempotent.",
+        f" Retry only if it is idempotent.{advice}",
         peer=peer,
     )
 
