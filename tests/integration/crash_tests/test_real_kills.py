@@ -39,7 +39,7 @@ async def really_killed(program, fault, ledger, monkeypatch):
         submitting = asyncio.ensure_future(client.submit(program.__name__, zoo.APP, job_id="j0"))
         assert await worker.exit_code() == -signal.SIGKILL
         requests = [json.loads(line) for line in ledger.read_text().splitlines()]
-        monkeypatch.setattr(zoo, "effect", lambda name, *details, key: requests.append([name, [*details], key]))
+        monkeypatch.setattr(zoo, "effect", lambda name, *details, key, apply: requests.append([name, [*details], key]))
         await zoo.setup(successor)
         await successor.start()
         result = await within((await submitting).result())
@@ -57,9 +57,9 @@ async def really_killed(program, fault, ledger, monkeypatch):
 async def test_simulated_kill_equals_sigkill(program, point, tmp_path, monkeypatch):
     requests, runs = [], []
 
-    def record(name, *details, key):
+    def record(name, *details, key, apply):
         requests.append([name, [*details], key])
-        effect(name, *details, key=key)
+        effect(name, *details, key=key, apply=apply)
 
     def check(outcome):
         runs.append((outcome.result, requests.copy(), outcome.states["app/ann"]))

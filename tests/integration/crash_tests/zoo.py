@@ -17,8 +17,7 @@ outside = set()  # what an external service knows
 
 async def service(name, *details, key=None):
     await asyncio.sleep(0.001)
-    effect(name, *details, key=key)
-    outside.add(name)
+    effect(name, *details, key=key, apply=lambda: outside.add(name))
     await asyncio.sleep(0.001)
 
 

@@ -22,7 +22,7 @@ async def main(fault, store, ledger, environment):
         if fault == f"kill@{place}-{passed[place]}":
             os.kill(os.getpid(), signal.SIGKILL)
 
-    def effect(name, *details, key=None):
+    def effect(name, *details, key=None, apply=None):
         with Path(ledger).open("a") as file:
             file.write(json.dumps([name, details, key]) + "\n")
         pass_point("after-effect")
