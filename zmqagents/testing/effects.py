@@ -10,7 +10,7 @@ from typing import NamedTuple, TypeVar, overload
 T = TypeVar("T")
 
 
-class Effect(NamedTuple):
+class ReportedEffect(NamedTuple):
     """One call of ``effect``."""
 
     name: str
@@ -23,7 +23,7 @@ class Effect(NamedTuple):
         return f"{self.name}({', '.join(map(repr, self.details)):.200})"
 
 
-listeners: list[Callable[[Effect], AbstractContextManager[None]]] = []
+listeners: list[Callable[[ReportedEffect], AbstractContextManager[None]]] = []
 """The listener of the current run, if any. A context variable would not reach the threads of a fake HTTP server."""
 
 
@@ -56,7 +56,7 @@ def effect(
     """
     with ExitStack() as stack:
         for listener in listeners:
-            stack.enter_context(listener(Effect(name, details, key, may_repeat, has_apply=apply is not None)))
+            stack.enter_context(listener(ReportedEffect(name, details, key, may_repeat, has_apply=apply is not None)))
         result = None if apply is None else apply()
         if inspect.iscoroutine(result):
             result.close()

@@ -6,12 +6,12 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterator
 from typing import Any
 
-from zmqagents.testing.effects import Effect
+from zmqagents.testing.effects import ReportedEffect
 from zmqagents.testing.outcomes import plain
 from zmqagents.testing.timeline import times
 
 
-class Ledger:
+class EffectLedger:
     """The effects that have happened, and the rules that they have broken whatever the other runs do."""
 
     def __init__(self) -> None:
@@ -22,7 +22,7 @@ class Ledger:
         self._repeatable: list[tuple[str, object]] = []
         """The name and request of each effect with ``may_repeat``, including the repeats."""
 
-    def record(self, effect: Effect) -> str:
+    def record(self, effect: ReportedEffect) -> str:
         """Count an effect unless it is a repeat, and return a remark for the timeline."""
         name, key, request = effect.name, effect.key, plain(effect.details)
         remark = "without a key" if key is None else f"with key {key!r}"

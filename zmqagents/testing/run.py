@@ -28,8 +28,8 @@ from zmqagents.state import file_of
 from zmqagents.state.sqlite import SqliteStore
 from zmqagents.testing import effects
 from zmqagents.testing.cluster import AgentCluster
-from zmqagents.testing.effects import Effect
-from zmqagents.testing.ledger import Ledger
+from zmqagents.testing.effects import ReportedEffect
+from zmqagents.testing.ledger import EffectLedger
 from zmqagents.testing.outcomes import CrashOutcome, snapshot
 from zmqagents.testing.store import ObservedStore, read_messages, read_states
 from zmqagents.testing.timeline import KEPT_LOCKS, Timeline, report, source_lines
@@ -85,7 +85,7 @@ class CrashRun(AgentCluster):
         """Whether killed code has caught the exception and gone on, so that the run says nothing about a real kill."""
         self._timeline = Timeline(self._skipped)
         self._passed: Counter[str] = Counter()
-        self._ledger = Ledger()
+        self._ledger = EffectLedger()
         self._running_effects = 0
         self._lock = threading.RLock()  # effects come from any thread
         self._workers: list[Worker] = []
@@ -276,7 +276,7 @@ class CrashRun(AgentCluster):
         await worker.halt_if_frozen()
 
     @contextmanager
-    def _on_effect(self, effect: Effect) -> Iterator[None]:
+    def _on_effect(self, effect: ReportedEffect) -> Iterator[None]:
         """Count an effect, and surround its ``apply`` with the points before and after it."""
         with suppress(Exception):  # the caller may change the details later, but not every object can be copied
             effect = effect._replace(details=deepcopy(effect.details))
@@ -297,7 +297,7 @@ class CrashRun(AgentCluster):
                 self._pass_point("after-effect", "after that effect", kinds=("kill", "stop"))
                 self._pass_cut(f"after-{place}", "after that effect, before the next line")
 
-    def _refuse_if_dead(self, effect: Effect) -> None:
+    def _refuse_if_dead(self, effect: ReportedEffect) -> None:
         """Raise in a thread of a dead worker, or in a task that has not been suspended since the kill."""
         if is_cut_off.get() and not isinstance(sys.exc_info()[1], asyncio.CancelledError):
             # This is no clean-up, but a retry after a bare ``except``. If it raised again, that loop might never end.
