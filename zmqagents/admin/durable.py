@@ -110,7 +110,7 @@ class MessageFilter:
     error: str | None = None
     """A part of the last error, in any case."""
     contains: str = ""
-    """A part of the agent's key or of the message's id, in any case."""
+    """A part of the agent's key or of the message's id, in any case. With a slash, it may include the agent's type."""
     submitted_before: Moment | None = None
     submitted_after: Moment | None = None
     user: str | None = None
@@ -119,6 +119,7 @@ class MessageFilter:
     def matches(self, message: DurableMessage, now_ms: int) -> bool:
         """Whether the message is selected. ``now_ms`` is the store's time."""
         submitted_ms = message.created_us // 1_000
+        agent = message.agent if "/" in self.contains else message.agent.partition("/")[2]
         return (
             message.agent.startswith(self.prefix)
             and self.agent in (None, message.agent)
@@ -127,7 +128,7 @@ class MessageFilter:
             and self.state in (None, message.status)
             and self.message_type in (None, message.type_name)
             and (self.error is None or self.error.casefold() in (message.error or "").casefold())
-            and any(self.contains.casefold() in one.casefold() for one in (message.agent.partition("/")[2], message.id))
+            and any(self.contains.casefold() in one.casefold() for one in (agent, message.id))
             and (self.submitted_before is None or submitted_ms < self.submitted_before.resolve_ms(now_ms))
             and (self.submitted_after is None or submitted_ms >= self.submitted_after.resolve_ms(now_ms))
         )
@@ -207,7 +208,8 @@ async def redone(store: RecordStore, job: DurableMessage, now_ms: int, *, start:
 
 def _refuse_during_cleanup(job: DurableMessage) -> None:
     if job.is_cleaning_up:
-        raise JobError(f"{job.label} can't be retried yet: its clean-up is still {job.state}")
+        state = job.error if job.is_blocked else job.state
+        raise JobError(f"{job.label} can't be retried yet: its clean-up is still {state}")
 
 
 async def resumed(

@@ -373,6 +373,8 @@ def _add_bulk_command(app: typer.Typer, name: str, text: str, narrowed: type[Fil
             # With --all and --force, a forgotten filter must not redo every job that has ever succeeded.
             includes_succeeded = not is_bulk or filters.status is JobState.SUCCEEDED
             change = redo_from(filters.from_step, force=filters.force, includes_succeeded=includes_succeeded)
+            if not (includes_succeeded or filters.status or as_json):
+                typer.echo("succeeded jobs are left out; --status succeeded selects them", err=True)
         elif isinstance(filters, RetryOptions) and filters.force:
             raise typer.BadParameter("it applies only to --from-step", param_hint="--force")
         children = isinstance(filters, CancelOptions) and filters.children

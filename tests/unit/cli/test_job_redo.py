@@ -38,7 +38,7 @@ async def test_bulk_redo_includes_succeeded_jobs_only_if_it_selects_them(host):
     failed = await reaching("failed", host, report, "failed")
     calls["fixed"] = 1
     await reaching("succeeded", host, report, "succeeded")
-    assert (await document("jobs retry --all --from-step charge --force"))["retried"] == 1
+    assert "--status succeeded selects them\nretried 1 job" in await run("jobs retry --all --from-step charge --force")
     await reach(failed, "succeeded")
     assert (await document("jobs retry --status succeeded --from-step charge --force"))["retried"] == 2
     await eventually(lambda: calls["charge"] == 5)
@@ -48,5 +48,5 @@ async def test_contains_searches_agent_keys_and_job_ids_in_any_case(host):
     for key, job_id in [("ann", "Order-17"), ("order-170", "mail"), ("bob", "order-18")]:
         await host.submit(script(report), AgentId("actor", key), job_id=job_id, in_s=3_600)
     assert [job["id"] for job in (await document("jobs list --contains order-17"))["jobs"]] == ["Order-17", "mail"]
-    assert (await document("jobs list --contains actor"))["total"] == 0
+    assert [(await document(f"jobs list --contains {text}"))["total"] for text in ("actor", "actor/bob")] == [0, 1]
     assert "can't be empty" in await run("jobs cancel --all --contains=", 2)

@@ -90,7 +90,7 @@ export class Actions {
     const others = repeats.count - repeats.names.length;
     const fields = html`<p><code>${agent} ${id}</code></p><p>The job keeps its earlier steps and waits, and repeats:</p>
       <ul class="repeats">${repeats.names.map((name) => html`<li>${name}</li>`)}${others ? html`<li>${count(others)} more</li>` : ""}</ul>
-      <p>It loses the signals that no earlier wait has received. Its idempotency keys stay the same.</p>
+      <p>It loses the signals that no earlier wait has received. Its idempotency keys stay the same, but its calls to agents are made anew.</p>
       ${risks.map((risk) => html`<p class="warning">${risk[0].toUpperCase()}${risk.slice(1)}.</p>`)}
       ${risks.length ? html`<label class="check"><input type="checkbox" name="force" required> Redo it all the same</label>` : ""}`;
     this.ask("Redo job", fields, (form) => ({ ...action, force: form.has("force") }));

@@ -410,7 +410,8 @@ class Job:
         For a cancelled job, this call first waits for the handler's clean-up code to finish. If the clean-up ran any
         steps, a retry without ``from_step`` repeats all steps.
 
-        The job keeps its id, so idempotency keys that the handler derives from it stay the same.
+        The job keeps its id, so idempotency keys that the handler derives from it stay the same. But a call to an agent
+        in a repeated step is a new call.
 
         Args:
             from_step: The name of an outermost step, or ``(name, count)`` for a name that repeats, counting from 1.

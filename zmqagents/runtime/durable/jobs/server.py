@@ -16,7 +16,7 @@ from typing import Generic, NoReturn, TypeVar
 import msgspec
 from msgspec import Struct
 
-from zmqagents.errors import JobConflictError, SerializationError, StateError, StoreError
+from zmqagents.errors import JobConflictError, JobError, SerializationError, StateError, StoreError
 from zmqagents.protocol.wire.frames import Operation
 from zmqagents.protocol.wire.ids import AgentKey, NodeId, agent_type_of
 from zmqagents.runtime.context import User
@@ -452,7 +452,9 @@ class JobServer:
                 await self._records.notify_hosts([job])
 
     async def _retry(self, request: JobRequest) -> bool:
-        while (job := await self._get(request)).is_cleaning_up:  # noqa: ASYNC110 - it may end in any process
+        while (job := await self._get(request)).is_cleaning_up:  # it may end in any process
+            if request.from_step is not None and job.is_blocked:
+                raise JobError(f"{job.label} can't be redone yet: its clean-up is {job.error}")
             await asyncio.sleep(POLL_S / 5)
         if request.from_step is None:
             return allows(job, Retried) and await self._queue_again(job, Retried())

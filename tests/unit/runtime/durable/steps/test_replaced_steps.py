@@ -21,7 +21,7 @@ from tests.unit.runtime.durable.steps.scripts import (
     script,
     scripts,
 )
-from zmqagents import Retry, patched, placement, step, wait_for_signal
+from zmqagents import JobError, Retry, patched, placement, step, wait_for_signal
 
 ERROR = (
     "blocked: the patch 'billing' has replaced step 'charge' in this job, but its worker's code would run that step:"
@@ -314,3 +314,23 @@ async def test_each_old_host_replays_an_offered_job_once(start_host):
 async def test_replaces_must_be_a_list_of_names(replaces):
     with pytest.raises(TypeError, match=r"write a list of step names, such as \['charge'\]"):
         await patched("billing", replaces=replaces)
+
+
+async def test_second_guard_returns_new_jobs_to_the_old_branch(host):
+    async def undone(agent):
+        is_new = await patched("billing", replaces=["charge"]) and not await patched("undo", replaces=["pay"])
+        await run("pay" if is_new else "charge")
+        await wait_for_signal("go")
+
+    await (await after_deploy(host, new, undone)).result()
+    assert (calls["pay"], calls["charge"]) == (1, 0)
+    await (await after_deploy(host, undone, undone)).result()
+    assert (calls["pay"], calls["charge"]) == (1, 1)
+
+
+async def test_redo_does_not_wait_for_a_blocked_clean_up(host):
+    job = await after_deploy(host, new, old)
+    await blocked(job)
+    await job.cancel()
+    with pytest.raises(JobError, match="its clean-up is blocked: the patch 'billing'"):
+        await job.retry(from_step="pay", force=True)
