@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 from sse_starlette.sse import AppStatus
 
-from zmqagents.http.event_stream import PING_S, SEND_TIMEOUT_S, STOP_CHECK_S, STOP_GRACE_S, EventStream
+from zmqagents.http.event_stream import PING_S, SEND_TIMEOUT_S, STOP_CHECK_S, STOP_GRACE_S, STOP_WRITE_S, EventStream
 
 PING = b": ping\n\n"
 
@@ -108,13 +108,23 @@ async def test_stream_ends_when_a_users_server_stops(client, monkeypatch, cut_of
     assert client.times_s[-1] - client.times_s[0] == pytest.approx(grace_s, abs=STOP_CHECK_S + 0.01)
 
 
-async def test_stalled_reader_does_not_delay_a_stop(client):
+async def test_stalled_reader_delays_a_stop_only_briefly(client):
     client.reading.clear()
     client.events.put_nowait(b"event")
     request = client.request()
     AppStatus.should_exit = True
-    await asyncio.wait_for(request, 2 * STOP_CHECK_S)
+    await asyncio.wait_for(request, 2 * STOP_CHECK_S + STOP_WRITE_S)
     assert not client.is_complete
+
+
+async def test_stream_ends_in_good_order_when_the_stop_meets_a_write(client):
+    client.reading.clear()
+    client.events.put_nowait(b"event")
+    request = client.request()
+    AppStatus.should_exit = True
+    asyncio.get_running_loop().call_later(2 * STOP_CHECK_S, client.reading.set)
+    await request
+    assert (client.bodies, client.is_complete) == ([b"event", b""], True)
 
 
 async def test_head_request_opens_no_stream(client):

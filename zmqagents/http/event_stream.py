@@ -29,6 +29,7 @@ logger = get_logger("zmqagents.http")
 PING_S = 3  # below the read timeouts of common clients, the shortest of which is 5 s
 SEND_TIMEOUT_S = 60.0  # a reader who takes nothing for so long is disconnected, and may resume
 STOP_GRACE_S = 15.0  # below the time that `zmqagents serve` gives its requests
+STOP_WRITE_S = 3.0  # after that, for a write that is under way; a stalled reader delays the stop no longer
 STOP_CHECK_S = 0.5
 
 _HEADERS = {"cache-control": "no-store", "connection": "keep-alive", "x-accel-buffering": "no"}
@@ -81,6 +82,7 @@ class _Transmission:
         """When the latest began."""
         self._watchdog = self._loop.call_later(PING_S, self._check_silence)
         self._grace: asyncio.TimerHandle | None = None
+        self._ends_after_write = False
 
     async def run(self, events: AsyncGenerator[bytes, None], receive: Receive) -> bytes | None:
         """Returns what ends the body, or None if nothing more can be sent."""
@@ -144,6 +146,8 @@ class _Transmission:
             await self._send({"type": "http.response.body", "body": body, "more_body": True})
         finally:
             self._writes -= 1
+        if self._ends_after_write:
+            self._end(self._cut_off)
 
     async def _await_disconnect(self, receive: Receive) -> None:
         while (await receive())["type"] != "http.disconnect":
@@ -164,7 +168,11 @@ class _Transmission:
             self._grace = self._loop.call_later(STOP_GRACE_S if self._cut_off else 0, self._stop_now)
 
     def _stop_now(self) -> None:
-        self._end(None if self._writes else self._cut_off)  # a stalled reader must not delay the stop
+        if self._writes:  # its reader may have stalled, or it only awaits the check of a token
+            self._ends_after_write = True
+            self._grace = self._loop.call_later(STOP_WRITE_S, self._end, None)
+        else:
+            self._end(self._cut_off)
 
 
 class _StopWatcher:
