@@ -42,7 +42,7 @@ services:
       test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:8080/readyz', timeout=2)"]
       interval: 5s
       timeout: 5s
-      start_period: 60s
+      start_period: 120s
     deploy:
       replicas: 2
       resources:
@@ -70,7 +70,7 @@ services:
       test: [CMD, python, -c, "import urllib.request as u; u.urlopen('http://127.0.0.1:8000/readyz', timeout=2)"]
       interval: 5s
       timeout: 5s
-      start_period: 60s
+      start_period: 120s
     deploy:
       resources:
         limits:
@@ -94,7 +94,7 @@ services:
       test: [CMD, pg_isready, -h, 127.0.0.1, -U, postgres]  # by TCP, which is off while the first start sets it up
       interval: 2s
       timeout: 5s
-      start_period: 60s
+      start_period: 120s
 
   # Generates the cluster key and the tokens at the first start, and exits.
   secrets:

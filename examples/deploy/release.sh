@@ -7,7 +7,7 @@ old=$(docker compose ps --quiet worker)
 [ -n "$old" ] || { echo "no worker is running: use docker compose up" >&2; exit 1; }
 count=$(echo "$old" | wc -l)
 
-if docker compose up --no-deps --no-recreate --scale "worker=$((2 * count))" --wait --wait-timeout 120 worker; then
+if docker compose up --no-deps --no-recreate --scale "worker=$((2 * count))" --wait --wait-timeout 180 worker; then
   leaving=$old status=0
 else
   docker compose logs --tail 20 worker >&2

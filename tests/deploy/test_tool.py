@@ -35,7 +35,7 @@ def run_tool(folder: Path, *arguments: str, at_start: str = "exit 1") -> tuple[i
     for name in ("docker", "kubectl", "push"):
         (folder / name).write_text(FAKE)
         (folder / name).chmod(0o755)
-    variables = {"PATH": f"{folder}:{os.defpath}", "CALLS": str(calls), "AT_START": at_start}
+    variables = {"PATH": f"{folder}:{os.defpath}", "TMPDIR": str(folder), "CALLS": str(calls), "AT_START": at_start}
     command = [sys.executable, ROOT / "tools" / "deploy-test", *arguments]
     done = subprocess.run(command, env=variables, capture_output=True, check=False, timeout=DEADLINE_S)
     return done.returncode, calls.read_text().splitlines()

@@ -13,6 +13,8 @@ MAIL, REFUND = "receipt-mail", "receipt-refund"
         ("began SIGKILL began", True),
         ("began SIGTERM began", True),
         ("began ended SIGKILL began", True),
+        ("began ended outage began", True),
+        ("began ended prompted outage began", False),
         ("began began", False),
         ("began ended began", False),
         ("began ended SIGTERM began", False),

@@ -104,7 +104,7 @@ class Compose(Site):
 
     def logs(self) -> str:
         """See ``Site``."""
-        return self._compose("ps", "--all") + self._compose("logs", "--no-color", "--tail", "40")
+        return self._compose("ps", "--all") + self._compose("logs", "--no-color")
 
     def _roll(self, releases: int) -> None:
         self._release += releases

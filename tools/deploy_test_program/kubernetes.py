@@ -125,7 +125,7 @@ class Kubernetes(Site):
     def logs(self) -> str:
         """See ``Site``."""
         warnings = self._kubectl("get", "events", "--field-selector", "type=Warning")
-        lines = self._kubectl("logs", "--selector", "app", "--prefix", "--tail", "40", "--ignore-errors")
+        lines = self._kubectl("logs", "--selector", "app", "--prefix", "--tail=-1", "--ignore-errors")
         return self._kubectl("get", "pods") + warnings + lines
 
     def _kustomization(self) -> dict[str, Any]:

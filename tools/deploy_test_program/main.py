@@ -104,10 +104,15 @@ def clean_up(action: Callable[[], object]) -> None:
             signal.signal(number, handler)
 
 
-def show_logs(site: Site) -> None:
-    """Print them, if the engine still responds."""
+def save_logs(site: Site) -> None:
+    """Write them to a file that outlasts the test, if the engine still responds."""
     with suppress(DeployError):
-        print(site.logs(), file=sys.stderr)
+        logs = site.logs()
+        with tempfile.NamedTemporaryFile(
+            "w", encoding="utf-8", prefix="deploy-test-", suffix=".log", delete=False
+        ) as file:
+            file.write(logs)
+        print(f"The containers' logs are in {file.name}", flush=True)
 
 
 def passes_on(site: Site, name: str, repeat: int) -> bool:
@@ -118,9 +123,9 @@ def passes_on(site: Site, name: str, repeat: int) -> bool:
         with trial_on(site) as trial:
             has_passed = trial.run(repeat)
         if not has_passed:
-            show_logs(site)
+            save_logs(site)
     except DeployError:
-        show_logs(site)
+        save_logs(site)
         raise
     finally:
         with suppress(OSError):  # the terminal may be gone

@@ -74,4 +74,4 @@ class Site(ABC):
 
     @abstractmethod
     def logs(self) -> str:
-        """Return the state of the containers, and their last lines."""
+        """Return the state of the containers, and their logs."""

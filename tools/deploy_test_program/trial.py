@@ -75,6 +75,8 @@ class Trial:
             outcome = Outcome(event.name, is_planned, time.monotonic() - begun_s, kills, **counts)
             self._outcomes.append(outcome)
             print(f"  {event.name}: {len(outcome.failures)} of {outcome.requests} requests failed", flush=True)
+            for failure in outcome.failures[: SHOWN if is_planned else 1]:
+                print(f"    {failure}", flush=True)
         for outcome, findings in zip(self._outcomes, lost, strict=True):
             outcome.lost = findings
         peaks = ", ".join(f"{role} {mib}" for role, mib in sorted(self._peaks_mib.items()))
@@ -105,7 +107,7 @@ class Trial:
 
 
 def report(outcomes: Sequence[Outcome]) -> Iterator[str]:
-    """Yield the lines of a table, and then the details of what has gone wrong."""
+    """Yield the lines of a table, and then the details of what has gone wrong besides failed requests."""
     row = "{:22} {:>7} {:>7} {:>8} {:>6} {:>7} {:>8} {:>4} {:>13}  {}"
     headings = "seconds", "requests", "failed", "resumed", "accepted", "lost", "out of memory"
     yield row.format("event", "planned", *headings, "verdict")
@@ -115,7 +117,6 @@ def report(outcomes: Sequence[Outcome]) -> Iterator[str]:
         yield row.format(one.event, "yes" if one.is_planned else "no", round(one.seconds), *counts, verdict)
     for one in outcomes:
         details = {
-            "failed": one.failures if one.is_planned else [],
             "lost": one.lost,
             "out of memory": one.killed_for_memory,
             "crashed": one.crashed,

@@ -37,6 +37,7 @@ spec:
       labels:
         app: forwarder
     spec:
+      shareProcessNamespace: true  # as process 1, a program that is still starting would ignore SIGTERM
       automountServiceAccountToken: false
       # A Service named "zmqagents" would set ZMQAGENTS_PORT=tcp://..., which is a setting.
       enableServiceLinks: false

@@ -66,7 +66,7 @@ spec:
               cpu: 100m
               memory: 256Mi
             limits:
-              memory: 1Gi
+              memory: 4Gi
           volumeMounts:
             - name: data
               mountPath: /var/lib/postgresql/data

@@ -29,6 +29,7 @@ spec:
       labels:
         app: server
     spec:
+      shareProcessNamespace: true  # as process 1, a program that is still starting would ignore SIGTERM
       automountServiceAccountToken: false
       enableServiceLinks: false  # a Service named "zmqagents" would set ZMQAGENTS_PORT=tcp://..., which is a setting
       terminationGracePeriodSeconds: 45  # preStop, and 20 s for calls in flight; clients resume streams elsewhere
@@ -81,6 +82,13 @@ spec:
             preStop:  # new connections arrive until every node has dropped this pod from the Service
               exec:
                 command: [sleep, "5"]
+          startupProbe:  # or the liveness probe would kill a slow start on a busy node
+            httpGet:
+              path: /healthz
+              port: http
+            periodSeconds: 2
+            timeoutSeconds: 2
+            failureThreshold: 150
           # Ready: it has seen a worker. So a server that can't join stops the rollout.
           readinessProbe:
             httpGet:

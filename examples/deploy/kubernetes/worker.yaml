@@ -39,6 +39,7 @@ spec:
         prometheus.io/scrape: "true"
         prometheus.io/port: "9464"
     spec:
+      shareProcessNamespace: true  # as process 1, a program that is still starting would ignore SIGTERM
       automountServiceAccountToken: false
       enableServiceLinks: false  # a Service named "zmqagents" would set ZMQAGENTS_PORT=tcp://..., which is a setting
       # The image's --drain, plus 30 s to hand over idle agents and to kill a worker that hangs.

@@ -47,12 +47,15 @@ def _exchanges_in(history: Sequence[Entry]) -> dict[str, list[Entry]]:
 def repeated_tools(entries: Iterable[Entry]) -> Iterator[str]:
     """A tool may run again only if a fault has cut it off, or a kill has come before anyone had its result.
 
-    A worker that drains cancels its unfinished tools, but must store the results of the others.
+    A worker that drains cancels its unfinished tools, but must store the results of the others. Once the store has had
+    an outage, any result that nobody has had may have failed to commit.
     """
     latest: dict[tuple[str, str], Entry] = {}
     signals: dict[str, str] = {}
     delivered: set[str] = set()
+    has_had_outage = False
     for entry in entries:
+        has_had_outage |= entry["what"] == "outage"
         if entry["what"] == "fault":
             signals[entry["worker"]] = entry["signal"]
         elif entry["what"] == "prompted":
@@ -63,7 +66,8 @@ def repeated_tools(entries: Iterable[Entry]) -> Iterator[str]:
             if entry["what"] == "ended" or before is None:
                 continue
             excuses = ("SIGKILL",) if before["what"] == "ended" else ("SIGKILL", "SIGTERM")
-            if signals.get(before["by"]) not in excuses or before["receipt"] in delivered:
+            is_excused = has_had_outage or signals.get(before["by"]) in excuses
+            if not is_excused or before["receipt"] in delivered:
                 yield f"{' of '.join(run)} ran again on {entry['by']}, after it {before['what']} on {before['by']}"
 
 

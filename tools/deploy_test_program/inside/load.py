@@ -5,7 +5,7 @@ responds to each with one:
 
 - ``{"do": "ping"}`` does nothing else;
 - ``{"do": "kill", "container": NAME}`` announces that a worker's container will be killed;
-- ``{"do": "outage"}`` announces that the database will be down during this event;
+- ``{"do": "outage"}`` announces that the database will be restarted, which must be the last event;
 - ``{"do": "next"}`` ends an event, and returns its ``Counts``;
 - ``{"do": "finish"}`` lets everybody finish, and returns those ``Counts``, and as ``lost`` each event's findings.
 """
@@ -38,7 +38,7 @@ from tools.deploy_test_program.inside.shopper import get_refund
 
 TOKENS = Path("/run/zmqagents/tokens")
 VISITORS, SHOPPERS = 12, 2  # at once
-KEPT = 100  # conversations: far more than the workers keep loaded, and few enough for the example's volume
+KEPT = 60  # conversations: more than the workers keep loaded, and few enough for the example's volume
 SILENCE_S = 60.0  # without a byte, a request has failed
 VISIT_S = 180.0  # a person who needs longer has lost her work
 NOTIFY_S = 20.0  # for the last calls of ``on_turn_ended``
