@@ -33,7 +33,7 @@ from zmqagents.runtime.durable.scheduler.due_queue import DueQueue
 from zmqagents.runtime.durable.scheduler.insertion import Insertion
 from zmqagents.runtime.durable.scheduler.reader import Backlogs, BlockedWork, DueBatch, SchedulerLimits
 from zmqagents.runtime.durable.scheduler.routing import AttemptRouter, SchedulerServices
-from zmqagents.runtime.durable.scheduler.watchers import UnfinishedJobs, Watchers
+from zmqagents.runtime.durable.scheduler.watchers import RECENT_S, UnfinishedJobs, Watchers
 from zmqagents.runtime.durable.store.journal_records import wake_parent
 from zmqagents.runtime.durable.store.reports import has_ended_badly, report_key, reporter_type
 from zmqagents.runtime.durable.store.retries import pause_after
@@ -430,10 +430,20 @@ class Scheduler:
             with suppress(StoreError):
                 message = await storage.get(key)
         self.unfinished.note(key, message)
-        self.watchers.notify(key, message)
+        self.watchers.notify(key, None if message is None or self._may_be_superseded(message) else message)
         if message is not None and message.has_outcome:
             self._follow_up(message)
         return message
+
+    def _may_be_superseded(self, message: DurableMessage) -> bool:
+        """Return whether a job may have been retried since its attempt stored the outcome that it now reports.
+
+        Others can read the outcome from the store first, for example while this process or the job's host is frozen.
+        """
+        if not message.has_outcome:
+            return False
+        is_late = self.storage.clock.now_ms() - message.changed_ms > 1_000 * RECENT_S
+        return is_late or not self.queue(agent_type_of(message.agent)).is_delivering(message.key)
 
     async def _run_while_due(
         self, storage: MessageStore, key: str, message: DurableMessage | None

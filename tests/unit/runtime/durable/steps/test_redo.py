@@ -32,6 +32,7 @@ from zmqagents import (
 )
 from zmqagents.runtime.durable.core.redo import FromStep
 from zmqagents.runtime.durable.jobs.server import RETRY_JOB, JobRequest
+from zmqagents.runtime.durable.scheduler.scheduler import Scheduler
 
 
 async def ended(runtime, function, agent=ACTOR, signals=(), **options):
@@ -400,6 +401,26 @@ async def test_patch_that_has_gained_replaces_keeps_its_decision(host):
     await redone(job, "ship")
     await redone(job, "receipt")
     assert (calls["pay"], calls["charge"]) == (1, 0)
+
+
+async def test_late_report_of_the_old_result_is_not_taken_for_the_new_one(host, monkeypatch):
+    async def delayed(*arguments):
+        latest = await run_while_due(*arguments)
+        await may_report.wait()
+        return latest
+
+    async def drafting(_):
+        return await step("draft", paid, "draft")
+
+    run_while_due, may_report = Scheduler._run_while_due, asyncio.Event()
+    monkeypatch.setattr(Scheduler, "_run_while_due", delayed)
+    job = await host.submit(script(drafting), ACTOR)
+    await reach(job, "succeeded")
+    assert await job.retry(from_step="draft", force=True)
+    result = asyncio.ensure_future(job.result())
+    await job.message()  # by its response, the earlier request is waiting at the home
+    may_report.set()
+    assert await result == "'draft 2'"
 
 
 async def test_request_that_is_sent_again_does_not_redo_the_job_twice(host):
