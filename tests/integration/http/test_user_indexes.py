@@ -104,7 +104,7 @@ async def command(*arguments):
 
 def assert_flat(small, large):
     assert small["rows"] > 0
-    assert large["rows"] <= small["rows"] + 1  # a busy machine can add one; a scan would add dozens
+    assert large["rows"] <= small["rows"]
     assert large["bytes"] <= 1.1 * small["bytes"]
 
 
